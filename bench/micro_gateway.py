@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 from epaxos.accel import choose
 from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.items import ParseLimits, Run
-from epaxos.gateway.resp import PyParser
 from epaxos.ids import BatchNumber
-from epaxos.machines.kv import PyKv
+from epaxos.kv.machine import PyKv
+from epaxos.kv.parse.items import ParseLimits, Run
+from epaxos.kv.parse.resp import PyParser
 
 COMMANDS: Final = 1024
 SECRET: Final = bytes(range(16))

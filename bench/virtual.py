@@ -16,8 +16,8 @@ from epaxos.engine.submission import DEFAULT_LIMITS, Limits, Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor, Group
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.machines.codes import Op
-from epaxos.machines.kv import Kv
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.machine import Kv
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import LogView, PeerDown, Protocol, ProtocolConfig, Random
 from epaxos.protocols.registry import build

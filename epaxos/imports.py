@@ -12,6 +12,9 @@ from types import CodeType, ModuleType
 from typing import Final
 
 MOVED: Final = {
+    "epaxos.gateway": "epaxos.kv.server",
+    "epaxos.gateway.server": "epaxos.kv.server.gateway",
+    "epaxos.machines.kv": "epaxos.kv.machine",
     "epaxos.reference": "epaxos.cli.reference",
     "epaxos.testing.cycles": "epaxos.testing.checkers.cycles",
     "epaxos.testing.faults": "epaxos.testing.sim.faults",

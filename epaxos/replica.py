@@ -27,10 +27,10 @@ from epaxos.engine.room import Shortage, advice, shortage
 from epaxos.engine.submission import Backlog, Cancel, StaleRead, Submit, Version, Waiter
 from epaxos.errors import Rejected, StateFetched, StorageError, Unknown
 from epaxos.ids import ReplicaId
-from epaxos.machines.channels import Channels
+from epaxos.kv.keyspace.channels import Channels
+from epaxos.kv.keyspace.news import News
 from epaxos.machines.durable import MachineDatabase, closing_database
 from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
-from epaxos.machines.news import News
 from epaxos.machines.opaque import OpaqueMachine, opaque_command, opaque_query
 from epaxos.net.endpoint import Endpoint
 from epaxos.net.frames import encode_frame

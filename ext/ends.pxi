@@ -1,4 +1,4 @@
-# The ends of keys in a `Table`: the compiled twin of `epaxos/machines/ends.py`. Text of `kv.pyx`, which includes it.
+# The ends of keys in a `Table`: the compiled twin of `epaxos/kv/keyspace/ends.py`. Text of `kv.pyx`, which includes it.
 
 
 cdef class Ends:

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/machines/kv.py`; what each operation means is said there.
+"""The compiled twin of `epaxos/kv/machine.py`; what each operation means is said there.
 
 The frequent operations on strings are compiled: commands are read in place, and the objects made are the keys and
 values of the state itself, and one buffer of replies a span. All others are run by the pure twin, on the same store. It
@@ -47,7 +47,9 @@ from bisect import bisect_left, insort
 from os import urandom
 
 from epaxos import command as packed
-from epaxos.machines import ends, kv as pure, store
+from epaxos.kv.keyspace import ends
+from epaxos.kv import machine as pure
+from epaxos.kv.keyspace import store
 from epaxos.machines.interface import Unanswered
 from epaxos.packing import check_run
 
@@ -188,7 +190,7 @@ cdef int say_bulk(Buffer *out, PyObject *value) except -1:
 
 
 cdef class Kv:
-    """The compiled twin of `epaxos.machines.kv.PyKv`."""
+    """The compiled twin of `epaxos.kv.machine.PyKv`."""
 
     cdef object pure
     cdef Table values

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/gateway/resp.py`; what each refusal means is said there.
+"""The compiled twin of `epaxos/kv/parse/resp.py`; what each refusal means is said there.
 
 Plain commands (by `Shape` in the table of commands) are packed from where they stand: in the bytes that came, or in
 those that are held. Everything else, and everything that is wrong, is handed to the Python functions that the pure twin
@@ -15,10 +15,11 @@ from digits cimport parse_i64
 from layout cimport CONT, ENTRY, MAX_ENTRIES, RUN_HEADER, Entry, store_u32
 from siphash cimport siphash
 
-from epaxos.gateway import commands, resp as pure
-from epaxos.gateway.inline import split_inline
-from epaxos.gateway.items import Run
-from epaxos.gateway.table import TABLE
+from epaxos.kv.parse import commands
+from epaxos.kv.parse import resp as pure
+from epaxos.kv.parse.inline import split_inline
+from epaxos.kv.parse.items import Run
+from epaxos.kv.parse.table import TABLE
 
 cdef enum:
     LINE_BYTES = 64 * 1024
@@ -174,7 +175,7 @@ cdef enum:
 
 
 cdef class Parser:
-    """The compiled twin of `epaxos.gateway.resp.PyParser`."""
+    """The compiled twin of `epaxos.kv.parse.resp.PyParser`."""
 
     cdef bytes secret_bytes
     cdef const unsigned char *secret

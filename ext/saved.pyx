@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos.machines.saved.py_pack_small`, which says what it does."""
+"""The compiled twin of `epaxos.kv.saved.py_pack_small`, which says what it does."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_CheckExact
@@ -9,7 +9,7 @@ from blake2b cimport blake2b_8
 from buffer cimport Buffer, buffer_append, buffer_extend, buffer_free, buffer_init
 
 cdef enum:
-    STRING = 0  # the kinds of `epaxos/machines/saved.py`
+    STRING = 0  # the kinds of `epaxos/kv/saved.py`
     END = 5
 
 

@@ -1,4 +1,4 @@
-# The keys of the key-value machine with their values: the compiled twin of `epaxos/machines/table.py`. It is text of
+# The keys of the key-value machine with their values: the compiled twin of `epaxos/kv/keyspace/table.py`. It is text of
 # `kv.pyx`, which includes it: one extension, so that its calls stay inline.
 #
 # Large states do not fit the processor's caches, and a dictionary waits for memory four times a command. Here the

@@ -29,7 +29,7 @@ def _print_version(context: click.Context, option: click.Parameter, wanted: bool
 
 def _version() -> str:
     """Return the release, the Python version, and whether compiled modules are in use."""
-    for module in ("epaxos.replica", "epaxos.gateway.server"):
+    for module in ("epaxos.replica", "epaxos.kv.server.gateway"):
         importlib.import_module(module)  # everything with a compiled twin has chosen one now
     from epaxos.accel import in_use, summary
 

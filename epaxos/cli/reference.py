@@ -122,7 +122,7 @@ def messages_page() -> str:
 
 def redis_page() -> str:
     """`docs/reference/redis.md`."""
-    from epaxos.gateway.table import TABLE, Spec
+    from epaxos.kv.parse.table import TABLE, Spec
 
     lines = [
         "# Commands for Redis clients\n",

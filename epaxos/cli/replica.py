@@ -18,8 +18,8 @@ import trio
 from epaxos.cli.pidfd import pidfd_open
 from epaxos.config import Config
 from epaxos.errors import ConfigError, StateFetched
-from epaxos.gateway.server import serve_clients
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.link import MAX_STRANGERS
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log

@@ -31,7 +31,7 @@ from epaxos.client.route import QUESTION, Connect, Route, open_tcp
 from epaxos.client.watch import Change as Change, watch
 from epaxos.config import Config
 from epaxos.errors import Rejected, Unknown
-from epaxos.gateway.table import TABLE, Spec
+from epaxos.kv.parse.table import TABLE, Spec
 from epaxos.sessions.stamps import WINDOW, Numbers
 
 _PAUSE_S: Final = 0.05

@@ -13,7 +13,7 @@ import hiredis
 import trio
 
 from epaxos.errors import EpaxosError, ProtocolError, Rejected, Unknown
-from epaxos.gateway.resp import MAX_BULK_BYTES
+from epaxos.kv.parse.resp import MAX_BULK_BYTES
 from epaxos.sessions.stamps import NOT_KEPT
 
 Word = str | bytes | int
@@ -175,7 +175,7 @@ class Link:
 
 
 def failure(reply: hiredis.ReplyError) -> EpaxosError:
-    """Return the exception that an error reply stands for (see `replies.py`)."""
+    """Return the exception that an error reply stands for (see `kv/replies.py`)."""
     text = str(reply)
     code, _, why = text.partition(" ")
     if code == "UNKNOWN":

@@ -17,8 +17,8 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from typing import ClassVar, NamedTuple, Protocol as Interface
 
 from epaxos.command import Batch, Command
-from epaxos.machines.channels import Channels
-from epaxos.machines.news import News
+from epaxos.kv.keyspace.channels import Channels
+from epaxos.kv.keyspace.news import News
 from epaxos.storage.identity import MACHINE_KEY_VALUE, MACHINE_UNNAMED
 
 

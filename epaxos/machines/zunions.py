@@ -9,12 +9,12 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from epaxos.machines.numbers import parse_double
-from epaxos.machines.operations import SYNTAX_ERROR, Call
-from epaxos.machines.sorted_set import SortedSet
-from epaxos.machines.store import WRONG_TYPE, Refusal, Set, refuse
-from epaxos.machines.unions import count_reply, parse_limit
-from epaxos.machines.zsets import items_reply
+from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.unions import count_reply, parse_limit
+from epaxos.kv.commands.zsets import items_reply
+from epaxos.kv.keyspace.numbers import parse_double
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import WRONG_TYPE, Refusal, Set, refuse
 
 Scores = Iterable[tuple[bytes, float]]
 Combine = Callable[[float, float], float]

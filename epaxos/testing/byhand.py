@@ -20,9 +20,9 @@ from epaxos.engine.submission import Cancel, Limits, StaleRead, Submit, Version
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor, Group
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.machines.codes import Op
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.machine import PyKv
 from epaxos.machines.interface import BatchMachine
-from epaxos.machines.kv import PyKv
 from epaxos.messages import Message
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import (

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from epaxos import replies
 from epaxos.cli import main
-from epaxos.gateway.table import TABLE, Shape, Spec
-from epaxos.machines.kv import OPERATIONS
-from epaxos.machines.operations import Call, Operation
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import Call, Operation
+from epaxos.kv.machine import OPERATIONS
+from epaxos.kv.parse.table import TABLE, Shape, Spec
 
 SHOUT = 0x7E
 

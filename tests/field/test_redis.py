@@ -12,8 +12,8 @@ import trio
 
 from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.server import serve_clients
-from epaxos.gateway.table import TABLE, Shape
+from epaxos.kv.parse.table import TABLE, Shape
+from epaxos.kv.server.gateway import serve_clients
 from tests.conftest import WITHIN_S
 from tests.field.redis_compare import Comparison, run_corpus, run_differences, run_random, run_raw
 from tests.field.redis_corpus import DIFFERENCES, LOCKED, PASSWORD, RAW

@@ -10,9 +10,9 @@ from typing import Final
 import pytest
 
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.items import ParseLimits
-from epaxos.gateway.scripts import Scripts
-from epaxos.machines.kv import PyKv
+from epaxos.kv.machine import PyKv
+from epaxos.kv.parse.items import ParseLimits
+from epaxos.kv.server.scripts import Scripts
 from tests.field.lua_scripts import random_scripts
 from tests.field.redis_pair import Talk, redis_server
 

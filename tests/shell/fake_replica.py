@@ -12,7 +12,7 @@ from epaxos.engine.applier import Applier
 from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import BatchNumber
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.net.endpoint import carry
 from epaxos.packing import count_engine_entries, cut_run
 from epaxos.sessions.stamps import SessionId

@@ -16,7 +16,7 @@ from epaxos.client import Client, ResponseError, encode
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import ConfigError, ProtocolError, Rejected, Unknown
-from epaxos.gateway.server import Gateway, serve_clients
+from epaxos.kv.server.gateway import Gateway, serve_clients
 from tests.conftest import ClusterText, MakeConfig
 from tests.shell.fake_replica import FakeReplica, request
 

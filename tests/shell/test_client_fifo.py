@@ -14,8 +14,8 @@ from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.gateway.server import Gateway
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import Gateway
 from tests.conftest import ClusterText, MakeConfig
 from tests.shell.test_client_sessions import CLOSED, NOT_KEPT, OPENED, Played, call, scripted
 

@@ -16,10 +16,10 @@ import trio.testing
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.items import ParseLimits
-from epaxos.gateway.resp import LINE_BYTES, MAX_ARGS, command_bytes
-from epaxos.gateway.server import Gateway
-from epaxos.gateway.table import TABLE
+from epaxos.kv.parse.items import ParseLimits
+from epaxos.kv.parse.resp import LINE_BYTES, MAX_ARGS, command_bytes
+from epaxos.kv.parse.table import TABLE
+from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import READ_BYTES
 from tests.shell.fake_replica import FakeReplica, request
 

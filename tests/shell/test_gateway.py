@@ -17,11 +17,11 @@ import trio.testing
 from epaxos.command import READ
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.gateway import server, sessions
-from epaxos.gateway.items import Item, ParseLimits
-from epaxos.gateway.resp import Parser
-from epaxos.gateway.scripts import Scripts
-from epaxos.gateway.server import Gateway, serve_clients
+from epaxos.kv.parse.items import Item, ParseLimits
+from epaxos.kv.parse.resp import Parser
+from epaxos.kv.server import gateway as server, sessions
+from epaxos.kv.server.gateway import Gateway, serve_clients
+from epaxos.kv.server.scripts import Scripts
 from epaxos.observe.log import Log
 from epaxos.packing import decode_run
 from tests.shell.fake_replica import FakeReplica, request

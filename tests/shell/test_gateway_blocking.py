@@ -12,8 +12,8 @@ from trio.testing import MockClock
 
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.gateway.server import Gateway
-from epaxos.machines.codes import Op
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.server.gateway import Gateway
 from epaxos.packing import decode_run
 from tests.shell.fake_replica import FakeReplica, request
 

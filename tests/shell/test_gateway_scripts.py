@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.machines.script_calls import sha1
+from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import footprint, key_hash
 from tests.shell.fake_replica import SECRET, FakeReplica, request
 from tests.shell.test_gateway import connected, receive

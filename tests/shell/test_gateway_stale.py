@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from epaxos.client import Client, ResponseError, Stale
 from epaxos.config import Config
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
 from tests.shell.fake_replica import FakeReplica, request

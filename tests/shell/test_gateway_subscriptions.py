@@ -8,10 +8,10 @@ import trio
 from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.gateway.server import Gateway
-from epaxos.gateway.subscriptions import MAX_CHANNELS, MAX_PATTERNS
 from epaxos.ids import BatchNumber
-from epaxos.machines.channels import CHANNEL
+from epaxos.kv.keyspace.channels import CHANNEL
+from epaxos.kv.server.gateway import Gateway
+from epaxos.kv.server.subscriptions import MAX_CHANNELS, MAX_PATTERNS
 from tests.shell.fake_replica import FakeReplica, request
 from tests.shell.test_gateway import LIMITS, connected, receive, receive_rest, settled
 

@@ -15,11 +15,11 @@ from epaxos.command import READ, WHOLE
 from epaxos.config import Address
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected
-from epaxos.gateway.server import Gateway
-from epaxos.gateway.table import TABLE, Shape
-from epaxos.gateway.transaction import MAX_WATCHED
-from epaxos.machines.codes import Op
-from epaxos.machines.script_calls import sha1
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.parse.table import TABLE, Shape
+from epaxos.kv.scripting.calls import sha1
+from epaxos.kv.server.gateway import Gateway
+from epaxos.kv.server.transaction import MAX_WATCHED
 from epaxos.packing import decode_run, footprint, key_hash
 from tests.conftest import MakeConfig
 from tests.shell.fake_replica import SECRET, FakeReplica, request

@@ -11,7 +11,7 @@ import trio
 from epaxos import open_replica
 from epaxos.bench.cluster import free_ports
 from epaxos.config import Config
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.net import host
 from epaxos.net.loop import Loop
 from epaxos.storage import syncer

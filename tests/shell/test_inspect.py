@@ -15,7 +15,7 @@ from epaxos import cli
 from epaxos.bench.cluster import free_ports
 from epaxos.command import Entry
 from epaxos.config import Config
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.packing import encode_run
 from epaxos.storage.records import frame
 from tests.conftest import ClusterText

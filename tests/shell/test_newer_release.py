@@ -9,10 +9,10 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos import replies
 from epaxos.command import Command, Entry
 from epaxos.config import Config
-from epaxos.machines.kv import PyKv
+from epaxos.kv import replies
+from epaxos.kv.machine import PyKv
 from epaxos.packing import encode_run
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import WITHIN_S, ClusterText

@@ -21,7 +21,7 @@ from epaxos.bench.cluster import free_ports
 from epaxos.cli.status import table
 from epaxos.cli.tables import ABSENT
 from epaxos.config import Config
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.net.tcp import TcpNetwork
 from epaxos.observe import progress
 from epaxos.observe.log import Log

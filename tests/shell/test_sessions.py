@@ -15,8 +15,8 @@ from epaxos.bench.cluster import free_ports
 from epaxos.bench.resp import ErrorReply, RespConnection
 from epaxos.config import Config
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.server import Gateway
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import Gateway
 from tests.conftest import ClusterText
 
 pytestmark = pytest.mark.trio

@@ -9,10 +9,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos import replies
 from epaxos.config import Config
-from epaxos.gateway.server import Gateway
-from epaxos.machines.kv import Kv
+from epaxos.kv import replies
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import Gateway
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import ClusterText

@@ -14,8 +14,8 @@ from trio.testing import MockClock
 from epaxos.client import Client
 from epaxos.config import Address, Config
 from epaxos.errors import Rejected, Unknown
-from epaxos.gateway.server import Gateway
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import Gateway
 from epaxos.observe.log import Log
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config import Config
-from epaxos.machines.kv import PyKv
+from epaxos.kv.machine import PyKv
 from epaxos.packing import encode_run
 from epaxos.testing.virtual.cluster import BEGAN_US, VirtualCluster, open_cluster
 from tests.conftest import ClusterText

@@ -12,7 +12,7 @@ from epaxos.client import Client
 from epaxos.client.lock import ASK_EVERY_S, Held
 from epaxos.config import Config
 from epaxos.errors import LockLost
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
 from tests.shell.test_virtual_clients import Site

@@ -9,9 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config import Config
-from epaxos.gateway.scripts import Scripts
-from epaxos.machines.kv import PyKv
-from epaxos.machines.script_calls import sha1
+from epaxos.kv.machine import PyKv
+from epaxos.kv.scripting.calls import sha1
+from epaxos.kv.server.scripts import Scripts
 from epaxos.packing import encode_run
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
@@ -57,7 +57,7 @@ async def ask(cluster: Cluster, name: str, *words: bytes) -> bytes:
 async def test_replicas_agree_on_whatever_scripts_do(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("epaxos.lua.run.STEPS", 100_000)
+    monkeypatch.setattr("epaxos.kv.lua.run.STEPS", 100_000)
 
     async def send(name: str, script: str) -> None:
         for keys in ((b"n", b"l"), (b"m", b"l")):

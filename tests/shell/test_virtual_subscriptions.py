@@ -10,8 +10,8 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config import Config
-from epaxos.gateway.server import Gateway
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import Gateway
 from epaxos.net.signal import now_us
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair

@@ -13,8 +13,8 @@ import epaxos
 from epaxos.cli.status import table
 from epaxos.command import Command, Entry
 from epaxos.config import Config
-from epaxos.machines.kv import OPERATIONS, PyKv
-from epaxos.machines.operations import Operation
+from epaxos.kv.commands.operations import Operation
+from epaxos.kv.machine import OPERATIONS, PyKv
 from epaxos.packing import encode_run
 from epaxos.replica import Replica
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from epaxos.client import Change, Client
 from epaxos.client.watch import BEAT_S
 from epaxos.config import Config
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
 from tests.shell.test_virtual_clients import Site

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos import replies
 from epaxos.command import Command
-from epaxos.machines.kv import PyKv
+from epaxos.kv import replies
+from epaxos.kv.machine import PyKv
 from epaxos.testing.sim.lifetime_load import lifetimes
 from epaxos.testing.sim.seeds import run_seed
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.machines.kv import PyKv
-from epaxos.machines.store import Store
+from epaxos.kv.keyspace.store import Store
+from epaxos.kv.machine import PyKv
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.testing.sim.watch_load import optimistic
 

@@ -70,7 +70,7 @@ _NEW: Final = (
             story="a read that finds an ended key answers that it is gone, and leaves it there",
             edits=(
                 (
-                    "epaxos.machines.kv",
+                    "epaxos.kv.machine",
                     "self.unanswered.append(Unanswered(number, at, len(found)))",
                     "found += replies.NIL",
                 ),
@@ -315,7 +315,7 @@ _NEW: Final = (
                     "epaxos.engine.core",
                     "                self._measure(self._out.commits, outstanding)\n",
                     "                self._measure(self._out.commits, outstanding)\n"
-                    "                from epaxos.machines.codes import SET_GET, Op\n"
+                    "                from epaxos.kv.keyspace.codes import SET_GET, Op\n"
                     "                from epaxos.packing import decode_run\n"
                     "                entries = [entry for command in decode_run(payload.run) for entry in command]\n"
                     "                if all(e.op in (Op.SET, Op.MSET) and not e.flags & SET_GET for e in entries):\n"

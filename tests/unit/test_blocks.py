@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from epaxos.machines import blocks
-from epaxos.machines.blocks import Blocks
+from epaxos.kv.keyspace import blocks
+from epaxos.kv.keyspace.blocks import Blocks
 
 MOST = 60
 

@@ -8,9 +8,9 @@ import pytest
 
 from epaxos.command import READ, WHOLE, Command, Entry
 from epaxos.errors import MachineError
-from epaxos.machines.channels import CHANNEL, SHARD, Message
-from epaxos.machines.codes import Op
-from epaxos.machines.operations import pack_words
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.channels import CHANNEL, SHARD, Message
+from epaxos.kv.keyspace.codes import Op
 from tests.unit.test_kv import Machine, ask, batch, both, command
 
 

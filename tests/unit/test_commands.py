@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from epaxos import replies
 from epaxos.command import CONT, MAX_ENTRIES, MAX_KEY_BYTES, READ, RESERVED, WHOLE, Entry
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.commands import plan
-from epaxos.gateway.items import Blocking, Foreign, Local, ParseLimits, Refused
-from epaxos.gateway.table import TABLE, Shape
-from epaxos.machines import lifetimes
-from epaxos.machines.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
-from epaxos.machines.kv import OPERATIONS, PyKv
-from epaxos.machines.numbers import I64_MAX
-from epaxos.machines.operations import TYPED, pack_words
-from epaxos.machines.store import Store
+from epaxos.kv import replies
+from epaxos.kv.commands import lifetimes
+from epaxos.kv.commands.operations import TYPED, pack_words
+from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
+from epaxos.kv.keyspace.numbers import I64_MAX
+from epaxos.kv.keyspace.store import Store
+from epaxos.kv.machine import OPERATIONS, PyKv
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.kv.parse.table import TABLE, Shape
 
 LIMITS = ParseLimits.of(LimitsConfig())
 

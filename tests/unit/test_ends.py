@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from epaxos.machines.ends import GRACE_MS, Ends
-from epaxos.machines.table import PyTable
+from epaxos.kv.keyspace.ends import GRACE_MS, Ends
+from epaxos.kv.keyspace.table import PyTable
 
 Tables = tuple[Any, Any]
 """The keys with their values, and their ends."""

@@ -8,8 +8,8 @@ from epaxos.command import Command, whole
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.submission import Clock, Submit, Version
 from epaxos.errors import Rejected, Unknown
-from epaxos.machines.codes import Op
-from epaxos.machines.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import encode_run
 from epaxos.sessions.stamps import Stamp, open_run, stamped
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, append, get, mset, set_

@@ -7,7 +7,7 @@ import pytest
 from epaxos.command import Command, Entry
 from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
-from epaxos.machines.codes import INCREMENT, Op
+from epaxos.kv.keyspace.codes import INCREMENT, Op
 from epaxos.packing import encode_run
 from epaxos.sessions.stamps import Ended, SessionId, Stamp, end_run, open_run, stamped
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, set_

@@ -8,8 +8,8 @@ import pytest
 
 from epaxos.command import NOP, READ, Batch, Command, Entry, Payload
 from epaxos.ids import BatchNumber, Frontier, InstanceId, ReplicaId
-from epaxos.machines.codes import Op
-from epaxos.machines.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Accept, AcceptOK, Message, PreAccept, RecoverOK
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import Order

@@ -10,7 +10,7 @@ import pytest
 
 from epaxos.command import NOP, READ, Batch, Entry, Payload
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector
-from epaxos.machines.codes import Op
+from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import (
     Accept,
     AcceptOK,

@@ -13,15 +13,15 @@ from hypothesis import given, settings, strategies as st
 from epaxos.command import OPTION_1, OPTION_4, READ, Batch, Command, Entry
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import MachineError, ProtocolError, StorageError
-from epaxos.gateway.commands import plan
-from epaxos.gateway.items import Local, ParseLimits, Refused
 from epaxos.ids import BatchNumber
-from epaxos.machines.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
+from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
+from epaxos.kv.machine import Kv, PyKv
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.parse.items import Local, ParseLimits, Refused
+from epaxos.kv.saved import CHUNK_BYTES, save_records
 from epaxos.machines.interface import BatchMachine
-from epaxos.machines.kv import Kv, PyKv
-from epaxos.machines.operations import pack_words
-from epaxos.machines.saved import CHUNK_BYTES, save_records
-from epaxos.machines.store import MAX_VALUE_BYTES
 from epaxos.packing import encode_run
 
 SECRET = bytes(16)

@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from epaxos.command import Entry
-from epaxos.machines import saved
-from epaxos.machines.codes import Op
-from epaxos.machines.operations import pack_words
-from epaxos.machines.saved import save_records
-from epaxos.machines.sorted_set import SortedSet
-from epaxos.machines.store import Hash, List, Set
-from epaxos.machines.stream import Stream
+from epaxos.kv import saved
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import Hash, List, Set
+from epaxos.kv.keyspace.stream import Stream
+from epaxos.kv.saved import save_records
 from tests.unit.test_kv import TWINS, Machine, ask, batch, both
 from tests.unit.test_kv_types import command, random_commands
 

@@ -10,14 +10,14 @@ import pytest
 from epaxos.command import READ, Batch, Command, Entry
 from epaxos.errors import MachineError, StorageError
 from epaxos.ids import BatchNumber
-from epaxos.machines.codes import Op
+from epaxos.kv.commands.lifetimes import SET_FORM
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.transactions import exec_command
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
+from epaxos.kv.machine import PyKv
+from epaxos.kv.saved import save_records
 from epaxos.machines.interface import Unanswered
-from epaxos.machines.kv import PyKv
-from epaxos.machines.lifetimes import SET_FORM
-from epaxos.machines.numbers import I64_MAX, I64_MIN
-from epaxos.machines.operations import pack_words
-from epaxos.machines.saved import save_records
-from epaxos.machines.transactions import exec_command
 from epaxos.packing import encode_run
 from tests.unit.test_kv import SECRET, TWINS, Machine, both, command
 

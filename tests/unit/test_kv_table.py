@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.machines.table import PyTable
+from epaxos.kv.keyspace.table import PyTable
 from tests.unit.test_ends import Tables, both as with_ends
 from tests.unit.test_kv import Machine, ask, both as machines
 

@@ -14,15 +14,15 @@ from hypothesis import given, settings, strategies as st
 
 from epaxos.command import OPTION_1, OPTION_4, READ, Command, Entry
 from epaxos.errors import MachineError, StorageError
-from epaxos.gateway.commands import plan
-from epaxos.machines.codes import Op
-from epaxos.machines.glob import matcher
-from epaxos.machines.kv import OPERATIONS
-from epaxos.machines.numbers import format_float, parse_float
-from epaxos.machines.operations import pack_words, unpack_words
-from epaxos.machines.saved import save_records
-from epaxos.machines.store import MAX_MARKS
-from epaxos.machines.transactions import exec_command
+from epaxos.kv.commands.operations import pack_words, unpack_words
+from epaxos.kv.commands.transactions import exec_command
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.glob import matcher
+from epaxos.kv.keyspace.numbers import format_float, parse_float
+from epaxos.kv.keyspace.store import MAX_MARKS
+from epaxos.kv.machine import OPERATIONS
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.saved import save_records
 from tests.field.redis_stream import Stream
 from tests.unit.test_kv import LIMITS, TWINS, Machine, batch, both
 

@@ -8,14 +8,14 @@ import hiredis
 import pytest
 
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.blocking import Room
-from epaxos.gateway.commands import plan
-from epaxos.gateway.context import Client, Context, Server, Traffic
-from epaxos.gateway.items import Local, ParseLimits, Refused
-from epaxos.gateway.local import answer
-from epaxos.gateway.table import TABLE
-from epaxos.machines.channels import Channels
-from epaxos.machines.news import News
+from epaxos.kv.keyspace.channels import Channels
+from epaxos.kv.keyspace.news import News
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.parse.items import Local, ParseLimits, Refused
+from epaxos.kv.parse.table import TABLE
+from epaxos.kv.server.blocking import Room
+from epaxos.kv.server.context import Client, Context, Server, Traffic
+from epaxos.kv.server.local import answer
 from tests.shell.fake_replica import FakeReplica
 
 LIMITS = ParseLimits.of(LimitsConfig())

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from epaxos.lua.lexer import Malformed
-from epaxos.lua.parser import MAX_DEPTH
-from epaxos.lua.run import BYTES, STEPS, Exhausted, LuaError, Run
-from epaxos.lua.script import Scripts
-from epaxos.lua.values import Table
+from epaxos.kv.lua.lexer import Malformed
+from epaxos.kv.lua.parser import MAX_DEPTH
+from epaxos.kv.lua.run import BYTES, STEPS, Exhausted, LuaError, Run
+from epaxos.kv.lua.script import Scripts
+from epaxos.kv.lua.values import Table
 
 SCRIPTS = Scripts({}, lambda name, words: (1,), 1 << 20)
 

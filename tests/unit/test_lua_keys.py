@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from epaxos.command import WHOLE
-from epaxos.gateway.commands import plan
-from epaxos.gateway.table import TABLE
-from epaxos.machines.scripts import key_places, names_its_keys
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.parse.table import TABLE
+from epaxos.kv.scripting.scripts import key_places, names_its_keys
 from tests.unit.test_kv import LIMITS
 from tests.unit.test_scripts import VOCABULARY
 

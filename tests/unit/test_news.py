@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.machines.channels import CHANNEL, Message
+from epaxos.kv.keyspace.channels import CHANNEL, Message
 from tests.unit.test_kv import TWINS
 from tests.unit.test_kv_lifetimes import T, ask
 

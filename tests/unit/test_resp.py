@@ -11,14 +11,14 @@ from typing import NamedTuple
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from epaxos import replies
 from epaxos.command import MAX_ENTRIES, READ, Command, Entry
 from epaxos.config.limits import LimitsConfig
-from epaxos.gateway.inline import split_inline
-from epaxos.gateway.items import Broken, Foreign, Item, Local, ParseLimits, Refused, Run
-from epaxos.gateway.resp import LINE_BYTES, STRANGER_BULK_BYTES, STRANGER_WORDS, PyParser, command_bytes, halts
-from epaxos.machines.codes import SET_NX, Op
-from epaxos.machines.operations import TYPED
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import TYPED
+from epaxos.kv.keyspace.codes import SET_NX, Op
+from epaxos.kv.parse.inline import split_inline
+from epaxos.kv.parse.items import Broken, Foreign, Item, Local, ParseLimits, Refused, Run
+from epaxos.kv.parse.resp import LINE_BYTES, STRANGER_BULK_BYTES, STRANGER_WORDS, PyParser, command_bytes, halts
 from epaxos.packing import check_run, decode_run, encode_run
 
 SECRET = bytes(range(16))

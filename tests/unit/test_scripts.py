@@ -9,17 +9,17 @@ import pytest
 
 from epaxos.command import READ, WHOLE, Batch, Command, Entry, whole
 from epaxos.errors import MachineError
-from epaxos.gateway.table import TABLE
 from epaxos.ids import BatchNumber
-from epaxos.machines import scripts
-from epaxos.machines.codes import Op
-from epaxos.machines.kv import PyKv
-from epaxos.machines.operations import pack_words
-from epaxos.machines.saved_stream import stream_words
-from epaxos.machines.script_calls import sha1
-from epaxos.machines.sorted_set import SortedSet
-from epaxos.machines.store import Hash, Set
-from epaxos.machines.stream import Stream as StreamValue
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import Hash, Set
+from epaxos.kv.keyspace.stream import Stream as StreamValue
+from epaxos.kv.machine import PyKv
+from epaxos.kv.parse.table import TABLE
+from epaxos.kv.saved_stream import stream_words
+from epaxos.kv.scripting import scripts
+from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import encode_run
 from tests.field.redis_stream import Stream
 from tests.unit.test_kv import SECRET, TWINS
@@ -102,7 +102,7 @@ def test_any_commands_are_undone(make: Any, monkeypatch: pytest.MonkeyPatch) -> 
             at = at + count + 1
         end
         return math.floor(1.5)"""
-    monkeypatch.setattr("epaxos.lua.numbers.floor", lambda value: {}[value])
+    monkeypatch.setattr("epaxos.kv.lua.numbers.floor", lambda value: {}[value])
     for _ in range(300):
         before, together = content(kv), [stream.next() for _ in range(6)]
         args = tuple(word for words in together for word in (b"%d" % len(words), *words))
@@ -189,7 +189,7 @@ def test_a_fault_of_the_interpreter_undoes_the_script_and_stops_no_replica(
 ) -> None:
     kv, source = make(), "redis.call('set', KEYS[1], 1) return math.floor(1.5)"
     with monkeypatch.context() as broken:
-        broken.setattr("epaxos.lua.numbers.floor", lambda value: {}[value])
+        broken.setattr("epaxos.kv.lua.numbers.floor", lambda value: {}[value])
         (reply,) = run(kv, evaluated(source, b"k"))
         assert reply == b"-ERR the script was undone: the interpreter has a fault\r\n"
         assert len(kv) == 0
@@ -233,7 +233,7 @@ def test_loaded_scripts_have_a_bound(make: Any, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_script_calls_no_command_that_is_newer_than_it(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epaxos.machines.script_calls.SINCE", 1)
+    monkeypatch.setattr("epaxos.kv.scripting.calls.SINCE", 1)
     kv = make()
     unknown = b"-ERR Unknown Redis command called from script\r\n"
     assert run(kv, evaluated("return redis.pcall('ttl', KEYS[1])", b"k")) == [unknown]

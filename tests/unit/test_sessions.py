@@ -9,7 +9,7 @@ from hypothesis import given, strategies as st
 
 from epaxos.command import READ, Entry
 from epaxos.errors import ProtocolError, Rejected, Unknown
-from epaxos.machines.codes import Op
+from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import decode_run, encode_run
 from epaxos.sessions.stamps import (
     RESULT_BYTES,

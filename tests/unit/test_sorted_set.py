@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from epaxos.machines import sorted_set
-from epaxos.machines.sorted_set import Item, SortedSet
+from epaxos.kv.keyspace import sorted_set
+from epaxos.kv.keyspace.sorted_set import Item, SortedSet
 
 
 @pytest.fixture(autouse=True)

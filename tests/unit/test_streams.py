@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.machines.saved_stream import load_stream, stream_words
-from epaxos.machines.stream import Stream
+from epaxos.kv.keyspace.stream import Stream
+from epaxos.kv.saved_stream import load_stream, stream_words
 from tests.unit.test_kv import Machine, both
 from tests.unit.test_kv_lifetimes import ask
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from epaxos.machines import sorted_set
+from epaxos.kv.keyspace import sorted_set
+from epaxos.kv.keyspace.numbers import parse_double, read_double
+from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
 from epaxos.machines.interface import Unanswered
-from epaxos.machines.numbers import parse_double, read_double
-from epaxos.machines.store import MAX_VALUE_BYTES
 from tests.unit.test_kv import Machine, ask, both
 from tests.unit.test_kv_lifetimes import T, as_write, ask as ask_at, command
 

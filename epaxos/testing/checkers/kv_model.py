@@ -1,6 +1,6 @@
 """The key-value machine a second time, as simple as possible: the oracle that replies are compared with.
 
-The state of a key is its value, or None. It shares nothing with `epaxos.machines.kv` except the replies of Redis.
+The state of a key is its value, or None. It shares nothing with `epaxos.kv.machine` except the replies of Redis.
 """
 
 from __future__ import annotations

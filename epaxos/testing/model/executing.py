@@ -17,7 +17,7 @@ from epaxos.engine.exchange import ITS_MESSAGES, Exchange
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.machines.kv import Kv
+from epaxos.kv.machine import Kv
 from epaxos.messages import Message
 from epaxos.protocols.interface import (
     NEVER,

@@ -11,7 +11,7 @@ from typing import Final
 from epaxos.command import HEADER, Batch, Entry
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId
-from epaxos.machines.codes import Op
+from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import conflicting, encode_run
 
 _SECRET: Final = bytes(16)

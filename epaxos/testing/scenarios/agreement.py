@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from epaxos.command import HEADER, NOP, Batch
 from epaxos.ids import InstanceId, ReplicaId, covers
-from epaxos.machines.saved import load_records
-from epaxos.machines.store import Value
+from epaxos.kv.keyspace.store import Value
+from epaxos.kv.saved import load_records
 from epaxos.packing import conflicting
 from epaxos.protocols.interface import Order
 from epaxos.testing.scenarios.narrator import Narrator

@@ -9,9 +9,9 @@ from typing import Final
 from epaxos.command import Command
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import EpaxosError, ProtocolError
-from epaxos.gateway.commands import plan
-from epaxos.gateway.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.ids import InstanceId, ReplicaId
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.messages import TABLE
 from epaxos.packing import check_run
 from epaxos.sessions.stamps import SessionId

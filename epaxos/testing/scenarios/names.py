@@ -15,9 +15,9 @@ from epaxos import messages
 from epaxos.command import READ, Batch, Command, Payload, is_barrier
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.ids import MAX_SLOT, InstanceId, ReplicaId, Vector
-from epaxos.machines.codes import INCREMENT, Op
-from epaxos.machines.kv import OPERATIONS
-from epaxos.machines.operations import unpack_words
+from epaxos.kv.commands.operations import unpack_words
+from epaxos.kv.keyspace.codes import INCREMENT, Op
+from epaxos.kv.machine import OPERATIONS
 from epaxos.messages import Message
 from epaxos.packing import decode_run
 from epaxos.protocols.interface import Timer

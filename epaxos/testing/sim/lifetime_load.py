@@ -12,11 +12,11 @@ from random import Random
 from typing import Any, Final as FinalName
 
 from epaxos.command import READ, Entry
-from epaxos.machines.codes import Op
+from epaxos.kv.commands.lifetimes import SET_FORM
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
-from epaxos.machines.kv import Kv
-from epaxos.machines.lifetimes import SET_FORM
-from epaxos.machines.operations import pack_words
 from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.linearizability import Operation, Verdict, check
 from epaxos.testing.checkers.record import Form, OnePart, Outcome, Part

@@ -12,9 +12,9 @@ from typing import Final as FinalName
 
 from epaxos.client.lock import RELEASE, TAKE, TOKEN_SUFFIX
 from epaxos.command import READ, Entry
-from epaxos.machines.codes import Op
-from epaxos.machines.kv import Kv
-from epaxos.machines.operations import pack_words
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.machine import Kv
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import Final, Invariant

@@ -13,11 +13,11 @@ from random import Random
 from typing import Any, Final as FinalName
 
 from epaxos.command import READ, Entry
-from epaxos.machines.codes import INCREMENT, Op
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.keyspace.codes import INCREMENT, Op
+from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
-from epaxos.machines.kv import Kv
-from epaxos.machines.operations import pack_words
-from epaxos.machines.transactions import WATCHER_BYTES, exec_command
 from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE

@@ -14,8 +14,8 @@ from typing import Final, Protocol
 from epaxos.command import READ, WHOLE, Command, Entry
 from epaxos.engine.submission import Cancel, Submit
 from epaxos.errors import Rejected, Unknown
-from epaxos.machines.codes import INCREMENT, SET_GET, Op
-from epaxos.machines.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, Op
 from epaxos.packing import encode_run
 from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Violation
 from epaxos.testing.sim.cluster import Stage

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 from epaxos.engine.checkpoints import DELETED_SINCE
 from epaxos.engine.submission import Version
 from epaxos.ids import ReplicaId
-from epaxos.machines.codes import Op
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
-from epaxos.machines.kv import Kv
 from epaxos.messages import Message
 from epaxos.protocols.registry import Factory
 from epaxos.protocols.view import View

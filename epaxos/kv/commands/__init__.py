@@ -1,0 +1,1 @@
+"""The replicated commands, with a file for each type of value."""

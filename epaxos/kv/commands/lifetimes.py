@@ -1,0 +1,222 @@
+"""Operations on the ends of keys.
+
+A key ends at a place in the order of commands, never by a clock of one replica. Every batch has a time. Before a batch
+executes, the keys that it writes and whose end has passed are removed, at all replicas alike. A read removes nothing:
+one that finds such a key has no reply and is proposed again as a write. So a key that a client has seen gone stays
+gone, however wrong the clocks are.
+
+Numbers that Redis refuses are refused with its words. A time that has passed removes the key at once.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import Call, Misfit
+from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
+from epaxos.kv.keyspace.store import Refusal, refuse
+
+_NO_KEY: Final = -2
+_NO_END: Final = -1
+
+
+class Clock(NamedTuple):
+    """How a command counts its number."""
+
+    unit_ms: int
+    from_now: bool
+    """True if it counts from now, otherwise from 1970."""
+
+
+CLOCKS: Final = {
+    b"ex": Clock(1000, from_now=True),
+    b"px": Clock(1, from_now=True),
+    b"exat": Clock(1000, from_now=False),
+    b"pxat": Clock(1, from_now=False),
+}
+"""The options of SET and GETEX that say when the key ends."""
+
+
+def invalid(name: bytes) -> Refusal:
+    """Return the refusal for a number that is no end of a key."""
+    return refuse(b"invalid expire time in '%b' command" % name)
+
+
+def end_of(name: bytes, clock: Clock, number: int, now_ms: int) -> int:
+    """Return the end that `number` means. Raises Refusal beyond 64 bits."""
+    count_ms = number * clock.unit_ms
+    end_ms = count_ms + now_ms if clock.from_now else count_ms
+    if count_ms < I64_MIN or end_ms > I64_MAX:
+        raise invalid(name)
+    return end_ms
+
+
+# ------------------------------------------------------------------------------------------------------ EXPIRE and kin
+
+
+def expire(call: Call) -> bytes:
+    """EXPIRE."""
+    return _expire(call, b"expire", CLOCKS[b"ex"])
+
+
+def pexpire(call: Call) -> bytes:
+    """PEXPIRE."""
+    return _expire(call, b"pexpire", CLOCKS[b"px"])
+
+
+def expireat(call: Call) -> bytes:
+    """EXPIREAT."""
+    return _expire(call, b"expireat", CLOCKS[b"exat"])
+
+
+def pexpireat(call: Call) -> bytes:
+    """PEXPIREAT."""
+    return _expire(call, b"pexpireat", CLOCKS[b"pxat"])
+
+
+def _expire(call: Call, name: bytes, clock: Clock) -> bytes:
+    """Return whether the key has a new end."""
+    conditions = _conditions(call.words[1:])
+    end_ms = end_of(name, clock, call.integer(0), call.store.now_ms)
+    if call.key not in call.store.values or not _allows(conditions, call.store.ends.get(call.key), end_ms):
+        return replies.integer(0)
+    _end(call, end_ms)
+    return replies.integer(1)
+
+
+def _end(call: Call, end_ms: int) -> None:
+    """Let the key end. As in Redis, it goes at once if that is now. One that is set goes a millisecond later."""
+    if end_ms <= call.store.now_ms:
+        call.store.drop(call.key)
+    else:
+        call.store.end_at(call.key, end_ms)
+
+
+def _conditions(words: list[bytes]) -> set[bytes]:
+    """Return the options in lower case. Raises Refusal."""
+    found = {word.lower() for word in words}
+    for word in words:
+        if word.lower() not in (b"nx", b"xx", b"gt", b"lt"):
+            shown = word.partition(b"\0")[0].rstrip(b"\r\n")  # as Redis does
+            raise refuse(b"Unsupported option %b" % shown)
+    if b"nx" in found and len(found) > 1:
+        raise refuse(b"NX and XX, GT or LT options at the same time are not compatible")
+    if found >= {b"gt", b"lt"}:
+        raise refuse(b"GT and LT options at the same time are not compatible")
+    return found
+
+
+def _allows(conditions: set[bytes], before_ms: int | None, end_ms: int) -> bool:
+    """True if a key with this end may get the new one. A key without an end counts as one that ends last."""
+    if before_ms is None:
+        return not conditions & {b"xx", b"gt"}
+    return not (
+        b"nx" in conditions
+        or (b"gt" in conditions and end_ms <= before_ms)
+        or (b"lt" in conditions and end_ms >= before_ms)
+    )
+
+
+def persist(call: Call) -> bytes:
+    """PERSIST."""
+    return replies.integer(call.store.keep(call.key))
+
+
+# ------------------------------------------------------------------------------------------------------- TTL and kin
+
+
+def ttl(call: Call) -> bytes:
+    """TTL."""
+    return _tell(call, unit_ms=1000, since_ms=call.store.now_ms)
+
+
+def pttl(call: Call) -> bytes:
+    """PTTL."""
+    return _tell(call, unit_ms=1, since_ms=call.store.now_ms)
+
+
+def expiretime(call: Call) -> bytes:
+    """EXPIRETIME."""
+    return _tell(call, unit_ms=1000, since_ms=0)
+
+
+def pexpiretime(call: Call) -> bytes:
+    """PEXPIRETIME."""
+    return _tell(call, unit_ms=1, since_ms=0)
+
+
+def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
+    """Return the time from `since_ms` to the end of the key, to the nearest unit."""
+    if call.key not in call.store.values:
+        return replies.integer(_NO_KEY)
+    end_ms = call.store.ends.get(call.key)
+    if end_ms is None:
+        return replies.integer(_NO_END)
+    return replies.integer((max(end_ms - since_ms, 0) + unit_ms // 2) // unit_ms)
+
+
+# ------------------------------------------------------------------------------------------------- strings with an end
+
+
+def getex(call: Call) -> bytes:
+    """GETEX with an option: `persist`, or one of `CLOCKS` and its number."""
+    if call.words != [b"persist"] and (len(call.words) != 2 or call.words[0] not in CLOCKS):
+        raise Misfit
+    value = call.store.get(call.key, bytes)
+    if value is None:
+        return replies.NIL
+    if len(call.words) == 1:
+        call.store.keep(call.key)
+    else:
+        _end(call, _positive_end(call, b"getex", CLOCKS[call.words[0]], call.integer(1)))
+    return replies.bulk(value)
+
+
+def _positive_end(call: Call, name: bytes, clock: Clock, number: int) -> int:
+    if number <= 0:
+        raise invalid(name)
+    return end_of(name, clock, number, call.store.now_ms)
+
+
+NX: Final = 1
+XX: Final = 2
+GET: Final = 4
+
+SET_FORM: Final = struct.Struct("<BBq")
+"""The second word of `set_`: its options, the place of its name in `SET_NAMES`, and the number of milliseconds."""
+SET_NAMES: Final = (b"set", b"setex", b"psetex")
+KEEP: Final = len(SET_NAMES)
+"""Instead of the place: the key ends when it did."""
+AT: Final = KEEP + 1
+"""Instead of the place: the number counts from 1970."""
+
+
+def set_(call: Call) -> bytes:
+    """SET with EX, PX, EXAT, PXAT or KEEPTTL, SETEX, PSETEX."""
+    value, form = call.words
+    options, how, number = SET_FORM.unpack(form) if len(form) == SET_FORM.size else (0, AT + 1, 0)
+    if how > AT or options > NX | XX | GET:
+        raise Misfit
+    store, key = call.store, call.key
+    end_ms = number
+    if how < KEEP:
+        end_ms = end_of(SET_NAMES[how], CLOCKS[b"px"], number, store.now_ms)
+    before = store.get(key, bytes) if options & GET else None
+    refused = bool(options & (NX if key in store.values else XX))
+    if not refused:
+        store.put(key, value)
+        if how != KEEP:
+            store.end_at(key, end_ms)
+    if options & GET:
+        return replies.bulk(before)
+    return replies.NIL if refused else replies.OK
+
+
+# ------------------------------------------------------------------------------------------------------------ cleaning
+
+
+def sweep(call: Call) -> bytes:
+    """Do nothing. Like every write, the command has removed those of its keys that have ended."""
+    return replies.OK

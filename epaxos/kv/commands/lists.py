@@ -1,0 +1,276 @@
+"""Operations on lists."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call, Misfit, wrong_arity
+from epaxos.kv.keyspace.numbers import I64_MIN, parse_i64
+from epaxos.kv.keyspace.store import List, refuse
+
+LEFT: Final = b"left"
+RIGHT: Final = b"right"
+BEFORE: Final = b"before"
+AFTER: Final = b"after"
+
+_NO_RANK: Final = (
+    b"RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
+    b"or use negative to start from the end of the list"
+)
+
+
+def lpush(call: Call) -> bytes:
+    """LPUSH: the new length."""
+    found = call.store.need(call.key, List)
+    found.extendleft(call.words)
+    return _grown(call, found)
+
+
+def rpush(call: Call) -> bytes:
+    """RPUSH: the new length."""
+    found = call.store.need(call.key, List)
+    found.extend(call.words)
+    return _grown(call, found)
+
+
+def lpushx(call: Call) -> bytes:
+    """LPUSHX: only to a list that exists."""
+    return lpush(call) if call.value(List) else replies.integer(0)
+
+
+def rpushx(call: Call) -> bytes:
+    """RPUSHX: only to a list that exists."""
+    return rpush(call) if call.value(List) else replies.integer(0)
+
+
+def _grown(call: Call, found: List) -> bytes:
+    call.store.touch(call.key)
+    return replies.integer(len(found))
+
+
+def lpop(call: Call) -> bytes:
+    """LPOP."""
+    return _pop(call, "lpop")
+
+
+def rpop(call: Call) -> bytes:
+    """RPOP."""
+    return _pop(call, "rpop")
+
+
+def _pop(call: Call, name: str) -> bytes:
+    if len(call.words) > 1:
+        raise wrong_arity(name)
+    outside = b"value is out of range, must be positive"
+    count = call.integer(0, outside) if call.words else 1
+    if count < 0:
+        raise refuse(outside)
+    found = call.change(List)
+    if not found:
+        return replies.NIL_ARRAY if call.words else replies.NIL
+    gone = _take(found, left=name == "lpop", count=count)
+    if gone:
+        call.store.shrunk(call.key, found)
+    return replies.array(map(replies.bulk, gone)) if call.words else replies.bulk(gone[0])
+
+
+def llen(call: Call) -> bytes:
+    """LLEN."""
+    return replies.integer(len(call.value(List)))
+
+
+def lrange(call: Call) -> bytes:
+    """LRANGE."""
+    first, last = call.integer(0), call.integer(1)
+    found = call.value(List)
+    first, end = _bounds(first, last, len(found))
+    return replies.array(map(replies.bulk, islice(found, first, end)))
+
+
+def lindex(call: Call) -> bytes:
+    """LINDEX."""
+    found = call.value(List)
+    if not found:
+        return replies.NIL
+    at = call.integer(0)
+    return replies.bulk(found[at] if -len(found) <= at < len(found) else None)
+
+
+def lpos(call: Call) -> bytes:
+    """LPOS: the places of a value. Those found from the right are counted from the left, too."""
+    options = _lpos_options(call.words[1:])
+    rank, count = options.get(b"rank", 1), options.get(b"count")
+    most = 1 if count is None else count  # 0: all
+    found = call.value(List)
+    places: list[int] = []
+    skipped = 0 if rank == I64_MIN else abs(rank) - 1  # Redis cannot negate that one
+    for at, element in enumerate(islice(found if rank > 0 else reversed(found), options.get(b"maxlen") or None)):
+        if element != call.words[0]:
+            continue
+        if skipped:
+            skipped -= 1
+            continue
+        places.append(at if rank > 0 else len(found) - 1 - at)
+        if len(places) == most:
+            break
+    if count is not None:
+        return replies.array(map(replies.integer, places))
+    return replies.integer(places[0]) if places else replies.NIL
+
+
+def _lpos_options(words: list[bytes]) -> dict[bytes, int]:
+    """Return the options of LPOS. Raises Refusal."""
+    found: dict[bytes, int] = {}
+    for at in range(0, len(words), 2):
+        option = words[at].lower()
+        if option not in (b"rank", b"count", b"maxlen") or at + 1 == len(words):
+            raise refuse(SYNTAX_ERROR)
+        value = parse_i64(words[at + 1])
+        if option != b"rank" and (value is None or value < 0):
+            raise refuse(b"%b can't be negative" % option.upper())
+        if value is None:
+            raise refuse(NOT_AN_INTEGER)
+        if not value and option == b"rank":
+            raise refuse(_NO_RANK)
+        found[option] = value
+    return found
+
+
+def lset(call: Call) -> bytes:
+    """LSET."""
+    found = call.change(List)
+    if not found:
+        raise refuse(b"no such key")
+    at = call.integer(0)
+    if not -len(found) <= at < len(found):
+        raise refuse(b"index out of range")
+    found[at] = call.words[1]
+    call.store.touch(call.key)
+    return replies.OK
+
+
+def ltrim(call: Call) -> bytes:
+    """LTRIM."""
+    first, last = call.integer(0), call.integer(1)
+    found = call.change(List)
+    if not found:
+        return replies.OK
+    first, end = _bounds(first, last, len(found))
+    kept = list(islice(found, first, end))
+    found.clear()
+    found.extend(kept)
+    call.store.shrunk(call.key, found)
+    return replies.OK
+
+
+def lrem(call: Call) -> bytes:
+    """LREM: how many elements went. A negative count begins at the right."""
+    count = call.integer(0)
+    found, left = call.change(List), abs(count)
+    kept: list[bytes] = []
+    for element in reversed(found) if count < 0 else found:
+        if element != call.words[1] or (count and not left):
+            kept.append(element)
+        else:
+            left -= 1
+    gone = len(found) - len(kept)
+    if gone:
+        found.clear()
+        found.extend(reversed(kept) if count < 0 else kept)
+        call.store.shrunk(call.key, found)
+    return replies.integer(gone)
+
+
+def linsert(call: Call) -> bytes:
+    """LINSERT: the new length, -1 without the other element, or 0 without a list."""
+    place, pivot, element = call.words
+    if place not in (BEFORE, AFTER):
+        raise Misfit
+    found = call.change(List)
+    if not found:
+        return replies.integer(0)
+    if pivot not in found:
+        return replies.integer(-1)
+    found.insert(found.index(pivot) + (place == AFTER), element)
+    return _grown(call, found)
+
+
+def lmove(call: Call) -> bytes:
+    """LMOVE, RPOPLPUSH: the element."""
+    source, target = call.keys
+    where_from, where_to = map(_is_left, call.words)
+    found = call.store.change(source, List)
+    if not found:
+        return replies.NIL
+    call.store.get(target, List)
+    element = found.popleft() if where_from else found.pop()
+    into = call.store.need(target, List)
+    if where_to:
+        into.appendleft(element)
+    else:
+        into.append(element)
+    if source != target:
+        call.store.shrunk(source, found)
+    call.store.touch(target)
+    return replies.bulk(element)
+
+
+def lmove_again(call: Call) -> bytes:
+    """LMOVE for a client that waits: a value of another type at the source is no element."""
+    return lmove(call) if isinstance(call.store.values.get(call.key), List) else replies.NIL
+
+
+def lmpop(call: Call) -> bytes:
+    """LMPOP: the first key that has a list, and the elements that were taken out there."""
+    key, gone = _pop_first(call, call.positive(1))
+    return replies.array((replies.bulk(key), replies.array(map(replies.bulk, gone)))) if gone else replies.NIL_ARRAY
+
+
+def lmpop_again(call: Call) -> bytes:
+    """LMPOP for a client that waits: it passes over values of other types."""
+    return lmpop(call.only(List))
+
+
+def blpop(call: Call) -> bytes:
+    """BLPOP, BRPOP: the first key that has a list, and the element that was taken out there."""
+    key, gone = _pop_first(call, 1)
+    return replies.array(map(replies.bulk, (key, *gone))) if gone else replies.NIL_ARRAY
+
+
+def blpop_again(call: Call) -> bytes:
+    """BLPOP, BRPOP for a client that waits: it passes over values of other types."""
+    return blpop(call.only(List))
+
+
+def _pop_first(call: Call, count: int) -> tuple[bytes, list[bytes]]:
+    """Take elements out of the first of the keys that has any, at the side that the first word says."""
+    left = _is_left(call.words[0])
+    for key in call.keys:
+        found = call.store.change(key, List)
+        if found:
+            gone = _take(found, left=left, count=count)
+            call.store.shrunk(key, found)
+            return key, gone
+    return b"", []
+
+
+def _take(found: List, *, left: bool, count: int) -> list[bytes]:
+    """Take so many elements out at an end, or all."""
+    take = found.popleft if left else found.pop
+    return [take() for _ in range(min(count, len(found)))]
+
+
+def _is_left(side: bytes) -> bool:
+    """True for the left end. Raises Misfit if it is none."""
+    if side not in (LEFT, RIGHT):
+        raise Misfit
+    return side == LEFT
+
+
+def _bounds(first: int, last: int, length: int) -> tuple[int, int]:
+    """Return the bounds of a slice. Both ends are included, and negative ones count from the right."""
+    first = max(first + length, 0) if first < 0 else min(first, length)
+    last = last + length if last < 0 else min(last, length - 1)
+    return first, max(last + 1, first)

@@ -1,0 +1,85 @@
+"""EXEC, WATCH and UNWATCH: several commands as one, if no watched key has changed.
+
+EXEC is one command with many entries, so it has one footprint and one place in the order. The first entry's payload
+says how the others belong together. One entry for every watched key follows, then the entries of every queued command.
+The first entry has the key of the second, so it adds nothing to what the command touches.
+
+A transaction that writes a key writes all of its keys. It removes those that have ended, which a read must not do.
+
+A connection that watches a key leaves a mark on it under a name of its own (16 random bytes). Every change of the key
+removes all its marks. EXEC runs its commands if it finds its marks on every key that it watches, and removes them in
+any case. So it notices every command in between, from any site, and a value that was changed and changed back.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from epaxos.command import READ, WHOLE, Command, Entry, writing
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import Call, unreadable
+from epaxos.kv.keyspace.store import Store
+
+WATCHER_BYTES: Final = 16
+"""The length of the name of a watching connection."""
+
+_COUNT: Final = struct.Struct("<I")
+Run = Callable[[Command], bytes]
+
+
+def exec_command(
+    op: int, watch_op: int, watcher: bytes, watched: Sequence[bytes], queued: Sequence[Command]
+) -> Command:
+    """Return the command that runs all of `queued` if `watcher` still watches all of `watched`. One of them is not
+    empty."""
+    entries = [Entry(watch_op, 0, key, b"") for key in watched]
+    for command in queued:
+        entries += command
+    if not all(entry.flags & READ for entry in entries):
+        entries = list(writing(tuple(entries)))
+    payload = watcher + b"".join(_COUNT.pack(count) for count in (len(watched), *map(len, queued)))
+    first = entries[0]
+    return (Entry(op, READ | first.flags & WHOLE, first.key, payload), *entries)
+
+
+def execute(store: Store, command: Command, run: Run, refused: Sequence[int]) -> bytes:
+    """EXEC: return the replies of its commands, each run by `run`, or a null reply if a watched key has changed.
+
+    An operation in `refused` may not stand inside another. Raises MachineError for a command of another form.
+    """
+    payload = command[0].payload
+    if len(payload) < WATCHER_BYTES + _COUNT.size or (len(payload) - WATCHER_BYTES) % _COUNT.size:
+        raise unreadable(command[0])
+    counts = [int(count) for (count,) in _COUNT.iter_unpack(payload[WATCHER_BYTES:])]
+    if sum(counts) != len(command) - 1 or not all(counts[1:]) or any(each.op in refused for each in command[1:]):
+        raise unreadable(command[0])
+    watched, rest = command[1 : 1 + counts[0]], command[1 + counts[0] :]
+    kept = [store.unmark(key, payload[:WATCHER_BYTES]) for key in dict.fromkeys(entry.key for entry in watched)]
+    if not all(kept):
+        return replies.NIL_ARRAY
+    answers, at = [], 0
+    for count in counts[1:]:
+        answers.append(run(rest[at : at + count]))
+        at += count
+    return replies.array(answers)
+
+
+def watch(call: Call) -> bytes:
+    """WATCH: leave marks."""
+    for key in call.keys:
+        call.store.mark(key, call.words[0])
+    return replies.OK
+
+
+def unwatch(call: Call) -> bytes:
+    """UNWATCH: take them away."""
+    for key in call.keys:
+        call.store.unmark(key, call.words[0])
+    return replies.OK
+
+
+def say(call: Call) -> bytes:
+    """Return the reply that the command itself contains, for a queued command that needs no state."""
+    return call.words[0]

@@ -1,0 +1,92 @@
+"""Unions, intersections and differences of sets. All replicas list the members in one order.
+
+A command that stores its result writes all of its keys, also those that it only reads: it could not be taken back if it
+found that one of them has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.keyspace.store import Set, refuse
+
+
+def sinter(call: Call) -> bytes:
+    """SINTER."""
+    return _answer(call, _intersection(_sets(call, call.keys)))
+
+
+def sunion(call: Call) -> bytes:
+    """SUNION."""
+    return _answer(call, _union(_sets(call, call.keys)))
+
+
+def sdiff(call: Call) -> bytes:
+    """SDIFF."""
+    return _answer(call, _difference(_sets(call, call.keys)))
+
+
+def sinterstore(call: Call) -> bytes:
+    """SINTERSTORE: the number of members. The first key is the target."""
+    return call.keep(Set(dict.fromkeys(_intersection(_sets(call, call.keys[1:])))))
+
+
+def sunionstore(call: Call) -> bytes:
+    """SUNIONSTORE, as `sinterstore`."""
+    return call.keep(Set(dict.fromkeys(_union(_sets(call, call.keys[1:])))))
+
+
+def sdiffstore(call: Call) -> bytes:
+    """SDIFFSTORE, as `sinterstore`."""
+    return call.keep(Set(dict.fromkeys(_difference(_sets(call, call.keys[1:])))))
+
+
+def sintercard(call: Call) -> bytes:
+    """SINTERCARD: the number of members, counted up to LIMIT."""
+    limit = parse_limit(call.words)
+    return count_reply(_intersection(_sets(call, call.keys)), limit)
+
+
+def parse_limit(words: list[bytes]) -> int | None:
+    """Return the last LIMIT, or None without one. Raises Refusal."""
+    limit = 0
+    for at in range(0, len(words), 2):
+        if words[at].lower() != b"limit" or at + 1 == len(words):
+            raise refuse(SYNTAX_ERROR)
+        value = parse_i64(words[at + 1])
+        if value is None or value < 0:
+            raise refuse(b"LIMIT can't be negative")
+        limit = value
+    return limit or None
+
+
+def count_reply(found: Iterable[object], limit: int | None) -> bytes:
+    """Return the number of things in `found`, but no more than `limit`."""
+    return replies.integer(sum(1 for _ in islice(found, limit)))
+
+
+def _answer(call: Call, found: Iterable[bytes]) -> bytes:
+    return replies.members(list(found), 3 if call.typed else 2)
+
+
+def _sets(call: Call, keys: list[bytes]) -> list[Set]:
+    """Return the first set and the others, each of which counts once."""
+    return [call.store.get(key, Set) or Set() for key in (keys[0], *dict.fromkeys(keys[1:]))]
+
+
+def _union(sets: list[Set]) -> Iterable[bytes]:
+    return dict.fromkeys(chain.from_iterable(sets))
+
+
+def _intersection(sets: list[Set]) -> Iterator[bytes]:
+    smallest = min(sets, key=len)
+    return (member for member in smallest if all(member in each for each in sets))
+
+
+def _difference(sets: list[Set]) -> Iterator[bytes]:
+    first, *others = sets
+    return (member for member in first if not any(member in each for each in others))

@@ -1,0 +1,239 @@
+"""Operations on the members of a sorted set between two bounds: ranks, scores, or texts if all scores are equal.
+
+All bounds become a `range` of ranks, so LIMIT and REV are slices of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call
+from epaxos.kv.commands.zsets import item_reply, items_reply
+from epaxos.kv.keyspace.numbers import parse_i64, read_double
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import refuse
+
+Find = Callable[[SortedSet], range]
+"""Returns the ranks between two bounds."""
+
+_NOTHING: Final = range(0)
+
+
+# -------------------------------------------------------------------------------------------------------------- bounds
+
+
+def _by_rank(first: bytes, last: bytes, *, reverse: bool = False) -> Find:
+    """Return the finder for two ranks. Both are included, and negative ones count from the end. Raises Refusal."""
+    start, stop = parse_i64(first), parse_i64(last)
+    if start is None or stop is None:
+        raise refuse(NOT_AN_INTEGER)
+
+    def find(found: SortedSet) -> range:
+        ranks = range(len(found))
+        return (ranks[::-1] if reverse else ranks)[start : stop + 1 or None]
+
+    return find
+
+
+def _by_score(low: bytes, high: bytes) -> Find:
+    """Return the finder for two scores. One behind `(` is not included. Raises Refusal."""
+    start, stop = (read_double(word.removeprefix(b"(")) for word in (low, high))
+    if start is None or stop is None:
+        raise refuse(b"min or max is not a float")
+
+    def find(found: SortedSet) -> range:
+        below = found.below(start, equal=low[:1] == b"(")
+        return range(below, found.below(stop, equal=high[:1] != b"("))
+
+    return find
+
+
+def _by_text(low: bytes, high: bytes) -> Find:
+    """Return the finder for two texts behind `[`, or `(` if they are not included. `-` comes before all texts, `+`
+    after them. Raises Refusal."""
+    for word in (low, high):
+        if word not in (b"-", b"+") and word[:1] not in (b"(", b"["):
+            raise refuse(b"min or max not valid string range item")
+
+    def find(found: SortedSet) -> range:
+        return range(_cut(found, low, equal=low[:1] == b"("), _cut(found, high, equal=high[:1] == b"["))
+
+    return find
+
+
+def _cut(found: SortedSet, word: bytes, *, equal: bool) -> int:
+    if word in (b"-", b"+"):
+        return 0 if word == b"-" else len(found)
+    return found.before(word[1:], equal=equal)
+
+
+# -------------------------------------------------------------------------------------------------------------- ranges
+
+
+class _Form(NamedTuple):
+    """What a command says about its range, by its name or by options."""
+
+    by: bytes = b""
+    """`rank`, `byscore` or `bylex`; nothing if an option may say it."""
+    reverse: bool | None = None
+    """None if an option may say it."""
+    scores: bool = False
+    offset: int = 0
+    most: int = -1
+    """The largest number of members, or a negative number for all."""
+
+
+def _options(words: list[bytes], form: _Form, *, store: bool = False) -> _Form:
+    """Return the form with the options in `words`. Raises Refusal."""
+    at = 0
+    while at < len(words):
+        option = words[at].lower()
+        if option == b"withscores" and not store:
+            form = form._replace(scores=True)
+        elif option == b"limit" and at + 2 < len(words):
+            offset, count = parse_i64(words[at + 1]), parse_i64(words[at + 2])
+            if offset is None or count is None:
+                raise refuse(NOT_AN_INTEGER)
+            form = form._replace(offset=offset, most=count)
+            at += 2
+        elif option == b"rev" and form.reverse is None:
+            form = form._replace(reverse=True)
+        elif option in (b"byscore", b"bylex") and not form.by:
+            form = form._replace(by=option)
+        else:
+            raise refuse(SYNTAX_ERROR)
+        at += 1
+    if form.by in (b"", b"rank") and form.most != -1:
+        raise refuse(b"syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+    if form.by == b"bylex" and form.scores:
+        raise refuse(b"syntax error, WITHSCORES not supported in combination with BYLEX")
+    return form
+
+
+def _finder(first: bytes, last: bytes, form: _Form) -> Find:
+    """Return the finder for the range between two words. Raises Refusal."""
+    reverse = bool(form.reverse)
+    if form.by in (b"", b"rank"):
+        return _by_rank(first, last, reverse=reverse)
+    by = _by_score if form.by == b"byscore" else _by_text
+    inner = by(last, first) if reverse else by(first, last)
+
+    def find(found: SortedSet) -> range:
+        if form.offset < 0:
+            return _NOTHING
+        ranks = inner(found)
+        ranks = (ranks[::-1] if reverse else ranks)[form.offset :]
+        return ranks if form.most < 0 else ranks[: form.most]
+
+    return find
+
+
+def _range(call: Call, form: _Form) -> bytes:
+    form = _options(call.words[2:], form)
+    find = _finder(call.words[0], call.words[1], form)
+    found = call.value(SortedSet)
+    return items_reply(call, found.items(find(found)), scores=form.scores)
+
+
+def zrange(call: Call) -> bytes:
+    """ZRANGE."""
+    return _range(call, _Form())
+
+
+def zrevrange(call: Call) -> bytes:
+    """ZREVRANGE."""
+    return _range(call, _Form(b"rank", reverse=True))
+
+
+def zrangebyscore(call: Call) -> bytes:
+    """ZRANGEBYSCORE."""
+    return _range(call, _Form(b"byscore", reverse=False))
+
+
+def zrevrangebyscore(call: Call) -> bytes:
+    """ZREVRANGEBYSCORE."""
+    return _range(call, _Form(b"byscore", reverse=True))
+
+
+def zrangebylex(call: Call) -> bytes:
+    """ZRANGEBYLEX."""
+    return _range(call, _Form(b"bylex", reverse=False))
+
+
+def zrevrangebylex(call: Call) -> bytes:
+    """ZREVRANGEBYLEX."""
+    return _range(call, _Form(b"bylex", reverse=True))
+
+
+def zrangestore(call: Call) -> bytes:
+    """ZRANGESTORE: the number of members. The first key is the target."""
+    find = _finder(call.words[0], call.words[1], _options(call.words[2:], _Form(), store=True))
+    found = call.store.get(call.keys[1], SortedSet) or SortedSet()
+    return call.keep(SortedSet((member, score) for score, member in found.items(find(found))))
+
+
+def zcount(call: Call) -> bytes:
+    """ZCOUNT."""
+    return replies.integer(len(_by_score(*call.words)(call.value(SortedSet))))
+
+
+def zlexcount(call: Call) -> bytes:
+    """ZLEXCOUNT."""
+    return replies.integer(len(_by_text(*call.words)(call.value(SortedSet))))
+
+
+# ------------------------------------------------------------------------------------------------------------- removal
+
+
+def _remove(call: Call, find: Find) -> bytes:
+    """Return how many members went."""
+    found = call.change(SortedSet)
+    gone = found.take(find(found))
+    if gone:
+        call.store.shrunk(call.key, found)
+    return replies.integer(len(gone))
+
+
+def zremrangebyrank(call: Call) -> bytes:
+    """ZREMRANGEBYRANK."""
+    return _remove(call, _by_rank(*call.words))
+
+
+def zremrangebyscore(call: Call) -> bytes:
+    """ZREMRANGEBYSCORE."""
+    return _remove(call, _by_score(*call.words))
+
+
+def zremrangebylex(call: Call) -> bytes:
+    """ZREMRANGEBYLEX."""
+    return _remove(call, _by_text(*call.words))
+
+
+def zpopmin(call: Call) -> bytes:
+    """ZPOPMIN."""
+    return _pop(call, highest=False)
+
+
+def zpopmax(call: Call) -> bytes:
+    """ZPOPMAX."""
+    return _pop(call, highest=True)
+
+
+def _pop(call: Call, *, highest: bool) -> bytes:
+    """Return the members that went, with their scores."""
+    if len(call.words) > 1:
+        raise refuse(SYNTAX_ERROR)
+    outside = b"value is out of range, must be positive"
+    count = call.integer(0, outside) if call.words else 1
+    if count < 0:
+        raise refuse(outside)
+    found = call.change(SortedSet)
+    ranks = range(len(found))
+    gone = found.take((ranks[::-1] if highest else ranks)[:count])
+    if gone:
+        call.store.shrunk(call.key, found)
+    if gone and not call.words:
+        return item_reply(call, gone[0])
+    return items_reply(call, gone, scores=True)

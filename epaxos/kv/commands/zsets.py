@@ -1,0 +1,182 @@
+"""Operations on the members of a sorted set. Those on ranges are in `zranges.py`, those on several sets in `unions.py`.
+
+Members are listed in the order of their scores.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+from epaxos.kv import replies
+from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
+from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.keyspace.glob import matcher
+from epaxos.kv.keyspace.numbers import parse_double
+from epaxos.kv.keyspace.sorted_set import Item, SortedSet
+from epaxos.kv.keyspace.store import refuse
+
+NOT_A_FLOAT: Final = b"value is not a valid float"
+_SCANNED_MAX: Final = 1 << 62
+"""The largest score that ZSCAN returns as an integer."""
+_OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
+
+
+# ------------------------------------------------------------------------------------------------------------- replies
+
+
+def score_reply(call: Call, score: float | None) -> bytes:
+    """Return a score."""
+    return replies.NIL if score is None else replies.double(score, 3 if call.typed else 2)
+
+
+def items_reply(call: Call, items: list[Item], *, scores: bool) -> bytes:
+    """Return members, with their scores or without. RESP3 has an array for each pair."""
+    if not scores:
+        return replies.array(replies.bulk(member) for _, member in items)
+    if call.typed:
+        return replies.array(item_reply(call, item) for item in items)
+    return replies.array(word for score, member in items for word in (replies.bulk(member), replies.double(score, 2)))
+
+
+def item_reply(call: Call, item: Item) -> bytes:
+    """Return a member with its score."""
+    return replies.array((replies.bulk(item[1]), score_reply(call, item[0])))
+
+
+# ---------------------------------------------------------------------------------------------------------------- ZADD
+
+
+class _Added(NamedTuple):
+    """What became of one member."""
+
+    score: float | None
+    """Its score now, or None if an option stood against the change."""
+    new: bool = False
+    changed: bool = False
+
+
+def zadd(call: Call) -> bytes:
+    """ZADD: how many members are new, or with CH also changed, or the new score with INCR."""
+    options, pairs = _parse_zadd(call.words)
+    scores = [_double(text) for text in pairs[::2]]
+    found = call.change(SortedSet) if b"xx" in options else call.store.need(call.key, SortedSet)
+    added = [_put(found, options, member, score) for member, score in zip(pairs[1::2], scores, strict=True)]
+    if any(each.new or each.changed for each in added):
+        call.store.touch(call.key)
+    if b"incr" in options:
+        return score_reply(call, added[0].score)
+    return replies.integer(sum(each.new or (each.changed and b"ch" in options) for each in added))
+
+
+def zincrby(call: Call) -> bytes:
+    """ZINCRBY: the new score."""
+    increment = _double(call.words[0])
+    added = _put(call.store.need(call.key, SortedSet), {b"incr"}, call.words[1], increment)
+    if added.new or added.changed:
+        call.store.touch(call.key)
+    return score_reply(call, added.score)
+
+
+def _parse_zadd(words: list[bytes]) -> tuple[set[bytes], list[bytes]]:
+    """Return the options in lower case, and the scores and members behind them. Raises Refusal."""
+    options: set[bytes] = set()
+    at = 0
+    while at < len(words) and words[at].lower() in _OPTIONS:
+        options.add(words[at].lower())
+        at += 1
+    pairs = words[at:]
+    if not pairs or len(pairs) % 2:
+        raise refuse(SYNTAX_ERROR)
+    if options >= {b"nx", b"xx"}:
+        raise refuse(b"XX and NX options at the same time are not compatible")
+    if len(options & {b"nx", b"gt", b"lt"}) > 1:
+        raise refuse(b"GT, LT, and/or NX options at the same time are not compatible")
+    if b"incr" in options and len(pairs) > 2:
+        raise refuse(b"INCR option supports a single increment-element pair")
+    return options, pairs
+
+
+def _double(text: bytes) -> float:
+    value = parse_double(text)
+    if value is None:
+        raise refuse(NOT_A_FLOAT)
+    return value
+
+
+def _put(found: SortedSet, options: set[bytes], member: bytes, score: float) -> _Added:
+    """Add or change a member as the options say. Raises Refusal if its score would not be a number."""
+    before = found.score(member)
+    if before is None:
+        if b"xx" in options:
+            return _Added(None)
+        found.put(member, score)
+        return _Added(score, new=True)
+    if b"nx" in options:
+        return _Added(None)
+    if b"incr" in options:
+        score += before
+        if math.isnan(score):
+            raise refuse(b"resulting score is not a number (NaN)")
+    if (b"gt" in options and score <= before) or (b"lt" in options and score >= before):
+        return _Added(None)
+    if score == before:
+        return _Added(score)
+    found.put(member, score)
+    return _Added(score, changed=True)
+
+
+# --------------------------------------------------------------------------------------------------- members by name
+
+
+def zrem(call: Call) -> bytes:
+    """ZREM: how many members went."""
+    found = call.change(SortedSet)
+    gone = sum(found.remove(member) for member in call.words)
+    if gone:
+        call.store.shrunk(call.key, found)
+    return replies.integer(gone)
+
+
+def zscore(call: Call) -> bytes:
+    """ZSCORE."""
+    return score_reply(call, call.value(SortedSet).score(call.words[0]))
+
+
+def zmscore(call: Call) -> bytes:
+    """ZMSCORE."""
+    found = call.value(SortedSet)
+    return replies.array(score_reply(call, found.score(member)) for member in call.words)
+
+
+def zcard(call: Call) -> bytes:
+    """ZCARD."""
+    return replies.integer(len(call.value(SortedSet)))
+
+
+def zrank(call: Call) -> bytes:
+    """ZRANK."""
+    rank = call.value(SortedSet).rank(call.words[0])
+    return replies.NIL if rank is None else replies.integer(rank)
+
+
+def zrevrank(call: Call) -> bytes:
+    """ZREVRANK."""
+    found = call.value(SortedSet)
+    rank = found.rank(call.words[0])
+    return replies.NIL if rank is None else replies.integer(len(found) - 1 - rank)
+
+
+def zscan(call: Call) -> bytes:
+    """ZSCAN: everything in one page, as Redis does for small sorted sets."""
+    parse_cursor(call.words[0])
+    found = call.store.get(call.key, SortedSet)
+    if found is None:
+        return scan_reply(0, ())
+    matches = matcher(scan_options(call.words[1:], kinds=False).match)
+    return scan_reply(0, [word for score, member in found if matches(member) for word in (member, _scanned(score))])
+
+
+def _scanned(score: float) -> bytes:
+    """Return a score as ZSCAN does: with all digits if it is an integer."""
+    return b"%d" % score if abs(score) <= _SCANNED_MAX and score.is_integer() else b"%.17g" % score

@@ -1,0 +1,1 @@
+"""The data: keys, typed values, expiry times and pub/sub channels."""

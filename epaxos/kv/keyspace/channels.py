@@ -1,0 +1,159 @@
+"""Channels: what clients publish, and the subscribers at this replica.
+
+A channel has a place in the order of commands as a key has, under a name that no ordinary key has. The state keeps
+neither messages nor subscribers. Execution hands each message to the listeners here and forgets it. Other replicas do
+not know them, so no reply and no state may depend on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, Protocol as Interface
+
+from epaxos.kv import replies
+from epaxos.kv.keyspace.glob import matcher
+
+CHANNEL: Final = b"\0channel:"
+"""The key of a channel is this and its name."""
+NOTIFICATION: Final = b"__key"
+"""The beginning of the channels on which replicas publish changes of keys. Patterns need it to get them."""
+SHARD: Final = b"\0shard:"
+"""The same of a shard channel, which no pattern matches."""
+
+
+Executed = Callable[[int], None]
+"""Called with the number of subscriptions that a message has reached. It is 0 for a SUBSCRIBE."""
+
+
+class Message:
+    """A message as subscribers get it. It is encoded once, however many they are."""
+
+    __slots__ = ("_encoded", "words")
+
+    def __init__(self, *words: bytes) -> None:
+        self.words = words
+        self._encoded: dict[int, bytes] = {}
+
+    def encoded(self, dialect: int) -> bytes:
+        """Return the bytes for clients that speak this version of the protocol."""
+        data = self._encoded.get(dialect)
+        if data is None:
+            data = self._encoded[dialect] = replies.push(map(replies.bulk, self.words), dialect)
+        return data
+
+
+class Listener(Interface):
+    """One subscription of one client."""
+
+    def hear(self, message: Message) -> None:
+        """Take a message, in the middle of a batch. Raises nothing."""
+
+
+class Channels:
+    """Who listens to which channels and patterns."""
+
+    def __init__(self) -> None:
+        self._listeners: dict[bytes, dict[Listener, None]] = {}
+        """Key of a channel -> its listeners, in the order in which they began."""
+        self._patterns: dict[bytes, tuple[Callable[[bytes], bool], dict[Listener, None]]] = {}
+        self._expected: dict[bytes, Executed] = {}
+        self.followed: dict[bytes, None] = {}
+        """The channels and patterns with listeners to changes of keys. It stays the same object."""
+
+    # -- for the clients of this replica
+
+    def expect(self, token: bytes, executed: Executed) -> None:
+        """Call `executed` when the command with this token executes. It may call `listen`."""
+        self._expected[token] = executed
+
+    def forget(self, token: bytes) -> None:
+        """Undo `expect`."""
+        self._expected.pop(token, None)
+
+    def listen(self, key: bytes, listener: Listener) -> None:
+        """Let `listener` hear what is published on the channel with this key from now on."""
+        self._listeners.setdefault(key, {})[listener] = None
+        if key.startswith(CHANNEL + NOTIFICATION):
+            self.followed[key] = None
+
+    def leave(self, key: bytes, listener: Listener) -> None:
+        """Undo `listen`."""
+        listeners = self._listeners.get(key, {})
+        listeners.pop(listener, None)
+        if not listeners:
+            self._listeners.pop(key, None)
+            self.followed.pop(key, None)
+
+    def listen_to_pattern(self, pattern: bytes, listener: Listener) -> None:
+        """Let `listener` hear what is published on every channel whose name matches `pattern`."""
+        if pattern not in self._patterns:
+            self._patterns[pattern] = (matcher(pattern), {})
+        self._patterns[pattern][1][listener] = None
+        if pattern.startswith(NOTIFICATION):
+            self.followed[pattern] = None
+
+    def leave_pattern(self, pattern: bytes, listener: Listener) -> None:
+        """Undo `listen_to_pattern`."""
+        if pattern in self._patterns:
+            listeners = self._patterns[pattern][1]
+            listeners.pop(listener, None)
+            if not listeners:
+                del self._patterns[pattern]
+                self.followed.pop(pattern, None)
+
+    def names(self, prefix: bytes) -> list[bytes]:
+        """Return the channels that have listeners, of the kind with this prefix."""
+        return [key[len(prefix) :] for key in self._listeners if key.startswith(prefix)]
+
+    def count(self, key: bytes) -> int:
+        """Return the number of listeners of the channel with this key, without those to patterns."""
+        return len(self._listeners.get(key, ()))
+
+    def count_patterns(self) -> int:
+        """Return the number of different patterns that have listeners."""
+        return len(self._patterns)
+
+    # -- for the machine
+
+    def executed(self, token: bytes, reached: int = 0) -> None:
+        """Take note that the command with this token executes."""
+        executed = self._expected.pop(token, None)
+        if executed is not None:
+            executed(reached)
+
+    def publish(self, key: bytes, text: bytes, token: bytes = b"") -> None:
+        """Hand a message to the listeners of the channel with this key, then to those of matching patterns."""
+        self.executed(token, self._hand_out(key, text))
+
+    def notify(self, name: bytes, text: bytes) -> None:
+        """Hand a message about a key to those who listen to such."""
+        self._hand_out(CHANNEL + name, text, NOTIFICATION)
+
+    def _hand_out(self, key: bytes, text: bytes, beginning: bytes = b"") -> int:
+        """Return how many subscriptions a message has reached. Patterns get it if they have this beginning."""
+        reached = 0
+        listeners = self._listeners.get(key)
+        if listeners:
+            reached += len(listeners)
+            if key.startswith(SHARD):
+                message = Message(b"smessage", key[len(SHARD) :], text)
+            else:
+                message = Message(b"message", key[len(CHANNEL) :], text)
+            for listener in tuple(listeners):
+                listener.hear(message)
+        for pattern, matching in tuple(self._matching(key)):
+            if not pattern.startswith(beginning):
+                continue
+            message = Message(b"pmessage", pattern, key[len(CHANNEL) :], text)
+            reached += len(matching)
+            for listener in tuple(matching):
+                listener.hear(message)
+        return reached
+
+    def _matching(self, key: bytes) -> Iterator[tuple[bytes, dict[Listener, None]]]:
+        """Yield the patterns that match a channel, with their listeners."""
+        if self._patterns and key.startswith(CHANNEL):
+            name = key[len(CHANNEL) :]
+            for pattern, (matches, listeners) in self._patterns.items():
+                if matches(name):
+                    yield pattern, listeners

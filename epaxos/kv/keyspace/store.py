@@ -1,0 +1,352 @@
+"""The keyspace of the key-value machine: typed values under keys, the ends of keys, the marks of watching connections,
+an order for SCAN.
+
+A string is `bytes`. Sorted sets and streams have an order of their own. The other types keep their content in the order
+of its arrival, which conflicting commands agree on. Nothing here iterates in an order of hashes. An empty hash, set,
+list or sorted set does not exist: its key goes with its last member. An empty stream does.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Final, TypeVar
+from weakref import ref
+
+from epaxos.kv import replies
+from epaxos.kv.keyspace import events
+from epaxos.kv.keyspace.channels import Channels
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.ends import Ends
+from epaxos.kv.keyspace.news import News
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.stream import Stream
+from epaxos.kv.keyspace.table import PyTable
+
+
+class Hash(dict[bytes, bytes]):
+    """field -> value, in the order of the fields' arrival."""
+
+    __slots__ = ("moment",)
+    moment: int
+    """The number of the last moment when a command made this. It is set by `Store.need` and `Store.change`."""
+
+
+class Set(dict[bytes, None]):
+    """The members, in the order of their arrival."""
+
+    __slots__ = ("moment",)
+    moment: int
+
+
+class List(deque[bytes]):
+    """The elements, from left to right."""
+
+    __slots__ = ("moment",)
+    moment: int
+
+
+Container = Hash | Set | List | SortedSet | Stream
+Value = bytes | Container
+T = TypeVar("T", bytes, Hash, Set, List, SortedSet, Stream)
+C = TypeVar("C", Hash, Set, List, SortedSet, Stream)
+
+NAMES: Final[dict[type[Value], bytes]] = {
+    bytes: b"string",
+    Hash: b"hash",
+    Set: b"set",
+    List: b"list",
+    SortedSet: b"zset",
+    Stream: b"stream",
+}
+"""The answers of TYPE."""
+
+MAX_VALUE_BYTES: Final = 1 << 25
+"""The longest string that a command creates. Not a setting: every replica must refuse the same commands."""
+
+MAX_MARKS: Final = 1024
+"""The most connections that watch a key. One more replaces the oldest, whose EXEC will be refused."""
+
+Mark = dict[bytes, None]
+"""The connections that watch a key, in the order in which they began."""
+
+
+class Script(bytes):
+    """The source of a script."""
+
+    __slots__ = ()
+
+
+class Refusal(Exception):
+    """The command is wrong, and `reply` says why. Raised before anything was changed."""
+
+    def __init__(self, reply: bytes) -> None:
+        super().__init__(reply)
+        self.reply = reply
+
+
+def refuse(why: bytes) -> Refusal:
+    """Return the refusal with this error. The code ERR is added."""
+    return Refusal(replies.error(b"ERR " + why))
+
+
+WRONG_TYPE: Final = replies.error(b"WRONGTYPE Operation against a key holding the wrong kind of value")
+
+
+class Moment:
+    """The keys, marks, ends and scripts of one moment, each to be walked once while commands go on."""
+
+    def __init__(
+        self,
+        count: int,
+        values: Iterable[tuple[bytes, Value]],
+        marks: Iterable[tuple[bytes, Mark]],
+        ends: Iterable[tuple[bytes, int]],
+        scripts: Iterable[tuple[bytes, Script]],
+    ) -> None:
+        self.count = count
+        """The number of values, marked keys, ends and scripts."""
+        self.values = values
+        self.marks = marks
+        self.ends = ends
+        self.scripts = scripts
+
+
+class Store:
+    """The keys. Every change goes through `put`, `drop` or `touch`, which tell the connections that watch or wait."""
+
+    def __init__(self, values: PyTable[Value] | None = None, ends: Ends | None = None) -> None:
+        """Both are empty, and of the same twin."""
+        self.values = PyTable[Value]() if values is None else values
+        self.marks = PyTable[Mark]()
+        """The watching connections of each key. A change of the key removes them."""
+        self.ends = Ends() if ends is None else ends
+        """The end of each key that has one, in milliseconds since 1970."""
+        self.ended = 0
+        """The number of ended keys that were removed in this life."""
+        self.now_ms = 0
+        """The time of the batch that is executed. Nothing has ended at 0, the time of a batch that has none."""
+        self.deletions = 0
+        """The number of deletions in this life."""
+        self.channels = Channels()
+        self.doing: int = Op.SWEEP
+        """The operation that is executed."""
+        self.scripts = PyTable[Script]()
+        """The scripts that clients have loaded, by the hexadecimal SHA1 of their source."""
+        self.news = News(self.values.get)
+        self._order = _Order(0)
+        self._moments = 0
+        """The number of the last moment that was frozen."""
+        self._moment: Callable[[], Moment | None] = lambda: None
+        """That moment, while somebody holds it."""
+
+    def freeze(self) -> Moment:
+        """Return the present state. It ends the moment before, which can be read no further."""
+        count = len(self.values) + len(self.marks) + len(self.ends) + len(self.scripts)
+        parts = self.values.freeze(), self.marks.freeze(), self.ends.freeze(), self.scripts.freeze()
+        moment = Moment(count, *parts)
+        self._moment = ref(moment)
+        self._moments += 1
+        return moment
+
+    def get(self, key: bytes, kind: type[T]) -> T | None:
+        """Return the value of `key` to look at, or None. Raises Refusal if it is of another type."""
+        value = self.values.get(key)
+        if value is None or isinstance(value, kind):
+            return value
+        raise Refusal(WRONG_TYPE)
+
+    def change(self, key: bytes, kind: type[C]) -> C | None:
+        """As `get`, for a caller that changes the value and then calls `touch` or `shrunk`.
+
+        The first change after a moment is made to a copy, if somebody still holds the moment.
+        """
+        value = self.get(key, kind)
+        if value is None or getattr(value, "moment", 0) == self._moments or self._moment() is None:
+            return value
+        return self._own(key, kind(value))
+
+    def need(self, key: bytes, kind: type[C]) -> C:
+        """As `change`, but store and return an empty value if there is none."""
+        value = self.change(key, kind)
+        return self._own(key, kind()) if value is None else value
+
+    def _own(self, key: bytes, value: C) -> C:
+        value.moment = self._moments
+        self.values[key] = value
+        return value
+
+    def put(self, key: bytes, value: Value) -> None:
+        """Set the value of `key`, whatever it was. The key ends when it did."""
+        self.values[key] = value
+        self.touch(key)
+
+    def put_new(self, key: bytes, value: Value) -> None:
+        """Set the value of `key`, which has no end then."""
+        if self.ends:
+            self.ends.pop(key, None)
+        self.put(key, value)
+
+    def drop(self, key: bytes) -> bool:
+        """Remove `key`. Return False if it did not exist."""
+        if self.values.pop(key, None) is None:
+            return False
+        if self.ends:
+            self.ends.pop(key, None)
+        self.deletions += 1
+        self.touch(key)
+        return True
+
+    def touch(self, key: bytes) -> None:
+        """Take note that the value of `key` was changed, or must count as changed."""
+        if self.marks:
+            self.marks.pop(key, None)
+        if self.news.waiting:
+            self.news.tell(key)
+        if self.channels.followed:
+            events.tell(self.channels, key, self.doing, exists=key in self.values)
+
+    def shrunk(self, key: bytes, value: Container) -> None:
+        """Take note that `value` lost an element. An empty one is removed."""
+        if value:
+            self.touch(key)
+        else:
+            self.drop(key)
+
+    def clear(self) -> None:
+        """Remove everything."""
+        watched = [key for key in (self.values if self.channels.followed else self.marks) if key in self.values]
+        self.deletions += len(self.values)
+        self.values.clear()
+        self.ends.clear()
+        for key in watched:
+            self.touch(key)
+
+    def replace(
+        self,
+        values: dict[bytes, Value],
+        marks: dict[bytes, Mark],
+        ends: dict[bytes, int],
+        scripts: dict[bytes, Script],
+    ) -> None:
+        """Replace all values, marks, ends and scripts."""
+        self.values.clear()
+        self.values.update(values)
+        self.marks.clear()
+        self.marks.update(marks)
+        self.ends.clear()
+        self.ends.update(ends)
+        self.scripts.clear()
+        self.scripts.update(scripts)
+        self._order = _Order(self.deletions)
+
+    def renew(self, key: bytes, value: Container) -> None:
+        """Let later commands change a copy of `value`, which is the value of `key`."""
+        self._own(key, type(value)(value))  # type: ignore[arg-type, type-var]  # each type copies itself
+
+    def restore(self, key: bytes, value: Value | None, end_ms: int | None, marks: Mark | None) -> None:
+        """Give `key` back what it had before a change that is undone."""
+        if value is None:
+            self.drop(key)
+        else:
+            self.put_new(key, value)
+            if end_ms is not None:
+                self.ends[key] = end_ms
+        if marks is not None:
+            self.marks[key] = marks
+
+    # -- the ends of keys
+
+    def end_at(self, key: bytes, end_ms: int) -> None:
+        """Let `key`, which exists, end at this time. It is removed if that has passed."""
+        if end_ms < self.now_ms:
+            self.drop(key)
+        else:
+            self.ends[key] = end_ms
+            self.touch(key)
+
+    def keep(self, key: bytes) -> bool:
+        """Take the end of `key` away. Return False if it had none."""
+        if self.ends.pop(key, None) is None:
+            return False
+        self.touch(key)
+        return True
+
+    def has_ended(self, key: bytes) -> bool:
+        """True if the end of `key` has passed, and no write has removed it yet."""
+        return self.ends.get(key, self.now_ms) < self.now_ms
+
+    # -- watching
+
+    def mark(self, key: bytes, who: bytes) -> None:
+        """Let connection `who` watch `key`."""
+        marks = {**self.marks.get(key, {}), who: None}  # a new one, since a moment may have the old one
+        if len(marks) > MAX_MARKS:
+            del marks[next(iter(marks))]
+        self.marks[key] = marks
+
+    def unmark(self, key: bytes, who: bytes) -> bool:
+        """Let connection `who` stop watching `key`. Return False if the key was changed since it began."""
+        marks = self.marks.get(key, {})
+        if who not in marks:
+            return False
+        if len(marks) == 1:
+            del self.marks[key]
+        else:
+            self.marks[key] = {each: None for each in marks if each != who}
+        return True
+
+    # -- all keys in an order
+
+    def page(self, first: int, count: int) -> tuple[list[bytes], int]:
+        """Return about `count` keys from place `first` on, in order, and the place of the next page, or 0
+        at the end."""
+        return self._order.page(self.values, self.deletions, first, count)
+
+
+class _Order:
+    """The keys by place: a hash of 64 bits, so a cursor is a number, and no key has to be remembered.
+
+    The order is a function of the keys alone. What is kept here saves sorting them for every page. Removed keys are
+    skipped, and new keys stand at the end of the dictionary.
+    """
+
+    def __init__(self, deletions: int) -> None:
+        self._sorted: list[tuple[int, bytes]] = []
+        self._keys = 0
+        self._deletions = deletions
+
+    def page(self, values: dict[bytes, Value], deletions: int, first: int, count: int) -> tuple[list[bytes], int]:
+        """See `Store.page`."""
+        self._follow(values, deletions)
+        keys: list[bytes] = []
+        last = -1
+        for at in range(bisect_left(self._sorted, (first, b"")), len(self._sorted)):
+            place, key = self._sorted[at]
+            if len(keys) >= count and place != last:
+                return keys, place
+            if key in values:
+                keys.append(key)
+                last = place
+        return keys, 0
+
+    def _follow(self, values: dict[bytes, Value], deletions: int) -> None:
+        deleted = deletions - self._deletions
+        created = len(values) - self._keys + deleted
+        if created + deleted > len(self._sorted) // 8 or len(self._sorted) > 2 * len(values):
+            self._sorted = sorted((_place(key), key) for key in values)
+        else:
+            for key in islice(reversed(values), created):
+                entry = (_place(key), key)
+                at = bisect_left(self._sorted, entry)
+                if at == len(self._sorted) or self._sorted[at] != entry:
+                    insort(self._sorted, entry)
+        self._keys, self._deletions = len(values), deletions
+
+
+def _place(key: bytes) -> int:
+    """Return the place of a key, from 1. A cursor of 0 means the beginning and the end."""
+    return int.from_bytes(hashlib.blake2b(key, digest_size=8).digest(), "big") or 1

@@ -1,0 +1,139 @@
+"""Encoders of commands whose entries do not follow from their shape."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import Final, NamedTuple
+
+from epaxos.command import READ, Command, Entry
+from epaxos.kv import replies
+from epaxos.kv.commands import lifetimes, operations
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.channels import CHANNEL, SHARD
+from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
+from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, parse_i64
+from epaxos.kv.parse.items import Refused
+
+NOT_AN_INTEGER: Final = replies.error(b"ERR " + operations.NOT_AN_INTEGER)
+SYNTAX_ERROR: Final = replies.error(b"ERR " + operations.SYNTAX_ERROR)
+_NO_SUCH_DECREMENT: Final = replies.error(b"ERR decrement would overflow")
+
+_SET_FLAGS: Final = {b"nx": SET_NX, b"xx": SET_XX, b"get": SET_GET}
+_ENDING_FLAGS: Final = {SET_NX: lifetimes.NX, SET_XX: lifetimes.XX, SET_GET: lifetimes.GET}
+"""The same options where the key gets an end."""
+
+
+def set_(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode SET with options. One that says when the key ends makes it another operation."""
+    found = _end_options(args[3:], b"keepttl", _SET_FLAGS)
+    if found is None or found.others >= {b"nx", b"xx"}:
+        return Refused(SYNTAX_ERROR)
+    options = sum(_SET_FLAGS[option] for option in found.others)
+    if found.clock is None:
+        return (Entry(op, flags | options, args[1], args[2]),)
+    ending = sum(bit for option, bit in _ENDING_FLAGS.items() if options & option)
+    if found.clock == b"keepttl":
+        return _ending(args[1], args[2], lifetimes.SET_FORM.pack(ending, lifetimes.KEEP, 0))
+    return _set_until(b"set", args[1], args[2], found.clock, found.number, ending)
+
+
+def setex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode SETEX."""
+    return _set_until(b"setex", args[1], args[3], b"ex", args[2], 0)
+
+
+def psetex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode PSETEX."""
+    return _set_until(b"psetex", args[1], args[3], b"px", args[2], 0)
+
+
+def getex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode GETEX, which is GET without an option."""
+    found = _end_options(args[2:], b"persist", ())
+    if found is None:
+        return Refused(SYNTAX_ERROR)
+    if found.clock is None:
+        return (Entry(Op.GET, READ, args[1], b""),)
+    words = [found.clock] if found.clock == b"persist" else [found.clock, found.number]
+    return (Entry(op, flags, args[1], pack_words(words)),)
+
+
+class _EndOptions(NamedTuple):
+    clock: bytes | None
+    """The option that says when the key ends, in lower case."""
+    number: bytes
+    others: set[bytes]
+
+
+def _end_options(words: Sequence[bytes], alone: bytes, others: Container[bytes]) -> _EndOptions | None:
+    """Return the options of SET or GETEX, or None for a syntax error. `alone` is the one without a number."""
+    clock, number, found = None, b"", set()
+    each = iter(words)
+    for word in each:
+        option = word.lower()
+        if option in others:
+            found.add(option)
+            continue
+        if (option != alone and option not in lifetimes.CLOCKS) or clock not in (None, option):
+            return None
+        clock = option
+        if option != alone:
+            following = next(each, None)
+            if following is None:
+                return None
+            number = following
+    return _EndOptions(clock, number, found)
+
+
+def _set_until(name: bytes, key: bytes, value: bytes, clock: bytes, number: bytes, options: int) -> Command | Refused:
+    """Return the command `name`, which gives a key its value and its end."""
+    count = parse_i64(number)
+    if count is None:
+        return Refused(NOT_AN_INTEGER)
+    unit_ms, from_now = lifetimes.CLOCKS[clock]
+    if count <= 0 or count * unit_ms > I64_MAX:
+        return Refused(lifetimes.invalid(name).reply)
+    how = lifetimes.SET_NAMES.index(name) if from_now else lifetimes.AT
+    return _ending(key, value, lifetimes.SET_FORM.pack(options, how, count * unit_ms))
+
+
+def _ending(key: bytes, value: bytes, form: bytes) -> Command:
+    return (Entry(Op.SETEX, 0, key, pack_words((value, form))),)
+
+
+def incrby(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode INCRBY."""
+    increment = parse_i64(args[2])
+    if increment is None:
+        return Refused(NOT_AN_INTEGER)
+    return (Entry(op, flags, args[1], INCREMENT.pack(increment)),)
+
+
+def decrby(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode DECRBY as INCRBY."""
+    decrement = parse_i64(args[2])
+    if decrement is None:
+        return Refused(NOT_AN_INTEGER)
+    if decrement == I64_MIN:
+        return Refused(_NO_SUCH_DECREMENT)
+    return (Entry(op, flags, args[1], INCREMENT.pack(-decrement)),)
+
+
+def publish(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode PUBLISH."""
+    return (Entry(op, flags, CHANNEL + args[1], pack_words(args[2:])),)
+
+
+def spublish(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode SPUBLISH."""
+    return (Entry(op, flags, SHARD + args[1], pack_words(args[2:])),)
+
+
+def keys(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode a command that has several keys and no payload."""
+    return tuple(Entry(op, flags, key, b"") for key in args[1:])
+
+
+def two_keys(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode a command that has two keys and other words behind them."""
+    return (Entry(op, flags, args[1], pack_words(args[3:])), Entry(op, flags, args[2], b""))

@@ -1,0 +1,36 @@
+"""Encoders of commands on lists whose entries do not follow from their shape."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from epaxos.command import Command, Entry
+from epaxos.kv.commands.lists import AFTER, BEFORE, LEFT, RIGHT
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.parse.encode import SYNTAX_ERROR
+from epaxos.kv.parse.items import Refused
+
+_SIDES: Final = (LEFT, RIGHT)
+_PLACES: Final = (BEFORE, AFTER)
+
+
+def linsert(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode LINSERT."""
+    place = args[2].lower()
+    if place not in _PLACES:
+        return Refused(SYNTAX_ERROR)
+    return (Entry(op, flags, args[1], pack_words((place, *args[3:]))),)
+
+
+def lmove(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode LMOVE."""
+    sides = [word.lower() for word in args[3:5]]
+    if not all(side in _SIDES for side in sides):
+        return Refused(SYNTAX_ERROR)
+    return (Entry(op, flags, args[1], pack_words(sides)), Entry(op, flags, args[2], b""))
+
+
+def rpoplpush(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode RPOPLPUSH as LMOVE."""
+    return lmove(op, flags, (*args, RIGHT, LEFT))

@@ -1,0 +1,178 @@
+"""Encoders of the commands on streams whose keys do not stand behind the name."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from epaxos.command import Command, Entry
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace import stream_ids
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.keyspace.stream import MAX_ID, Stream
+from epaxos.kv.parse.encode import NOT_AN_INTEGER, SYNTAX_ERROR
+from epaxos.kv.parse.items import Blocking, Refused, Stock
+
+_NO_TIMEOUT: Final = Refused(replies.error(b"ERR timeout is not an integer or out of range"))
+_NEGATIVE: Final = Refused(replies.error(b"ERR timeout is negative"))
+_UNBALANCED: Final = Refused(
+    replies.error(b"ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
+)
+_NO_GROUP: Final = Refused(replies.error(b"ERR Missing GROUP option for XREADGROUP"))
+_MOST_LATER: Final = 1000
+"""The most entries of each stream for a client that has waited, unless it has said."""
+
+
+def subcommand(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
+    """Encode XGROUP or XINFO: the key stands behind the second word."""
+    return (Entry(op, flags, args[2], pack_words((args[1], *args[3:]))),)
+
+
+def xread(op: int, flags: int, args: Sequence[bytes]) -> Command | Blocking | Refused:
+    """Encode XREAD."""
+    options = _options(args)
+    if isinstance(options, Refused):
+        return options
+    command = _reading(op, flags, options, [b"%d" % options.most])
+    if options.timeout_ms is None:
+        return command
+    opening = tuple(entry._replace(op=Op.XREAD_FIRST) for entry in command)
+    reader = _Reader(flags, options)
+    return _blocking(options, command, reader.after, reader)._replace(opening=opening)
+
+
+def xreadgroup(op: int, flags: int, args: Sequence[bytes]) -> Command | Blocking | Refused:
+    """Encode XREADGROUP."""
+    options = _options(args)
+    if isinstance(options, Refused):
+        return options
+    if options.group is None:
+        return _NO_GROUP
+    words = (options.acknowledged, *options.group)
+    command = _reading(op, flags, options, [b"%d" % options.most, *words])
+    if options.timeout_ms is None:
+        return command
+    most = options.most or _MOST_LATER
+    again = _reading(Op.XREADGROUP_AGAIN, flags, options, [b"%d" % most, *words])
+    return _blocking(
+        options, command, lambda reply: again if reply == replies.NIL_ARRAY else None, _Unread(options.group[0], most)
+    )
+
+
+# ------------------------------------------------------------------------------------------------------------- waiting
+
+
+def _blocking(options: _Options, first: Command, after: Callable[[bytes], Command | None], stock: Stock) -> Blocking:
+    """Return a command that waits. If its client has gone, the entries of a group stay pending for its consumer."""
+    return Blocking(
+        first=first,
+        after=after,
+        stock=stock,
+        keys=options.keys,
+        how=None,
+        back=lambda reply: (),
+        timeout_ms=options.timeout_ms or 0,
+    )
+
+
+class _Unread(NamedTuple):
+    """The entries that a group has not read."""
+
+    group: bytes
+    most: int
+    """The number of entries that one attempt can find."""
+
+    def attempts(self, key: bytes, value: object) -> int:
+        """See `Stock.attempts`. Each client learns that the group has gone."""
+        group = value.groups.get(self.group) if isinstance(value, Stream) else None
+        if group is None or not isinstance(value, Stream):
+            return sys.maxsize
+        return -(-value.entries.count_above(group.last_id) // self.most)
+
+
+class _Reader:
+    """What one client waits for with XREAD: the entries behind its ids. The first attempt tells what `$` is."""
+
+    def __init__(self, flags: int, options: _Options) -> None:
+        self._flags = flags
+        self._options = options
+        self._behind: dict[bytes, int] = {}
+
+    def attempts(self, key: bytes, value: object) -> int:
+        """See `Stock.attempts`."""
+        return int(isinstance(value, Stream) and value.entries.last > self._behind.get(key, MAX_ID))
+
+    def after(self, reply: bytes) -> Command | None:
+        """See `Blocking.after`."""
+        if reply.startswith(b"+"):
+            self._options = self._options._replace(ids=reply[1:-2].split(b" "))
+            for key, text in zip(self._options.keys, self._options.ids, strict=True):
+                self._behind[key] = min(stream_ids.parse(text), self._behind.get(key, MAX_ID))
+        elif reply != replies.NIL_ARRAY:
+            return None
+        most = self._options.most or _MOST_LATER
+        return _reading(Op.XREAD_AGAIN, self._flags, self._options, [b"%d" % most])
+
+
+# ------------------------------------------------------------------------------------------------------------- options
+
+
+class _Options(NamedTuple):
+    keys: Sequence[bytes]
+    ids: Sequence[bytes]
+    most: int
+    """The most entries of each stream, or 0."""
+    acknowledged: bytes
+    """0 with NOACK, otherwise 1."""
+    group: tuple[bytes, bytes] | None
+    """The group and the consumer."""
+    timeout_ms: int | None
+    """How long the client waits, 0 for ever, or None if it does not."""
+
+
+def _reading(op: int, flags: int, options: _Options, words: Sequence[bytes]) -> Command:
+    """Return a command with an entry for each key. The first one has the words, and the ids behind them."""
+    packed = pack_words((*words, *options.ids))
+    return tuple(Entry(op, flags, key, b"" if at else packed) for at, key in enumerate(options.keys))
+
+
+def _options(args: Sequence[bytes]) -> _Options | Refused:
+    """Return the options of a command that reads."""
+    for_group = args[0].lower() == b"xreadgroup"
+    count, acknowledged, group, timeout_ms, at = 0, b"1", None, None, 1
+    while at < len(args):
+        option, more = args[at].lower(), len(args) - at - 1
+        if option == b"streams" and more:
+            break
+        if option in (b"group", b"noack") and not for_group and (more >= 2 or option == b"noack"):
+            text = b"ERR The %b option is only supported by XREADGROUP. You called XREAD instead." % option.upper()
+            return Refused(replies.error(text))
+        if option == b"block" and more:
+            timeout_ms = parse_i64(args[at + 1])
+            if timeout_ms is None or timeout_ms < 0:
+                return _NO_TIMEOUT if timeout_ms is None else _NEGATIVE
+            at += 2
+        elif option == b"count" and more:
+            number = parse_i64(args[at + 1])
+            if number is None:
+                return Refused(NOT_AN_INTEGER)
+            count = max(number, 0)
+            at += 2
+        elif option == b"group" and more >= 2:
+            group = (args[at + 1], args[at + 2])
+            at += 3
+        elif option == b"noack":
+            acknowledged = b"0"
+            at += 1
+        else:
+            return Refused(SYNTAX_ERROR)
+    words = args[at + 1 :]
+    if not words:
+        return Refused(SYNTAX_ERROR)
+    if len(words) % 2:
+        return _UNBALANCED
+    half = len(words) // 2
+    return _Options(words[:half], words[half:], count, acknowledged, group, timeout_ms)

@@ -1,0 +1,311 @@
+"""The key-value machine as bytes.
+
+A saved state is in a canonical form: equal states give equal bytes. Sorting a large one takes seconds, so a frozen
+state has the order of arrival, and only its digest is equal for equal states. Both are loaded alike.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Final
+
+from epaxos.accel import choose
+from epaxos.errors import StorageError
+from epaxos.kv.commands.operations import pack_words, unpack_words
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import Container, Hash, List, Mark, Moment, Script, Set, Store, Value
+from epaxos.kv.keyspace.stream import Stream
+from epaxos.kv.saved_stream import load_stream, stream_words
+
+_HEAD: Final = struct.Struct("<8sQ")
+_MAGIC: Final = b"epaxkv\x00\x02"
+_RECORD: Final = struct.Struct("<BII")
+_LENGTH: Final = struct.Struct("<I")
+_END_MS: Final = struct.Struct("<Q")
+_SCORE: Final = struct.Struct("<d")
+_DIGEST: Final = struct.Struct("<QQ")
+CHUNK_BYTES: Final = 1 << 14
+"""The largest chunk of a saved state."""
+PART_BYTES: Final = 1 << 16
+"""A frozen state has larger values in parts of this size. The digest depends on it, so all releases have the same."""
+
+_STRING: Final = 0
+_HASH: Final = 1
+_SET: Final = 2
+_LIST: Final = 3
+_MARKS: Final = 4
+_END: Final = 5
+_SORTED_SET: Final = 6
+_STREAM: Final = 7
+_SCRIPT: Final = 8
+_KINDS: Final[dict[type, int]] = {
+    bytes: _STRING,
+    Hash: _HASH,
+    Set: _SET,
+    List: _LIST,
+    int: _END,
+    SortedSet: _SORTED_SET,
+    Stream: _STREAM,
+    Script: _SCRIPT,
+}
+_MORE: Final = 0x80
+"""Added to the kind if the next record continues the value. That one has an empty key."""
+
+Record = tuple[bytes, int, bytes]
+"""(key, kind, content). The content is the string itself, the end of the key as a number, or packed words."""
+
+Part = Value | Mark | int
+"""What a record has of its key: the value, the marks or the end. A script has a key of its own kind."""
+
+
+def records(store: Store) -> list[Record]:
+    """Return the whole state at this moment, in the order of keys and kinds."""
+    parts: Iterable[tuple[bytes, Part]] = chain(
+        store.values.items(), store.marks.items(), store.ends.items(), store.scripts.items()
+    )
+    return sorted((key, _kind(part), _content(part)) for key, part in parts)
+
+
+def _kind(part: Part) -> int:
+    return _KINDS.get(type(part), _MARKS)
+
+
+def _members(value: Container | Mark) -> Iterable[bytes]:
+    """Return the content as words: fields before their values, and members of sorted sets before their scores."""
+    if isinstance(value, SortedSet):
+        return (word for score, member in value for word in (member, _SCORE.pack(score)))
+    if isinstance(value, Stream):
+        return stream_words(value)
+    return chain.from_iterable(value.items()) if isinstance(value, Hash) else value
+
+
+def _content(part: Part) -> bytes:
+    if isinstance(part, int):
+        return _END_MS.pack(part)
+    return part if isinstance(part, bytes) else pack_words(_members(part))
+
+
+def save_records(found: list[Record]) -> Iterator[bytes]:
+    """Yield a magic number and the number of records, then (u8 kind, u32, u32, key, content) for each, in chunks."""
+    return _chunks(len(found), (_record(key, kind, content) for key, kind, content in found))
+
+
+def _record(key: bytes, kind: int, content: bytes) -> bytes:
+    return _RECORD.pack(kind, len(key), len(content)) + key + content
+
+
+def _chunks(count: int, packed: Iterable[bytes]) -> Iterator[bytes]:
+    pending = bytearray(_HEAD.pack(_MAGIC, count))
+    for record in packed:
+        pending += record
+        while len(pending) >= CHUNK_BYTES:
+            yield bytes(pending[:CHUNK_BYTES])
+            del pending[:CHUNK_BYTES]
+    if pending:
+        yield bytes(pending)
+
+
+class FrozenStore:
+    """The state of one moment, in the order in which this replica got the keys."""
+
+    def __init__(self, store: Store) -> None:
+        self._moment: Moment | None = store.freeze()
+        self._count = self._moment.count
+        self._sum = 0
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yield it once, in chunks for `load_records`. Raises RuntimeError if the store was frozen again."""
+        moment, self._moment = self._moment, None  # it ends with the generator
+        if moment is None:
+            raise RuntimeError("a frozen state can be read once")
+        return _chunks(self._count, self._records(moment))
+
+    def _records(self, moment: Moment) -> Iterator[bytes]:
+        items: Iterator[tuple[bytes, Part]] = chain(moment.values, moment.marks, moment.ends, moment.scripts)
+        while True:
+            packed, total, large = pack_small(items, CHUNK_BYTES, PART_BYTES)
+            self._sum += total
+            yield packed
+            if large is not None:
+                found = hashlib.blake2b(digest_size=8)
+                for record in _cut(*large):
+                    found.update(record)
+                    yield record
+                self._sum += int.from_bytes(found.digest(), "little")
+            elif not packed:
+                return
+
+    def digest(self) -> bytes:
+        """Return a hash that is equal for equal states, once everything has been read.
+
+        It adds up hashes of the values with their keys, so their order does not count. It finds accidents. It is no
+        proof against somebody who chooses keys and values so that two states have the same one.
+        """
+        return _DIGEST.pack(self._count, self._sum % (1 << 64))
+
+
+def py_pack_small(
+    items: Iterator[tuple[bytes, Part]], upto_bytes: int, most_bytes: int
+) -> tuple[bytes, int, tuple[bytes, Value | Mark] | None]:
+    """Take items until there are `upto_bytes` of records, or one comes that is neither an end nor a short string.
+
+    Return the records, the sum of their hashes, and that item. A short string has at most `most_bytes`.
+    """
+    packed, total = bytearray(), 0
+    for key, part in items:
+        if not isinstance(part, int) and (type(part) is not bytes or len(part) > most_bytes):
+            return bytes(packed), total, (key, part)
+        record = _record(key, _kind(part), _content(part))
+        total += int.from_bytes(hashlib.blake2b(record, digest_size=8).digest(), "little")
+        packed += record
+        if len(packed) >= upto_bytes:
+            break
+    return bytes(packed), total, None
+
+
+pack_small = choose("saved", "pack_small", py_pack_small)
+"""The twin in use."""
+
+
+def _cut(key: bytes, value: Value | Mark) -> Iterator[bytes]:
+    """Yield the records of a value. All but the last have `PART_BYTES` or a little more."""
+    kind, parts = _kind(value), _parts(value)
+    part = next(parts)
+    for following in parts:
+        yield _record(key, kind | _MORE, part)
+        key, part = b"", following
+    yield _record(key, kind, part)
+
+
+def _parts(value: Value | Mark) -> Iterator[bytes]:
+    if isinstance(value, bytes):
+        yield from (value[at : at + PART_BYTES] for at in range(0, len(value) or 1, PART_BYTES))
+        return
+    part = bytearray()
+    for word in _members(value):
+        if len(part) >= PART_BYTES:
+            yield bytes(part)
+            part.clear()
+        part += _LENGTH.pack(len(word))
+        part += word
+    yield bytes(part)
+
+
+def load_records(
+    chunks: Iterable[bytes],
+) -> tuple[dict[bytes, Value], dict[bytes, Mark], dict[bytes, int], dict[bytes, Script]]:
+    """Return the saved values, marks, ends and scripts from chunks that may be cut anywhere.
+
+    Raises StorageError if they are not complete."""
+    reader = _Reader(chunks)
+    magic, count = _HEAD.unpack(reader.take(_HEAD.size))
+    if magic != _MAGIC:
+        raise StorageError("the saved state is not one of the key-value machine, or of another release")
+    values: dict[bytes, Value] = {}
+    marks: dict[bytes, Mark] = {}
+    ends: dict[bytes, int] = {}
+    scripts: dict[bytes, Script] = {}
+    for _ in range(count):
+        kind, key, content = reader.take_record()
+        if kind & _MORE:
+            kind, content = _join(reader, kind, content)
+        if kind == _MARKS:
+            marks[key] = dict.fromkeys(_words(content))
+        elif kind == _END:
+            ends[key] = _end(content)
+        elif kind == _SCRIPT:
+            scripts[key] = Script(content)
+        else:
+            values[key] = _value(kind, content)
+    found = len(values) + len(marks) + len(ends) + len(scripts)
+    if found != count or not reader.at_end() or ends.keys() - values.keys():
+        raise StorageError(f"the saved state does not hold the {count} keys that it announces")
+    return values, marks, ends, scripts
+
+
+def _join(reader: _Reader, kind: int, content: bytes) -> tuple[int, bytes]:
+    """Return the kind and the content of a value that was cut."""
+    parts, more = [content], kind
+    while more & _MORE:
+        more, key, content = reader.take_record()
+        if key or more | _MORE != kind:
+            raise StorageError("the saved state holds only a part of a value")
+        parts.append(content)
+    return more, b"".join(parts)
+
+
+def _value(kind: int, content: bytes) -> Value:
+    if kind == _STRING:
+        return content
+    words = _words(content)
+    if kind == _HASH and len(words) % 2 == 0:
+        return Hash(zip(words[::2], words[1::2], strict=True))
+    if kind == _SORTED_SET and len(words) % 2 == 0:
+        return SortedSet(zip(words[::2], map(_score, words[1::2]), strict=True))
+    if kind == _SET:
+        return Set(dict.fromkeys(words))
+    if kind == _LIST:
+        return List(words)
+    if kind == _STREAM:
+        return load_stream(words)
+    raise StorageError(f"the saved state holds a value of kind {kind} that this release does not read")
+
+
+def _score(packed: bytes) -> float:
+    if len(packed) != _SCORE.size:
+        raise StorageError("the saved state holds an unsound score")
+    return float(_SCORE.unpack(packed)[0])
+
+
+def _end(content: bytes) -> int:
+    if len(content) != _END_MS.size:
+        raise StorageError("the saved state holds an unsound end of a key")
+    return int.from_bytes(content, "little")
+
+
+def _words(content: bytes) -> list[bytes]:
+    words = unpack_words(content)
+    if not words:
+        raise StorageError("the saved state holds an unsound value")
+    return words
+
+
+class _Reader:
+    """Reads bytes from chunks that are cut anywhere."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = iter(chunks)
+        self._held = bytearray()
+        self._at = 0
+
+    def take(self, count: int) -> bytes:
+        """Return the next `count` bytes."""
+        while len(self._held) - self._at < count:
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                raise StorageError("the saved state ends in the middle of a record")
+            del self._held[: self._at]
+            self._at = 0
+            self._held += chunk
+        self._at += count
+        return bytes(self._held[self._at - count : self._at])
+
+    def take_record(self) -> tuple[int, bytes, bytes]:
+        """Return the kind, the key and the content of the next record."""
+        kind, key_bytes, content_bytes = _RECORD.unpack(self.take(_RECORD.size))
+        return kind, self.take(key_bytes), self.take(content_bytes)
+
+    def at_end(self) -> bool:
+        """True if no bytes are left."""
+        return len(self._held) == self._at and not any(self._chunks)
+
+
+def digest_chunks(chunks: Iterable[bytes]) -> bytes:
+    """Return a hash of a saved state, equal for equal states."""
+    hash_ = hashlib.blake2b(digest_size=16)
+    for chunk in chunks:
+        hash_.update(chunk)
+    return hash_.digest()

@@ -1,0 +1,1 @@
+"""EVAL: the bridge between the Lua interpreter and the commands."""

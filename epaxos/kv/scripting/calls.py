@@ -1,0 +1,270 @@
+"""The table `redis` of scripts: the commands that a script calls, on the state of the machine."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from epaxos.command import MAX_KEY_BYTES, MAX_RUN_BYTES, READ, WHOLE, Command
+from epaxos.kv import replies
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
+from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store
+from epaxos.kv.lua.run import BYTES_A_STEP, LuaError, Run, Value
+from epaxos.kv.lua.values import Table
+from epaxos.kv.parse.commands import arity_fits, plan
+from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.kv.parse.table import TABLE, Shape, Spec
+from epaxos.kv.scripting.journal import COPIED_A_STEP, Journal, size_of
+from epaxos.kv.scripting.values import LINE, fault, from_reply
+
+SINCE: Final = 2
+"""The cluster version of EVAL, and the latest one of the commands that its scripts may call."""
+
+REDIS_VERSION: Final = b"7.0.0"
+
+_LIMITS: Final = {
+    dialect: ParseLimits(MAX_KEY_BYTES, MAX_VALUE_BYTES, run_commands=1, run_bytes=MAX_RUN_BYTES, dialect=dialect)
+    for dialect in (2, 3)
+}
+"""The limits of commands. They are those of the format, since replicas may be configured differently."""
+
+_CALL_STEPS: Final = 20
+"""The work of a command beside what depends on sizes."""
+_KEYS_A_STEP: Final = 4
+"""How many keys a command on the whole state looks at in the time of a step."""
+
+_EVAL: Final = int(Op.EVAL)
+_PUBLISH: Final = int(Op.PUBLISH)
+_SCAN: Final = int(Op.SCAN)
+"""Looking up a member of an enumeration takes longer than all else in its line."""
+
+Runner = Callable[[Command], bytes]
+"""Runs one command on the store and returns its reply."""
+
+
+class Strayed(Exception):
+    """The script touches a key that is not in its footprint."""
+
+
+class Host:
+    """What the commands of one run work on."""
+
+    __slots__ = ("_journal", "_keys", "_messages", "_run", "_store", "dialect", "may_write", "newer", "now_ms")
+
+    def __init__(self, store: Store, run: Runner, newer: Mapping[int, int], command: Command) -> None:
+        """`command` is that of the script. See `scripts.evaluate`."""
+        self._store = store
+        self._run = run
+        self._journal = Journal(store)
+        self._messages: list[Command] = []
+        self._keys = None if command[0].flags & WHOLE else {entry.key for entry in command}
+        """The footprint, or None for the whole state."""
+        self.newer = newer
+        self.may_write = command[0].op == _EVAL
+        self.now_ms = store.now_ms
+        self.dialect = 2
+
+    def undo(self) -> None:
+        """Take back all changes."""
+        self._journal.undo()
+
+    def publish(self) -> None:
+        """Publish the messages of the script: it is not undone any more."""
+        for command in self._messages:
+            self._run(command)
+
+    def perform(self, run: Run, command: Command, spec: Spec) -> Value:
+        """Run a command and return its reply. Raises Strayed if the script must not touch what it does."""
+        is_fast, steps = "fast" in spec.flags, _CALL_STEPS
+        for _, flags, key, payload in command:
+            if not flags & READ and not self.may_write:
+                return fault(b"ERR Write commands are not allowed from read-only scripts.")
+            if flags & WHOLE:
+                steps += self._enter_all(command[0].op, flags, is_fast=is_fast)
+                continue
+            if self._keys is None:
+                self._end(key)
+            elif key not in self._keys:
+                raise Strayed
+            value = self._store.values.get(key)
+            if isinstance(value, bytes):
+                steps += (len(value) + len(payload)) // (BYTES_A_STEP * COPIED_A_STEP)
+            elif value is not None and not is_fast:
+                steps += size_of(value) // COPIED_A_STEP
+            if not flags & READ:
+                steps += self._journal.keep(key, command[0].op, payload) // COPIED_A_STEP
+        run.work(steps)
+        if command[0].op == _PUBLISH:
+            self._messages.append(command)
+            return 0.0
+        return from_reply(run, self._run(command), null=None if self.dialect == 3 else False)
+
+    def _enter_all(self, op: int, flags: int, *, is_fast: bool) -> int:
+        """Let a command touch the whole state. Return its steps."""
+        if self._keys is not None:
+            raise Strayed
+        looked = 0 if is_fast or op == _SCAN else len(self._store.values)
+        return looked // _KEYS_A_STEP + (0 if flags & READ else self._journal.keep_all() // COPIED_A_STEP)
+
+    def _end(self, key: bytes) -> None:
+        """Remove a key whose end has passed. Those of a footprint are removed before the batch."""
+        if self._store.has_ended(key):
+            self._store.drop(key)
+            self._store.ended += 1
+
+
+def sha1(text: bytes) -> bytes:
+    """Return the SHA1 in hexadecimal digits. It is the name of a script."""
+    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def to_word(value: Value) -> bytes | None:
+    """Return an argument of a command as Redis writes it, or None if it is no string or number."""
+    if type(value) is bytes:
+        return value
+    if type(value) is not float:
+        return None
+    if I64_MIN <= value <= I64_MAX and value == int(value):
+        return b"%d" % value
+    return b"%.17g" % value
+
+
+def _perform(run: Run, arguments: list[Value]) -> Value:
+    """Run a command. Return its reply, or a table with the field `err`."""
+    host: Host = run.host
+    if not arguments:
+        return fault(b"ERR Please specify at least one argument for this redis lib call")
+    words: list[bytes] = []
+    for argument in arguments:
+        word = to_word(argument)
+        if word is None:
+            return fault(b"ERR Lua redis lib command arguments must be strings or integers")
+        words.append(word)
+    name = words[0].lower()
+    spec = TABLE.get(name)
+    if spec is None or host.newer.get(spec.op, 0) > SINCE:
+        return fault(b"ERR Unknown Redis command called from script")
+    if not arity_fits(spec.arity, len(words)):
+        return fault(b"ERR Wrong number of args calling Redis command from script")
+    if spec.shape is Shape.LOCAL or "noscript" in spec.flags:
+        return _local(run, name, words)
+    command = plan(words, _LIMITS[host.dialect])  # with every check that a command of a client passes
+    if isinstance(command, Refused):
+        return from_reply(run, command.reply)
+    if isinstance(command, Local | Foreign):
+        return _local(run, name, words)
+    if isinstance(command, Blocking):
+        command = command.first
+    if host.newer.get(command[0].op, 0) > SINCE:
+        return fault(b"ERR syntax error")  # as releases say that do not know the option
+    return host.perform(run, command, spec)
+
+
+def _local(run: Run, name: bytes, words: Sequence[bytes]) -> Value:
+    """Return the reply to a command that a replica answers alone. Few of them have a meaning in a script."""
+    if name == b"time":
+        seconds, ms = divmod(run.host.now_ms, 1000)
+        return Table([b"%d" % seconds, b"%d" % (ms * 1000)])
+    if name == b"echo":
+        return words[1]
+    if name == b"ping" and len(words) < 3:
+        return words[1] if len(words) > 1 else from_reply(run, replies.status(b"PONG"))
+    return fault(b"ERR This Redis command is not allowed from script")
+
+
+def call(run: Run, arguments: list[Value]) -> list[Value]:
+    """Run a command. Raises LuaError if its reply is an error."""
+    found = _perform(run, arguments)
+    if isinstance(found, Table) and b"err" in found.hash:
+        raise LuaError(found, 0)
+    return [found]
+
+
+def pcall(run: Run, arguments: list[Value]) -> list[Value]:
+    """Run a command. An error is returned like any reply."""
+    return [_perform(run, arguments)]
+
+
+def _one_string(arguments: list[Value]) -> bytes | None:
+    return arguments[0] if len(arguments) == 1 and type(arguments[0]) is bytes else None
+
+
+_WRONG: Final = b"ERR wrong number or type of arguments"
+
+
+def error_reply(run: Run, arguments: list[Value]) -> list[Value]:
+    """Return an error for the client. One without a code gets ERR."""
+    text = _one_string(arguments)
+    if text is None:
+        return [fault(_WRONG)]
+    text = text.removeprefix(b"-")
+    return [fault(text if b" " in text else b"ERR " + text)]
+
+
+def status_reply(run: Run, arguments: list[Value]) -> list[Value]:
+    """Return a status line for the client."""
+    text = _one_string(arguments)
+    table = Table()
+    table.hash[b"err" if text is None else b"ok"] = _WRONG if text is None else text.translate(LINE)
+    return [table]
+
+
+def sha1hex(run: Run, arguments: list[Value]) -> list[Value]:
+    """Return the SHA1 of a string."""
+    if len(arguments) != 1:
+        raise LuaError(fault(b"ERR wrong number of arguments"), 0)
+    text = to_word(arguments[0]) or b""
+    run.work(len(text) // BYTES_A_STEP)
+    return [sha1(text)]
+
+
+def setresp(run: Run, arguments: list[Value]) -> list[Value]:
+    """Choose the dialect in which commands answer the script."""
+    if len(arguments) != 1:
+        raise LuaError(fault(b"ERR redis.setresp() requires one argument."), 0)
+    if arguments[0] not in (2.0, 3.0):
+        raise LuaError(fault(b"ERR RESP version must be 2 or 3."), 0)
+    run.host.dialect = int(arguments[0])
+    return []
+
+
+def log(run: Run, arguments: list[Value]) -> list[Value]:
+    """Do nothing: every replica would write the line, at its own time."""
+    if len(arguments) < 2:
+        raise LuaError(fault(b"ERR redis.log() requires two arguments or more."), 0)
+    return []
+
+
+def _true(run: Run, arguments: list[Value]) -> list[Value]:
+    return [True]
+
+
+def _nothing(run: Run, arguments: list[Value]) -> list[Value]:
+    return []
+
+
+FUNCTIONS: Final[Mapping[bytes, Value]] = {
+    b"LOG_DEBUG": 0.0,
+    b"LOG_NOTICE": 2.0,
+    b"LOG_VERBOSE": 1.0,
+    b"LOG_WARNING": 3.0,
+    b"REDIS_VERSION": REDIS_VERSION,
+    b"REDIS_VERSION_NUM": float(0x070000),
+    b"REPL_ALL": 3.0,
+    b"REPL_AOF": 1.0,
+    b"REPL_NONE": 0.0,
+    b"REPL_REPLICA": 2.0,
+    b"REPL_SLAVE": 2.0,
+    b"call": call,
+    b"error_reply": error_reply,
+    b"log": log,
+    b"pcall": pcall,
+    b"replicate_commands": _true,
+    b"set_repl": _nothing,
+    b"setresp": setresp,
+    b"sha1hex": sha1hex,
+    b"status_reply": status_reply,
+}
+"""The content of the table."""

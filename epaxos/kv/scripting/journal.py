@@ -1,0 +1,159 @@
+"""What a script has changed, so that it can be undone.
+
+Most commands of scripts change a few elements, and only those are kept as they were. Behind any other command the whole
+value is: it is copied once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from epaxos.kv.commands.operations import unpack_words
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import Container, Hash, List, Mark, Set, Store, Value
+from epaxos.kv.keyspace.stream import Stream
+
+COPIED_A_STEP: Final = 16
+"""How many elements are copied in the time of a step of a script."""
+
+_OF_MEMBERS: Final = frozenset(
+    {Op.HSET, Op.HMSET, Op.HSETNX, Op.HDEL, Op.HINCRBY, Op.HINCRBYFLOAT}
+    | {Op.SADD, Op.SREM, Op.ZADD, Op.ZREM, Op.ZINCRBY}
+)
+"""Commands that change no members but those among their words."""
+_OF_THE_LEFT: Final = frozenset({Op.LPUSH, Op.LPUSHX, Op.LPOP})
+_OF_AN_END: Final = _OF_THE_LEFT | {Op.RPUSH, Op.RPUSHX, Op.RPOP}
+"""Commands that change one end of a list."""
+_POPS: Final = frozenset({Op.LPOP, Op.RPOP})
+
+
+def size_of(value: Container) -> int:
+    """Return the number of elements."""
+    return len(value.entries) if isinstance(value, Stream) else len(value)
+
+
+class _Whole(NamedTuple):
+    """A value before a command that may change anything."""
+
+    key: bytes
+    value: Value | None
+
+    def undo(self, store: Store) -> None:
+        if self.value is None:
+            store.drop(self.key)
+        else:
+            store.values[self.key] = self.value
+
+
+class _Fields(NamedTuple):
+    """Some fields of a hash, or members of a set."""
+
+    key: bytes
+    kind: type[Hash | Set]
+    there: dict[bytes, bytes | None]
+    missing: list[bytes]
+
+    def undo(self, store: Store) -> None:
+        value: dict[bytes, bytes | None] = store.need(self.key, self.kind)  # type: ignore[assignment, type-var]
+        value.update(self.there)
+        for member in self.missing:
+            value.pop(member, None)
+
+
+class _Scores(NamedTuple):
+    """Some members of a sorted set."""
+
+    key: bytes
+    scores: dict[bytes, float | None]
+
+    def undo(self, store: Store) -> None:
+        value = store.need(self.key, SortedSet)
+        for member, score in self.scores.items():
+            if score is None:
+                value.remove(member)
+            else:
+                value.put(member, score)
+
+
+class _End(NamedTuple):
+    """One end of a list."""
+
+    key: bytes
+    is_left: bool
+    length: int
+    last: list[bytes]
+    """The elements that may go, the outermost first."""
+
+    def undo(self, store: Store) -> None:
+        value = store.need(self.key, List)
+        while len(value) > self.length:
+            value.popleft() if self.is_left else value.pop()
+        gone = reversed(self.last[: self.length - len(value)])
+        value.extendleft(gone) if self.is_left else value.extend(gone)
+
+
+class Journal:
+    """The keys that a script may have changed, as they were."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._steps: list[_Whole | _Fields | _Scores | _End] = []
+        """What to put back, the last one first."""
+        self._whole: set[bytes] = set()
+        """The keys with a `_Whole`. Later changes of them need no step."""
+        self._rest: dict[bytes, tuple[int | None, Mark | None]] = {}
+        """The end and the marks of each key before its first change."""
+
+    def keep(self, key: bytes, op: int, payload: bytes) -> int:
+        """Take note that a command is about to change `key`. Return how many elements were copied."""
+        if key in self._whole:
+            return 0
+        value = self._store.values.get(key)
+        self._keep_rest(key)
+        if value is None or isinstance(value, bytes):
+            self._keep_whole(key, value)
+            return 0
+        words = unpack_words(payload) or []
+        if op in _OF_MEMBERS and isinstance(value, Hash | Set):
+            there = {word: value[word] for word in words if word in value}
+            self._steps.append(_Fields(key, type(value), there, [word for word in words if word not in there]))
+            return len(words)
+        if op in _OF_MEMBERS and isinstance(value, SortedSet):
+            self._steps.append(_Scores(key, {word: value.score(word) for word in words}))
+            return len(words)
+        if op in _OF_AN_END and isinstance(value, List):
+            count = 0 if op not in _POPS else max(parse_i64(words[0]) or 0, 0) if words else 1
+            outermost: Iterable[bytes] = value if op in _OF_THE_LEFT else reversed(value)
+            last = list(islice(outermost, min(count, len(value))))
+            self._steps.append(_End(key, op in _OF_THE_LEFT, len(value), last))
+            return len(last)
+        self._keep_whole(key, value)
+        self._store.renew(key, value)
+        return size_of(value)
+
+    def keep_all(self) -> int:
+        """Take note that all keys are about to go. Return how many there are."""
+        for key, value in self._store.values.items():
+            if key not in self._whole:
+                self._keep_rest(key)
+                self._keep_whole(key, value)
+        return len(self._store.values)
+
+    def _keep_rest(self, key: bytes) -> None:
+        if key not in self._rest:
+            self._rest[key] = self._store.ends.get(key), self._store.marks.get(key)
+
+    def _keep_whole(self, key: bytes, value: Value | None) -> None:
+        self._whole.add(key)
+        self._steps.append(_Whole(key, value))
+
+    def undo(self) -> None:
+        """Give all keys back what they had."""
+        for step in reversed(self._steps):
+            step.undo(self._store)
+        for key, (end_ms, marks) in self._rest.items():
+            self._store.restore(key, self._store.values.get(key), end_ms, marks)

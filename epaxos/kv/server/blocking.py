@@ -1,0 +1,353 @@
+"""Clients that wait for an element, such as those that sent BLPOP.
+
+Each attempt to take an element is an ordinary command. The first one follows the earlier commands of its connection.
+If it finds nothing, the client waits until a key changes at this replica, and the next attempt follows.
+
+- The replica tells of changes from before the first attempt on, so none is missed.
+- A key with n elements has n attempts under way at most, beside first ones. So one push does not wake all clients.
+- An element goes to the client that has waited longest for it, whichever attempt has found it. If no client waits any
+  more, it is pushed back.
+- A client whose time is up gets its empty reply when no attempt is under way for it, and one has found nothing.
+
+The other replicas do not know who waits here.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from itertools import count, islice
+from typing import Final, Protocol as Interface
+
+import trio
+
+from epaxos.command import Command
+from epaxos.engine.submission import Waiter
+from epaxos.errors import Rejected, Unknown
+from epaxos.kv import replies
+from epaxos.kv.keyspace.news import News
+from epaxos.kv.parse.items import Blocking, Stock
+from epaxos.kv.server.pending import Canceller, Outlet, Pending
+from epaxos.net.signal import Signal
+from epaxos.packing import encode_run
+
+RETRY_US: Final = 1_000_000
+"""How long an element waits after it could not be pushed back."""
+STALE_MIN: Final = 64
+"""The number of alarms of answered clients that are never worth a removal."""
+UNBLOCKED: Final = replies.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK")
+
+
+class Replica(Interface):
+    """The part of the replica that attempts need."""
+
+    @property
+    def secret(self) -> bytes:
+        """The key of the hash of keys."""
+
+    def new_stream(self) -> int:
+        """See `server.Replica`."""
+
+    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+        """See `submission.Submit`."""
+
+    def now_us(self) -> int:
+        """Return the time of the monotonic clock."""
+
+
+class Waiting(Pending):
+    """The reply to a command that waits."""
+
+    says_state = False  # messages do not wait as well
+    __slots__ = ("attempt", "client", "command", "end", "found", "item", "queues", "room", "stream", "was_empty")
+
+    def __init__(self, room: Room, item: Blocking, outlet: Outlet, client: int, dialect: int, stream: int) -> None:
+        super().__init__(outlet, 1, dialect)
+        self.room = room
+        self.item = item
+        self.client = client
+        self.stream = stream
+        self.queues: tuple[Queue, ...] = ()
+        """The queues in which it stands. It has its reply when there are none."""
+        self.attempt: Attempt | None = None
+        """The attempt under way."""
+        self.command = item.opening or item.first
+        """The command of the next attempt."""
+        self.was_empty = False
+        """True if an attempt has found nothing."""
+        self.end = b""
+        """The reply if the next attempt finds nothing either, once the time is up."""
+        self.found = b""
+        """The reply, if it has elements that were taken out."""
+
+    def leave(self, replica: Canceller) -> None:
+        """See `Pending.leave`. An element that was not sent is pushed back."""
+        self.room.leave(self)
+
+
+class Queue:
+    """The clients that wait for the same under one key."""
+
+    __slots__ = ("busy", "hear", "idle", "key", "stock", "waiting")
+
+    def __init__(self, stock: Stock, key: bytes, hear: Callable[[Queue], None]) -> None:
+        self.stock = stock
+        self.key = key
+        self.hear = lambda _: hear(self)
+        self.waiting: OrderedDict[Waiting, None] = OrderedDict()
+        """All of them, in the order in which they came."""
+        self.idle: OrderedDict[Waiting, None] = OrderedDict()
+        """Those without an attempt."""
+        self.busy = 0
+        """The number of attempts that may take an element here."""
+
+
+class Attempt:
+    """The `Waiter` of one attempt."""
+
+    __slots__ = ("item", "owner", "queues", "_room")
+
+    def __init__(self, room: Room, owner: Waiting) -> None:
+        self.owner: Waiting | None = owner
+        """The client that learns of a failure, unless it has its reply."""
+        self.item = owner.item
+        self.queues = owner.queues
+        self._room = room
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+        self._room.attempted(self, data)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self._room.attempted(self, replies.failure(error))
+
+
+class _Return:
+    """The `Waiter` of a command that pushes an element back."""
+
+    def __init__(self, room: Room, command: Command) -> None:
+        self._room = room
+        self.command = command
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        if isinstance(error, Rejected) and error.reason != "closed":
+            self._room.owe([self.command], RETRY_US)
+
+
+class Room:
+    """The waiting clients of one replica. `run` wakes them."""
+
+    def __init__(self, replica: Replica, timeout_us: int, news: News) -> None:
+        """`timeout_us` is that of each attempt."""
+        self._replica = replica
+        self._timeout_us = timeout_us
+        self._news = news
+        self._stream = replica.new_stream()
+        self._queues: dict[tuple[Stock, bytes], Queue] = {}
+        self._clients: dict[int, Waiting] = {}
+        self._alarms: list[tuple[int, int, Waiting]] = []
+        """The times at which clients stop waiting, as a heap. Those of answered clients are removed now and then."""
+        self._numbers = count()
+        self._changed: dict[Queue, None] = {}
+        """Queues that may have an element for another client."""
+        self._again: list[Waiting] = []
+        """Clients for which the next attempt is due."""
+        self._owed: list[Command] = []
+        """Commands that push elements back."""
+        self._owed_us = 0
+        """The time at which they are due."""
+        self._signal = Signal()
+
+    def __len__(self) -> int:
+        """The number of clients that wait."""
+        return len(self._clients)
+
+    # -- from clients
+
+    def enter(self, waiting: Waiting) -> None:
+        """Let a client wait, and begin its first attempt."""
+        item = waiting.item
+        waiting.queues = tuple(self._queue(item.stock, key) for key in dict.fromkeys(item.keys))
+        for queue in waiting.queues:
+            queue.waiting[waiting] = None
+        self._clients[waiting.client] = waiting
+        if item.timeout_ms:
+            alarm_us = self._replica.now_us() + item.timeout_ms * 1_000
+            if not self._alarms or alarm_us < self._alarms[0][0]:
+                self._signal.set()
+            heapq.heappush(self._alarms, (alarm_us, next(self._numbers), waiting))
+            if len(self._alarms) > STALE_MIN + 2 * len(self._clients):
+                self._alarms = [alarm for alarm in self._alarms if alarm[2].queues]
+                heapq.heapify(self._alarms)
+        self._attempt(waiting)
+
+    def leave(self, waiting: Waiting) -> None:
+        """Forget a client that has gone. Push back what it was given and will never read."""
+        if waiting.queues:
+            self._forget(waiting)
+        elif waiting.found:
+            self._push_back(waiting.item, waiting.found)
+
+    def unblock(self, client: int, reply: bytes) -> bool:
+        """End the waiting of a client, with this reply unless an attempt under way finds something. Return False if it
+        does not wait."""
+        waiting = self._clients.get(client)
+        if waiting is None:
+            return False
+        self._stop(waiting, reply)
+        return True
+
+    def _queue(self, stock: Stock, key: bytes) -> Queue:
+        queue = self._queues.get((stock, key))
+        if queue is None:
+            queue = self._queues[stock, key] = Queue(stock, key, self._heard)
+            self._news.listen([key], queue.hear)
+        return queue
+
+    def _forget(self, waiting: Waiting) -> None:
+        """Take a client out of its queues. An attempt under way is for the others then."""
+        del self._clients[waiting.client]
+        if waiting.attempt is not None:
+            waiting.attempt.owner = None
+        for queue in waiting.queues:
+            del queue.waiting[waiting]
+            queue.idle.pop(waiting, None)
+            if not queue.waiting:
+                del self._queues[queue.stock, queue.key]
+                self._news.leave([queue.key], queue.hear)
+        waiting.queues = ()
+
+    def _answer(self, waiting: Waiting, reply: bytes) -> None:
+        self._forget(waiting)
+        waiting.reply(0, 1, reply)
+
+    # -- attempts
+
+    def _attempt(self, waiting: Waiting) -> None:
+        """Begin an attempt for a client, unless it has one or its reply."""
+        if waiting.attempt is not None or not waiting.queues:
+            return
+        attempt = waiting.attempt = Attempt(self, waiting)
+        for queue in waiting.queues:
+            queue.idle.pop(waiting, None)
+            queue.busy += 1
+        self._submit(attempt, waiting.stream, waiting.command)
+
+    def _submit(self, waiter: Waiter, stream: int, command: Command) -> None:
+        run = encode_run(self._replica.secret, [command])
+        self._replica.submit(waiter, stream, run, 1, self._replica.now_us() + self._timeout_us)
+
+    def attempted(self, attempt: Attempt, reply: bytes) -> None:
+        """Take the outcome of an attempt. This may be called in the middle of a turn, so it proposes nothing."""
+        for queue in attempt.queues:
+            queue.busy -= 1
+        owner = attempt.owner
+        if owner is not None:
+            owner.attempt = None
+        following = attempt.item.after(reply)
+        if following is not None:
+            if owner is not None:
+                owner.was_empty, owner.command = True, following
+        elif not reply.startswith(b"-"):
+            self._deliver(attempt, reply)
+        elif owner is not None:
+            self._answer(owner, reply)
+        if owner is not None and owner.queues and owner.attempt is None:
+            self._rest(owner)
+        for queue in attempt.queues:
+            self._heard(queue)
+
+    def _deliver(self, attempt: Attempt, reply: bytes) -> None:
+        """Give elements to the client that has waited longest for them."""
+        item, owner = attempt.item, attempt.owner
+        if item.how is None:
+            if owner is not None:
+                self._answer(owner, reply)
+            return
+        key = item.keys[0] if len(item.keys) == 1 else replies.strings(reply)[0]
+        queue = self._queues.get((item.stock, key))
+        first = next((each for each in queue.waiting if each.item.how == item.how), None) if queue else None
+        if first is None:
+            self._push_back(item, reply)
+            return
+        if owner is not None and first.attempt is not None and set(first.queues) == set(owner.queues):
+            owner.attempt, first.attempt = first.attempt, None
+            owner.attempt.owner = owner
+        first.found = reply
+        self._answer(first, reply)
+
+    def _rest(self, waiting: Waiting) -> None:
+        """Let a client wait for news, if it needs no further attempt."""
+        if not waiting.was_empty:
+            self._again.append(waiting)
+            self._signal.set()
+        elif waiting.end:
+            self._answer(waiting, waiting.end)
+        else:
+            for queue in waiting.queues:
+                queue.idle[waiting] = None
+
+    def _push_back(self, item: Blocking, reply: bytes) -> None:
+        self.owe(item.back(reply), 0)
+
+    def owe(self, commands: Sequence[Command], after_us: int) -> None:
+        """Push elements back after this time."""
+        if commands:
+            self._owed += commands
+            self._owed_us = self._replica.now_us() + after_us
+            self._signal.set()
+
+    # -- waking
+
+    def _heard(self, queue: Queue) -> None:
+        """Take note that a key has changed, or that an attempt on it has ended."""
+        if queue.idle:
+            self._changed[queue] = None
+            self._signal.set()
+
+    async def run(self) -> None:
+        """Wake clients when something has changed for them or their time is up, until cancelled."""
+        while True:
+            alarm_us = self._alarms[0][0] if self._alarms else math.inf
+            with trio.move_on_at((min(alarm_us, self._owed_us) if self._owed else alarm_us) / 1e6):
+                await self._signal.wait()
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._owed and self._owed_us <= self._replica.now_us():
+            owed, self._owed = self._owed, []
+            for command in owed:
+                self._submit(_Return(self, command), self._stream, command)
+        again, self._again = self._again, []
+        for waiting in again:
+            self._attempt(waiting)
+        while self._changed:
+            queue, _ = self._changed.popitem()
+            self._fill(queue)
+        self._ring()
+
+    def _fill(self, queue: Queue) -> None:
+        """Begin as many attempts as there are elements without one."""
+        lacking = queue.stock.attempts(queue.key, self._news.look(queue.key)) - queue.busy
+        for waiting in list(islice(queue.idle, max(lacking, 0))):
+            self._attempt(waiting)
+
+    def _ring(self) -> None:
+        """End the waiting of clients whose time is up."""
+        now_us = self._replica.now_us()
+        while self._alarms and self._alarms[0][0] <= now_us:
+            waiting = heapq.heappop(self._alarms)[2]
+            if waiting.queues:
+                self._stop(waiting, replies.NIL_ARRAY)
+
+    def _stop(self, waiting: Waiting, reply: bytes) -> None:
+        waiting.end = reply
+        if waiting.attempt is None and waiting.was_empty:
+            self._answer(waiting, reply)

@@ -1,0 +1,133 @@
+"""The input of local answers: the server, the connection and the words of the command."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol as Interface
+
+from epaxos.kv.keyspace.channels import Channels
+from epaxos.kv.server.blocking import Room
+
+
+class Host(Interface):
+    """The part of the replica that local answers use."""
+
+    @property
+    def channels(self) -> Channels:
+        """Who hears at this replica what clients publish."""
+
+    def now_us(self) -> int:
+        """Return the time of the monotonic clock."""
+
+    def status(self) -> Mapping[str, object]:
+        """Return counters and watermarks, ready for JSON."""
+
+    def prometheus(self) -> str:
+        """Return the figures of `status` and the latencies in Prometheus's text format."""
+
+    def finish_upgrade(self) -> str:
+        """See `Replica.finish_upgrade`."""
+
+    def reset_stats(self) -> None:
+        """Reset the latencies and the counts of commands."""
+
+
+@dataclass(slots=True)
+class Client:
+    """The state of one connection that its client can read and change."""
+
+    id: int
+    dialect: int = 2
+    """The version of the protocol: RESP2 or RESP3."""
+    address: str = ""
+    """The client's end of the connection, if that is a socket."""
+    local_address: str = ""
+    """The replica's end, likewise."""
+    name: bytes = b""
+    library: bytes = b""
+    library_version: bytes = b""
+    authenticated: bool = True
+    subscriptions: int = 0
+    """The number of channels and patterns that it has subscribed to."""
+    reads_here: bool = False
+    """True if its reads are answered from the state of this replica, which may be old."""
+
+    @property
+    def is_subscribed(self) -> bool:
+        """True if it takes messages in RESP2. Only the commands of subscribers are accepted then."""
+        return self.subscriptions > 0 and self.dialect == 2
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Counters of all connections, since the start or the last reset."""
+
+    connections: int = 0
+    turned_away: int = 0
+    """The connections that were refused because there were too many."""
+    input_bytes: int = 0
+    output_bytes: int = 0
+    _second: int = 0
+    _commands: int = 0
+    """The commands in that second of the clock."""
+    _before: int = 0
+    """The commands in the second before it."""
+
+    def count(self, commands: int, now_us: int) -> None:
+        """Count commands that arrived."""
+        self._begin(now_us // 1_000_000)
+        self._commands += commands
+
+    def commands_per_s(self, now_us: int) -> int:
+        """Return the number of commands in the last full second."""
+        self._begin(now_us // 1_000_000)
+        return self._before
+
+    def reset(self) -> None:
+        """Set all counters but the rate of commands to zero."""
+        self.connections = self.turned_away = self.input_bytes = self.output_bytes = 0
+
+    def _begin(self, second: int) -> None:
+        if second != self._second:
+            self._before = self._commands if second == self._second + 1 else 0
+            self._second, self._commands = second, 0
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """The state that all connections share."""
+
+    host: Host
+    password: bytes | None
+    max_clients: int
+    count_keys: Callable[[], int]
+    count_ends: Callable[[], tuple[int, int]]
+    """Returns the number of keys that have an end, and of those that were removed at theirs."""
+    port: int
+    """The TCP port for clients, or 0 if there is none."""
+    traffic: Traffic
+    room: Room
+    """The clients that wait for an element."""
+
+    def client(self, number: int) -> Client:
+        """Return the state of a new connection."""
+        return Client(number, authenticated=self.password is None)
+
+    def is_password(self, password: bytes) -> bool:
+        """True if this is the password."""
+        return self.password is not None and hmac.compare_digest(password, self.password)
+
+
+class Context(NamedTuple):
+    """The input of one answer."""
+
+    server: Server
+    client: Client
+    clients: int
+    """The number of open connections."""
+    args: Sequence[bytes]
+
+
+Answer = Callable[[Context], bytes]

@@ -1,0 +1,497 @@
+"""The Redis front end of a replica: connections in, runs to the replica, replies back in order.
+
+A connection parses the received bytes and submits them as runs. The replica may answer runs in pieces and out of order.
+Once a turn, the connection sends all replies up to the first missing one.
+
+The memory of clients that send and never read is bounded:
+
+- A connection is not read while `pipeline_commands` of its commands are unanswered, or `client_reply_bytes` of its
+  replies are unsent. TCP then stops the client.
+- The replies to commands in flight may be much longer. A connection with more than `client_output_bytes` unsent is
+  closed.
+- If the unsent replies of all connections exceed `client_output_total_bytes`, the connection with the most is closed.
+
+A single reply has no bound of its own: it is as long as the requested values. Messages to subscribers count as replies.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import socket
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, Protocol as Interface
+
+import trio
+
+from epaxos.config.cluster import Address
+from epaxos.config.limits import LimitsConfig
+from epaxos.engine.submission import NO_CLIENT, Waiter
+from epaxos.kv import replies
+from epaxos.kv.keyspace.news import News
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
+from epaxos.kv.parse.resp import Parser, halts
+from epaxos.kv.server import context, local, sessions, stale
+from epaxos.kv.server.blocking import Room, Waiting
+from epaxos.kv.server.pending import Pending
+from epaxos.kv.server.scripts import Scripts
+from epaxos.kv.server.subscriptions import Subscription, Subscriptions
+from epaxos.kv.server.transaction import Transactions
+from epaxos.net.endpoint import READ_BYTES, Carry, Endpoint, carry
+from epaxos.observe.log import Log
+
+KEEPALIVE_S: Final = 300
+"""The silence after which the system probes the client's machine. The value is that of Redis."""
+
+HINT_EVERY_S: Final = 3600.0
+"""The shortest time between two log lines about scripts."""
+TELL_EVERY_S: Final = 60.0
+"""The shortest time between two log lines about refused clients."""
+TOO_MANY_CLIENTS: Final = replies.error(b"ERR max number of clients reached")
+_CLOSING_US: Final = 1_000_000
+"""How long a refused client has to read the reason."""
+
+
+class Replica(context.Host, sessions.Namer, Interface):
+    """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
+
+    def new_stream(self) -> int:
+        """Return a number for a connection. Conflicting commands of one stream take effect in order."""
+
+    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+        """See `submission.Submit`."""
+
+    def read_here(
+        self,
+        waiter: Waiter,
+        stream: int,
+        run: bytes,
+        count: int,
+        deadline_us: int,
+        aged: Callable[[int | None], None] = lambda age_ms: None,
+    ) -> None:
+        """See `submission.StaleRead`."""
+
+    def cancel(self, waiter: Waiter) -> None:
+        """See `submission.Cancel`."""
+
+    @property
+    def news(self) -> News:
+        """The changes of keys at this replica."""
+
+    def now_us(self) -> int:
+        """Return the time of the monotonic clock, which deadlines refer to."""
+
+    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
+        """See `endpoint.carry`. A replica carries all its connections together."""
+
+
+class Connection(Endpoint):
+    """One client: bytes in, runs to the replica, replies out in order."""
+
+    def __init__(self, gateway: Gateway, client: context.Client) -> None:
+        self._gateway = gateway
+        self._replica = gateway.replica
+        self._client = client
+        self._number = self._replica.new_stream()
+        self._parser = Parser(self._replica.secret)
+        self._transactions = Transactions(
+            self._replica.secret, gateway.parse_limits(client), lambda item: gateway.answer(client, item)
+        )
+        self._subscriptions = Subscriptions(
+            self, client, self._replica.channels, self._replica.secret, gateway.parse_limits(client)
+        )
+        self._pushed: list[bytes] = []
+        """The messages to send before further replies."""
+        self._items: deque[Item] = deque()
+        """Parsed commands that wait until the client may have more in flight."""
+        self._queue: deque[Pending] = deque()
+        self._outstanding = 0
+        """The number of commands whose replies `outgoing` has not returned."""
+        self.unsent = 0
+        """The size of the replies that are not sent yet, in bytes."""
+        self._closed = False
+        """True if the client gets no more replies."""
+        self._ending = False
+        """True if the connection takes no more commands."""
+        self._blocking: Waiting | None = None
+        """The last command that waits for an element. Later ones are not taken before it has its reply."""
+        self._behind = b""
+        """The bytes that came behind it."""
+
+    # -------------------------------------------------------------------------------------------------------- reading
+
+    def received(self, data: bytes) -> None:
+        """Take every complete command for whose replies there is room."""
+        self._gateway.traffic.input_bytes += len(data)
+        if self._ending:  # drop the bytes; if they stayed unread, closing the connection could cost its last replies
+            return
+        if self._is_blocked or self._behind:
+            self._behind += data
+            if len(self._behind) >= READ_BYTES:  # until then the end of the connection is noticed at once
+                self.carrier.hold()
+            return
+        self._parse(data)
+
+    def _parse(self, data: bytes) -> None:
+        self._items.extend(self._parser.feed(data, self._gateway.parse_limits(self._client)))
+        self._take_items()
+
+    @property
+    def _is_blocked(self) -> bool:
+        return self._blocking is not None and self._blocking.unanswered > 0
+
+    def _take_items(self) -> None:
+        """Take parsed commands. Stop reading if there is no room for more."""
+        limits, now_us = self._gateway.limits, self._replica.now_us()
+        while self._items and not self._ending and not self._is_blocked:
+            if self._outstanding >= limits.pipeline_commands or self.unsent >= limits.client_reply_bytes:
+                self.carrier.hold()
+                return
+            item = self._items.popleft()
+            if isinstance(item, Run) and self._client.authenticated and not self._transactions.is_open:
+                self._take_run(item, now_us)
+                continue
+            parse_limits = self._gateway.parse_limits(self._client)
+            for admitted in local.admit(self._client, item):
+                for each in self._transactions.take(self._gateway.scripts.take(admitted, parse_limits)):
+                    self._take(each, now_us)
+            if not self._items and self._parser.held and halts(item):
+                self._items.extend(self._parser.feed(b"", self._gateway.parse_limits(self._client)))
+        if self._ending:
+            self._items.clear()
+
+    def _take(self, item: Step, now_us: int) -> None:
+        if isinstance(item, Local) and sessions.is_of_sessions(item):
+            parse_limits = self._gateway.parse_limits(self._client)
+            asked = sessions.ask(item.args, self._replica, parse_limits, self._gateway.scripts)
+            if isinstance(asked, sessions.Asked):
+                call = sessions.Call(self, self._client.dialect, asked.reply)
+                self._submit(asked.run, 1, self._pend(now_us, call), now_us)
+                return
+            item = asked
+        elif isinstance(item, Local) and stale.is_stale_read(item):
+            found = stale.ask(item.args, self._replica.secret, self._gateway.parse_limits(self._client))
+            if isinstance(found, Run):
+                reader = stale.Aged(self, 1, self._client.dialect)
+                self._pend(now_us, reader)
+                self._replica.read_here(reader, self._number, found.run, 1, self._deadline_us(now_us), reader.aged)
+                return
+            item = found
+        elif isinstance(item, Local):
+            taken = self._subscriptions.take(item)
+            if isinstance(taken, list):
+                self._order(taken, now_us)
+                return
+            item = taken
+        if isinstance(item, Run):
+            self._take_run(item, now_us)
+            return
+        if isinstance(item, Blocking):
+            room, client = self._gateway.room, self._client
+            self._blocking = Waiting(room, item, self, client.id, client.dialect, self._number)
+            self._pend(now_us, self._blocking)
+            room.enter(self._blocking)
+            return
+        if isinstance(item, Unheard):
+            self._submit(item.run, 1, NO_CLIENT, now_us)
+            return
+        if isinstance(item, Foreign):
+            self._ending = True
+            self.carrier.end()
+            self._gateway.foreign(self._client, item.word)
+            return
+        pending = self._pend(now_us, Pending(self, 1, self._client.dialect))
+        self._ending = isinstance(item, Broken) or (isinstance(item, Local) and item.args[0].lower() == b"quit")
+        reply = item.reply if isinstance(item, Refused | Broken) else self._gateway.answer(self._client, item)
+        pending.settle(0, 1, reply)
+
+    def _take_run(self, item: Run, now_us: int) -> None:
+        if not self._client.reads_here:
+            self._order(self._subscriptions.waiters(item), now_us)
+            return
+        for part, reads in stale.parts(item):
+            if reads:
+                pending = self._pend(now_us, Pending(self, part.commands, self._client.dialect))
+                self._replica.read_here(pending, self._number, *part, self._deadline_us(now_us))
+            else:
+                self._order(self._subscriptions.waiters(part), now_us)
+
+    def _order(self, runs: Iterable[tuple[bytes, Pending]], now_us: int) -> None:
+        """Submit these runs, each with its waiter."""
+        for run, pending in runs:
+            self._submit(run, pending.commands, self._pend(now_us, pending), now_us)
+
+    def _submit(self, run: bytes, commands: int, waiter: Waiter, now_us: int) -> None:
+        self._replica.submit(waiter, self._number, run, commands, self._deadline_us(now_us))
+
+    def _deadline_us(self, now_us: int) -> int:
+        return now_us + self._gateway.limits.request_timeout_ms * 1_000
+
+    def _pend(self, now_us: int, pending: Pending) -> Pending:
+        """Let the client get these replies after those to its earlier commands."""
+        self._gateway.traffic.count(pending.commands, now_us)
+        self._queue.append(pending)
+        self._outstanding += pending.commands
+        return pending
+
+    # -------------------------------------------------------------------------------------------------------- writing
+
+    def replied(self, pending: Pending, commands: int, size: int) -> None:
+        """Count replies. They can be sent when the replies to all earlier commands are there."""
+        if self._owe(size, commands) and self._queue[0] is pending:
+            self.carrier.wake()
+
+    def push(self, data: bytes, subscription: Subscription) -> None:
+        """See `subscriptions.Output`."""
+        if self._ending or not self._owe(len(data), 1):
+            return
+        last = None
+        if self._queue:
+            last = next((each for each in reversed(self._queue) if each.says_state or each is subscription), None)
+        (self._pushed if last is None else last.pushed).append(data)
+        self.carrier.wake(urgent=False)
+
+    def _owe(self, size: int, parts: int) -> bool:
+        """Count unsent bytes. Return False if the client gets no more: it leaves too much unread."""
+        if not self._closed:
+            self.unsent += size
+            self._gateway.owes(size)
+        if self._closed:
+            return False
+        if self.unsent > self._gateway.limits.client_output_bytes and (parts > 1 or self.unsent > size):
+            self.cut_off()
+            return False
+        return True
+
+    def outgoing(self) -> bytes:
+        """Return all messages and replies that can be sent, in order."""
+        if not self._queue and not self._pushed:
+            if self._ending:
+                self.carrier.end()
+            return b""
+        parts, self._pushed = self._pushed, []
+        while self._queue:
+            commands, taken = self._queue[0].take()
+            parts += taken
+            self._outstanding -= commands
+            if not self._queue[0].complete:
+                break
+            self._queue.popleft()
+        return b"".join(parts)
+
+    def sent(self, size_bytes: int) -> None:
+        """Take more commands, since the system took replies."""
+        self._gateway.traffic.output_bytes += size_bytes
+        if not self._closed:
+            self.unsent -= size_bytes
+            self._gateway.owes(-size_bytes)
+            if self._items:
+                self._take_items()
+            if self._behind and not self._items and not self._is_blocked:
+                data, self._behind = self._behind, b""
+                self._parse(data)
+            if not self._items and len(self._behind) < READ_BYTES:
+                self.carrier.resume()
+
+    # --------------------------------------------------------------------------------------------------------- the end
+
+    def cut_off(self) -> None:
+        """Close the connection: the client leaves its replies unread."""
+        self._close()
+        self.carrier.end()
+        self._gateway.unread(self._client, self.unsent)
+
+    def _close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._gateway.left(self)
+
+    def finish(self) -> None:
+        """See `subscriptions.Output`."""
+        self._ending = True
+        self._items.clear()
+
+    def ended(self) -> None:
+        """Cancel the commands in flight, stop watching keys and hearing messages: the connection has ended."""
+        self._close()
+        self._subscriptions.end()
+        for pending in self._queue:
+            pending.leave(self._replica)
+        self._queue.clear()
+        for item in self._transactions.forget():
+            self._take(item, self._replica.now_us())
+
+
+class Gateway:
+    """The clients of one replica.
+
+    With a `password`, clients must show it first. INFO shows `port`, which is the TCP port, the number of keys
+    (`count_keys`), and how many of them have an end and how many have ended (`count_ends`). `loaded_script` returns the
+    source of a script by its SHA1. `log` gets a line for each connection that is closed for a fault of the client.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        limits: LimitsConfig,
+        *,
+        password: bytes | None = None,
+        count_keys: Callable[[], int] = lambda: 0,
+        count_ends: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        loaded_script: Callable[[bytes], bytes | None] = lambda name: None,
+        port: int = 0,
+        log: Log | None = None,
+        carry: Carry = carry,
+    ) -> None:
+        self.replica = replica
+        self._carry = carry
+        self.limits = limits
+        self._log = log
+        self._parse_limits = {
+            (dialect, stranger, subscribed): ParseLimits.of(limits)._replace(
+                dialect=dialect, stranger=stranger, subscribed=subscribed
+            )
+            for dialect in (2, 3)
+            for stranger in (False, True)
+            for subscribed in (False, True)
+        }
+        self.scripts = Scripts(replica.secret, loaded_script, self._widened)
+        self._hinted_s = -math.inf
+        """The time of the last log line about a script that touches the whole state."""
+        self.connections = 0
+        self._told_s = -math.inf
+        """The time of the last log line about refused clients."""
+        self._listening: set[Connection] = set()
+        """The connections that get replies."""
+        self._unsent = 0
+        """The size of their unsent replies, in bytes."""
+        self.traffic = context.Traffic()
+        self.room = Room(replica, limits.request_timeout_ms * 1_000, replica.news)
+        """The clients that wait for an element. Its `run` must be running."""
+        self._server = context.Server(
+            replica, password, limits.connections, count_keys, count_ends, port, self.traffic, self.room
+        )
+        self._ids = itertools.count(1)
+
+    async def serve(self, stream: trio.abc.Stream) -> None:
+        """Serve one connection until it is closed."""
+        if isinstance(stream, trio.SocketStream):
+            _keep_alive(stream)
+        async with stream:
+            self.traffic.connections += 1
+            if self.connections >= self.limits.connections:
+                self._refuse()
+                await _turn_away(stream)
+                return
+            self.connections += 1
+            client = self._server.client(next(self._ids))
+            if isinstance(stream, trio.SocketStream):
+                client.address, client.local_address = _addresses(stream)
+            connection = Connection(self, client)
+            self._listening.add(connection)
+            try:
+                await self._carry(stream, connection)
+            finally:
+                connection.ended()
+                self.connections -= 1
+
+    def _refuse(self) -> None:
+        """Count a refused client. Log it unless the log had such a line within `TELL_EVERY_S`."""
+        self.traffic.turned_away += 1
+        now_s = trio.current_time()
+        if self._log is not None and now_s - self._told_s >= TELL_EVERY_S:
+            self._told_s = now_s
+            text = "as many clients as there is room for are connected"
+            self._log.event("clients_refused", text, connected=self.connections, refused=self.traffic.turned_away)
+
+    def _widened(self, name: bytes) -> None:
+        """Log what a script costs that may touch keys it was not given, unless there was such a line lately."""
+        now_s = trio.current_time()
+        if self._log is not None and now_s - self._hinted_s >= HINT_EVERY_S:
+            self._hinted_s = now_s
+            text = "it may touch keys that are not in KEYS, so it conflicts with all commands of all sites"
+            self._log.event("script_touches_all", text, sha1=name.decode())
+
+    def parse_limits(self, client: context.Client) -> ParseLimits:
+        """Return the limits for the next commands of this client."""
+        return self._parse_limits[client.dialect, not client.authenticated, client.is_subscribed]
+
+    def owes(self, size: int) -> None:
+        """Add to the unsent bytes of all clients. Above the limit, cut off the clients with the most."""
+        self._unsent += size
+        while self._unsent > self.limits.client_output_total_bytes:
+            max(self._listening, key=lambda each: each.unsent).cut_off()
+
+    def left(self, connection: Connection) -> None:
+        """Forget a connection that gets no more replies."""
+        self._listening.remove(connection)
+        self._unsent -= connection.unsent
+
+    def unread(self, client: context.Client, unsent_bytes: int) -> None:
+        """Log that a client was cut off for its unread replies."""
+        if self._log is not None:
+            self._log.event("client_closed", "too many replies unread", client=client.id, unsent_bytes=unsent_bytes)
+
+    def foreign(self, client: context.Client, word: bytes) -> None:
+        """Log that a connection was closed because it speaks HTTP."""
+        if self._log is not None:
+            self._log.event("client_closed", "it speaks HTTP: a web page?", client=client.id, word=word.decode("ascii"))
+
+    def answer(self, client: context.Client, item: Local) -> bytes:
+        """Return the reply to a command that needs no other replica."""
+        return local.answer(context.Context(self._server, client, self.connections, item.args))
+
+
+def _keep_alive(stream: trio.SocketStream) -> None:
+    """Let the system probe silent clients. Otherwise a client whose machine is gone would keep its place for ever."""
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+
+
+def _addresses(stream: trio.SocketStream) -> tuple[str, str]:
+    """Return the addresses of the client and of the replica, or empty ones if the connection has ended."""
+    try:
+        ends = stream.socket.getpeername(), stream.socket.getsockname()
+    except OSError:
+        return "", ""
+    client, replica = (str(Address(host, port)) for host, port, *_ in ends)
+    return client, replica
+
+
+async def _turn_away(stream: trio.abc.Stream) -> None:
+    with trio.move_on_after(_CLOSING_US / 1e6):
+        try:
+            await stream.send_all(TOO_MANY_CLIENTS)
+        except trio.BrokenResourceError:
+            return
+
+
+async def serve_clients(
+    replica: Replica,
+    listeners: Sequence[trio.SocketListener],
+    *,
+    limits: LimitsConfig,
+    password: bytes | None = None,
+    count_keys: Callable[[], int] = lambda: 0,
+    count_ends: Callable[[], tuple[int, int]] = lambda: (0, 0),
+    loaded_script: Callable[[bytes], bytes | None] = lambda name: None,
+    log: Log | None = None,
+) -> None:
+    """Serve Redis clients of `replica` on `listeners` until cancelled. See `Gateway` for the arguments."""
+    port = listeners[0].socket.getsockname()[1]
+    gateway = Gateway(
+        replica,
+        limits,
+        password=password,
+        count_keys=count_keys,
+        count_ends=count_ends,
+        loaded_script=loaded_script,
+        port=port,
+        log=log,
+        carry=replica.carry,
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(gateway.room.run)
+        await trio.serve_listeners(gateway.serve, list(listeners), handler_nursery=nursery)

@@ -1,0 +1,135 @@
+"""INFO: the fields that dashboards read of a Redis server and that have a meaning here, and the replica's own."""
+
+from __future__ import annotations
+
+import os
+import platform
+import resource
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from epaxos._version import VERSION
+from epaxos.kv import replies
+from epaxos.kv.keyspace.channels import CHANNEL, SHARD
+from epaxos.kv.server.context import Context
+
+REDIS_VERSION: Final = "7.0.15"
+"""The release of Redis that the replies follow."""
+
+_ALL: Final = frozenset({b"default", b"all", b"everything"})
+_KIB: Final = 1024
+_UNITS: Final = "BKMGT"
+_STATM: Final = Path("/proc/self/statm")
+
+Lines = list[tuple[str, object]]
+
+
+def info(context: Context) -> bytes:
+    """Return the requested sections, or all."""
+    wanted = {word.lower() for word in context.args[1:]}
+    every = not wanted or wanted & _ALL
+    shown = [
+        f"# {name}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in lines)
+        for name, lines in _sections(context)
+        if every or name.lower().encode() in wanted
+    ]
+    return replies.text("\r\n".join(shown).encode(), context.client.dialect)
+
+
+def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
+    status = context.server.host.status()
+    up_s = status.get("up_s", 0)
+    uptime_s = int(up_s) if isinstance(up_s, int | float) else 0
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    peak_bytes = usage.ru_maxrss * _KIB
+    resident_bytes = _resident_bytes(peak_bytes)
+    keys, traffic = context.server.count_keys(), context.server.traffic
+    ends, ended = context.server.count_ends()
+    channels = context.server.host.channels
+    yield (
+        "Server",
+        [
+            ("redis_version", REDIS_VERSION),
+            ("redis_mode", "standalone"),
+            ("os", f"{platform.system()} {platform.release()} {platform.machine()}"),
+            ("arch_bits", sys.maxsize.bit_length() + 1),
+            ("epaxos_version", VERSION),
+            ("process_id", os.getpid()),
+            ("tcp_port", context.server.port),
+            ("uptime_in_seconds", uptime_s),
+            ("uptime_in_days", uptime_s // 86_400),
+        ],
+    )
+    yield (
+        "Clients",
+        [
+            ("connected_clients", context.clients),
+            ("maxclients", context.server.max_clients),
+            ("blocked_clients", len(context.server.room)),
+        ],
+    )
+    yield (
+        "Memory",
+        [
+            ("used_memory", resident_bytes),
+            ("used_memory_human", _human(resident_bytes)),
+            ("used_memory_rss", resident_bytes),
+            ("used_memory_rss_human", _human(resident_bytes)),
+            ("used_memory_peak", peak_bytes),
+            ("used_memory_peak_human", _human(peak_bytes)),
+            ("maxmemory", 0),
+            ("maxmemory_policy", "noeviction"),
+        ],
+    )
+    yield "Persistence", [("loading", 0), ("aof_enabled", 1), ("aof_rewrite_in_progress", 0)]
+    yield (
+        "Stats",
+        [
+            ("total_connections_received", traffic.connections),
+            ("total_commands_processed", status.get("executed", 0)),
+            ("instantaneous_ops_per_sec", traffic.commands_per_s(context.server.host.now_us())),
+            ("total_net_input_bytes", traffic.input_bytes),
+            ("total_net_output_bytes", traffic.output_bytes),
+            ("rejected_connections", traffic.turned_away),
+            ("expired_keys", ended),
+            ("evicted_keys", 0),
+            ("pubsub_channels", len(channels.names(CHANNEL))),
+            ("pubsub_patterns", channels.count_patterns()),
+            ("pubsubshard_channels", len(channels.names(SHARD))),
+        ],
+    )
+    yield "Replication", _replication(serves=bool(status.get("quorum", True)), age_ms=status.get("state_age_ms"))
+    yield "CPU", [("used_cpu_sys", f"{usage.ru_stime:.6f}"), ("used_cpu_user", f"{usage.ru_utime:.6f}")]
+    yield "Cluster", [("cluster_enabled", 0)]
+    yield "Keyspace", [("db0", f"keys={keys},expires={ends},avg_ttl=0")] if keys else []
+    figures = {name: value for name, value in status.items() if name != "state_age_ms"}
+    yield "Epaxos", [(name, _plain(value)) for name, value in figures.items() if isinstance(value, int | str | float)]
+
+
+def _replication(*, serves: bool, age_ms: object) -> Lines:
+    """Return the role, and the age of the state or -1 if it is unknown.
+
+    Load balancers send clients to a master, so a replica without a quorum calls itself a slave.
+    """
+    role = [("role", "master")] if serves else [("role", "slave"), ("master_link_status", "down")]
+    return [*role, ("connected_slaves", 0), ("state_age_ms", -1 if age_ms is None else age_ms)]
+
+
+def _plain(value: object) -> object:
+    """Return a value as Redis writes it: booleans are 1 or 0."""
+    return int(value) if isinstance(value, bool) else value
+
+
+def _human(size: int) -> str:
+    """Return a size as Redis writes it: `512B`, `1.50M`."""
+    power = min((max(size, 1).bit_length() - 1) // 10, len(_UNITS) - 1)
+    return f"{size / _KIB**power:.2f}{_UNITS[power]}" if power else f"{size}B"
+
+
+def _resident_bytes(peak_bytes: int) -> int:
+    """Return the resident memory of the process, or its peak where the system does not tell the current size."""
+    if not _STATM.exists():
+        return peak_bytes
+    return int(_STATM.read_text(encoding="ascii").split()[1]) * resource.getpagesize()

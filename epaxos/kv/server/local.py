@@ -1,0 +1,448 @@
+"""Commands that this replica answers alone: about the connection, the server and the replica's state.
+
+The replies to commands that clients send when they connect are those of Redis. Commands that have no meaning here are
+refused.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Final
+
+from epaxos.config.limits import LimitsConfig
+from epaxos.kv import replies
+from epaxos.kv.keyspace.glob import matcher
+from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.parse.commands import arity_fits, plan, wrong_arity
+from epaxos.kv.parse.encode import NOT_AN_INTEGER, SYNTAX_ERROR
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run
+from epaxos.kv.parse.table import TABLE, Spec
+from epaxos.kv.server import subscriptions
+from epaxos.kv.server.blocking import UNBLOCKED
+from epaxos.kv.server.context import Answer, Client, Context
+from epaxos.kv.server.information import REDIS_VERSION, info
+
+_USER: Final = b"default"
+_WRONG_PASSWORD: Final = replies.error(b"WRONGPASS invalid username-password pair or user is disabled.")
+_LOCKED: Final = Refused(replies.error(b"NOAUTH Authentication required."))
+_LOCKED_EXEC: Final = Refused(
+    replies.error(b"EXECABORT Transaction discarded because of: NOAUTH Authentication required.")
+)
+_HELLO_FIRST: Final = replies.error(
+    b"NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> "
+    b"option can be used to authenticate the client and select the RESP protocol version at the same time"
+)
+_FREE: Final = frozenset(name for name, spec in TABLE.items() if "no_auth" in spec.flags)
+"""The commands that need no password."""
+_NO_KEYS: Final = replies.error(b"ERR The command has no key arguments")
+_SIZES: Final = ParseLimits.of(LimitsConfig())
+_BAD_NAME: Final = replies.error(b"ERR Client names cannot contain spaces, newlines or special characters.")
+
+
+def admit(client: Client, item: Item) -> Sequence[Item]:
+    """Return the item, or its refusal if the client has not shown the password."""
+    if client.authenticated or isinstance(item, Broken | Foreign) or (isinstance(item, Refused) and item.fatal):
+        return (item,)
+    if isinstance(item, Run):
+        return [_LOCKED] * item.commands
+    name = item.args[0].lower() if isinstance(item, Local) else b""
+    return (item if name in _FREE else _LOCKED_EXEC if name == b"exec" else _LOCKED,)
+
+
+def answer(context: Context) -> bytes:
+    """Return the reply to a local command. Its number of words is right."""
+    return _ANSWERS[context.args[0].lower()](context)
+
+
+# ------------------------------------------------------------------------------------------------------ the connection
+
+
+def _ping(context: Context) -> bytes:
+    if len(context.args) > 2:
+        return wrong_arity("ping")
+    if context.client.is_subscribed:
+        return replies.array(map(replies.bulk, (b"pong", *(context.args[1:] or (b"",)))))
+    return replies.bulk(context.args[1]) if len(context.args) == 2 else replies.status(b"PONG")
+
+
+def _echo(context: Context) -> bytes:
+    return replies.bulk(context.args[1])
+
+
+def _quit(context: Context) -> bytes:
+    return replies.OK
+
+
+def _select(context: Context) -> bytes:
+    index = parse_i64(context.args[1])
+    if index is None:
+        return NOT_AN_INTEGER
+    if not -(1 << 31) <= index < 1 << 31:
+        return replies.error(b"ERR value is out of range, value must between -2147483648 and 2147483647")
+    return replies.OK if index == 0 else replies.error(b"ERR DB index is out of range")
+
+
+def _auth(context: Context) -> bytes:
+    server, args = context.server, context.args
+    if len(args) > 3:
+        return SYNTAX_ERROR
+    if len(args) == 2 and server.password is None:
+        return replies.error(
+            b"ERR AUTH <password> called without any password configured for the default user. "
+            b"Are you sure your configuration is correct?"
+        )
+    return replies.OK if _log_in(context, args[1] if len(args) == 3 else _USER, args[-1]) else _WRONG_PASSWORD
+
+
+def _log_in(context: Context, user: bytes, password: bytes) -> bool:
+    """Return True and unlock the connection if the user is right, and the password if there is one."""
+    if user != _USER or not (context.server.password is None or context.server.is_password(password)):
+        return False
+    context.client.authenticated = True
+    return True
+
+
+def _hello(context: Context) -> bytes:
+    """Answer HELLO. As in Redis, options in front of a wrong one take effect."""
+    client, args = context.client, context.args
+    dialect = parse_i64(args[1]) if len(args) > 1 else client.dialect
+    if dialect is None:
+        return replies.error(b"ERR Protocol version is not an integer or out of range")
+    if dialect not in (2, 3):
+        return replies.error(b"NOPROTO unsupported protocol version")
+    at = 2
+    while at < len(args):
+        option, more = args[at].lower(), len(args) - at - 1
+        if option == b"auth" and more >= 2:
+            if not _log_in(context, args[at + 1], args[at + 2]):
+                return _WRONG_PASSWORD
+            at += 3
+        elif option == b"setname" and more:
+            if not _nameable(args[at + 1]):
+                return _BAD_NAME
+            client.name = args[at + 1]
+            at += 2
+        else:
+            return replies.error(b"ERR Syntax error in HELLO option '%b'" % args[at])
+    if not client.authenticated:
+        return _HELLO_FIRST
+    client.dialect = dialect
+    return replies.mapping(
+        [
+            (replies.bulk(b"server"), replies.bulk(b"redis")),
+            (replies.bulk(b"version"), replies.bulk(REDIS_VERSION.encode())),
+            (replies.bulk(b"proto"), replies.integer(dialect)),
+            (replies.bulk(b"id"), replies.integer(client.id)),
+            (replies.bulk(b"mode"), replies.bulk(b"standalone")),
+            (replies.bulk(b"role"), replies.bulk(b"master")),
+            (replies.bulk(b"modules"), replies.array(())),
+        ],
+        dialect,
+    )
+
+
+def _reset(context: Context) -> bytes:
+    """Reset the connection. `transaction.py` has dropped its transaction."""
+    client = context.client
+    client.dialect, client.name, client.authenticated = 2, b"", context.server.password is None
+    client.reads_here = False
+    return replies.status(b"RESET")
+
+
+def _readonly(context: Context) -> bytes:
+    context.client.reads_here = True
+    return replies.OK
+
+
+def _readwrite(context: Context) -> bytes:
+    context.client.reads_here = False
+    return replies.OK
+
+
+def _nameable(name: bytes) -> bool:
+    return all(ord("!") <= byte <= ord("~") for byte in name)
+
+
+def _client_id(context: Context) -> bytes:
+    return replies.integer(context.client.id)
+
+
+def _client_getname(context: Context) -> bytes:
+    name = context.client.name
+    return replies.bulk(name) if name else replies.null(context.client.dialect)
+
+
+def _client_setname(context: Context) -> bytes:
+    if not _nameable(context.args[2]):
+        return _BAD_NAME
+    context.client.name = context.args[2]
+    return replies.OK
+
+
+def _client_setinfo(context: Context) -> bytes:
+    option, value = context.args[2].lower(), context.args[3]
+    if option not in (b"lib-name", b"lib-ver"):
+        return replies.error(b"ERR Unrecognized option '%b'" % context.args[2])
+    if not _nameable(value):
+        return replies.error(b"ERR %b cannot contain spaces, newlines or special characters." % option)
+    if option == b"lib-name":
+        context.client.library = value
+    else:
+        context.client.library_version = value
+    return replies.OK
+
+
+def _client_no_evict(context: Context) -> bytes:
+    return replies.OK if context.args[2].lower() in (b"on", b"off") else SYNTAX_ERROR
+
+
+def _client_unblock(context: Context) -> bytes:
+    reasons = {b"timeout": replies.NIL_ARRAY, b"error": UNBLOCKED}
+    if len(context.args) > 4:
+        return replies.error(
+            b"ERR unknown subcommand or wrong number of arguments for '%b'. Try CLIENT HELP." % context.args[1]
+        )
+    reply = reasons.get(context.args[3].lower() if len(context.args) == 4 else b"timeout")
+    if reply is None:
+        return replies.error(b"ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+    client = parse_i64(context.args[2])
+    return NOT_AN_INTEGER if client is None else replies.integer(context.server.room.unblock(client, reply))
+
+
+def _client_info(context: Context) -> bytes:
+    client = context.client
+    line = b"id=%d addr=%b laddr=%b name=%b db=0 resp=%d lib-name=%b lib-ver=%b\n" % (
+        *(client.id, client.address.encode(), client.local_address.encode()),
+        *(client.name, client.dialect, client.library, client.library_version),
+    )
+    return replies.text(line, client.dialect)
+
+
+# ---------------------------------------------------------------------------------------------------------- the server
+
+
+def _time(context: Context) -> bytes:
+    now_us = time.time_ns() // 1_000
+    return replies.array(replies.bulk(b"%d" % part) for part in divmod(now_us, 1_000_000))
+
+
+def _wait(context: Context) -> bytes:
+    """Return how many other replicas hold every answered write. A write is answered when a quorum holds it, so this
+    never waits."""
+    if parse_i64(context.args[1]) is None:
+        return NOT_AN_INTEGER
+    timeout = parse_i64(context.args[2])
+    if timeout is None:
+        return replies.error(b"ERR timeout is not an integer or out of range")
+    if timeout < 0:
+        return replies.error(b"ERR timeout is negative")
+    peers = context.server.host.status().get("peers")
+    return replies.integer((len(peers) + 1) // 2 if isinstance(peers, Mapping) else 0)
+
+
+def _latency_none(context: Context) -> bytes:
+    return replies.array(())
+
+
+def _latency_reset(context: Context) -> bytes:
+    return replies.integer(0)
+
+
+_NOTIFY: Final = b"notify-keyspace-events"
+
+
+def _config_set(context: Context) -> bytes:
+    """Accept the setting that programs set before they subscribe to changes of keys."""
+    for word in context.args[2::2]:
+        if word.lower() != _NOTIFY:
+            text = b"ERR Unknown option or number of arguments for CONFIG SET - '%b'"
+            return replies.error(text % word)
+    return replies.OK
+
+
+def _settings(context: Context) -> dict[bytes, bytes]:
+    """Return the settings with which Redis would behave as this replica does."""
+    return {
+        b"appendfsync": b"always",
+        b"appendonly": b"yes",
+        b"databases": b"1",
+        b"maxclients": b"%d" % context.server.max_clients,
+        b"maxmemory": b"0",
+        b"maxmemory-policy": b"noeviction",
+        _NOTIFY: b"AKE",
+        b"save": b"",
+        b"timeout": b"0",
+    }
+
+
+def _config_get(context: Context) -> bytes:
+    settings = _settings(context)
+    found: dict[bytes, bytes] = {}
+    for word in context.args[2:]:
+        pattern = word.lower()
+        if pattern in settings:
+            found[word] = settings[pattern]
+        else:
+            matches = matcher(pattern)
+            found |= {name: value for name, value in settings.items() if matches(name)}
+    pairs = [(replies.bulk(name), replies.bulk(value)) for name, value in found.items()]
+    return replies.mapping(pairs, context.client.dialect)
+
+
+def _finish_upgrade(context: Context) -> bytes:
+    why_not = context.server.host.finish_upgrade()
+    return replies.error(b"ERR %b" % why_not.encode()) if why_not else replies.OK
+
+
+def _reset_stats(context: Context) -> bytes:
+    context.server.host.reset_stats()
+    context.server.traffic.reset()
+    return replies.OK
+
+
+def _status(context: Context) -> bytes:
+    server = context.server
+    clients = {"connected": context.clients, "max": server.max_clients, "refused": server.traffic.turned_away}
+    return replies.bulk(json.dumps({**server.host.status(), "clients": clients}, sort_keys=True).encode())
+
+
+def _metrics(context: Context) -> bytes:
+    return replies.bulk(context.server.host.prometheus().encode())
+
+
+def _command(context: Context) -> bytes:
+    return replies.array(_described(spec, context.client.dialect) for spec in TABLE.values())
+
+
+def _command_count(context: Context) -> bytes:
+    return replies.integer(len(TABLE))
+
+
+def _command_list(context: Context) -> bytes:
+    return replies.array(replies.bulk(name) for name in TABLE)
+
+
+def _command_info(context: Context) -> bytes:
+    dialect = context.client.dialect
+    found = [TABLE.get(word.lower()) for word in context.args[2:] or TABLE]
+    return replies.array(_described(spec, dialect) if spec else replies.null(dialect) for spec in found)
+
+
+def _command_docs(context: Context) -> bytes:
+    dialect = context.client.dialect
+    found = [spec for word in context.args[2:] or TABLE if (spec := TABLE.get(word.lower()))]
+    return replies.mapping([(replies.bulk(spec.name.encode()), _documented(spec, dialect)) for spec in found], dialect)
+
+
+def _command_getkeys(context: Context) -> bytes:
+    words = context.args[2:]
+    spec = TABLE.get(words[0].lower())
+    if spec is None:
+        return replies.error(b"ERR Invalid command specified")
+    first, last, step = spec.keys
+    runs_script = spec.name.startswith("eval")
+    if spec.group == "pubsub" or (not first and spec.encode is None and not runs_script):  # a channel is no key
+        return _NO_KEYS
+    if not arity_fits(spec.arity, len(words)):
+        return replies.error(b"ERR Invalid number of arguments specified for command")
+    if runs_script:
+        count = parse_i64(words[2]) or 0
+        return replies.array(map(replies.bulk, words[3 : 3 + count] if 0 < count <= len(words) - 3 else ()))
+    if first and "movablekeys" not in spec.flags:
+        return replies.array(map(replies.bulk, words[first : last + 1 or None : step]))
+    planned = plan(words, _SIZES)
+    if isinstance(planned, Blocking):
+        planned = planned.first
+    if isinstance(planned, Refused):
+        return replies.error(b"ERR Invalid arguments specified for command")
+    return _NO_KEYS if isinstance(planned, Local | Foreign) else replies.array(replies.bulk(e.key) for e in planned)
+
+
+@cache
+def _documented(spec: Spec, dialect: int) -> bytes:
+    lines = (("summary", spec.summary), ("since", spec.since), ("group", spec.group))
+    return replies.mapping(
+        [(replies.bulk(name.encode()), replies.bulk(value.encode())) for name, value in lines], dialect
+    )
+
+
+@cache
+def _described(spec: Spec, dialect: int) -> bytes:
+    """Return one row of `COMMAND INFO`. Its categories, tips, key specifications and subcommands are empty."""
+    words = replies.array(replies.status(flag.encode()) for flag in spec.flags)
+    flags = b"~" + words[1:] if dialect == 3 else words
+    keys = [replies.integer(position) for position in spec.keys]
+    empty = b"~0\r\n" if dialect == 3 else b"*0\r\n"
+    name, arity = replies.bulk(spec.name.encode()), replies.integer(spec.arity)
+    return replies.array((name, arity, flags, *keys, empty, empty, empty, empty))
+
+
+def _container(context: Context) -> bytes:
+    """Answer a command with subcommands. `plan` has checked the second word."""
+    name, word = (each.lower() for each in context.args[:2])
+    return _help(TABLE[name]) if word == b"help" else _ANSWERS[name + b"|" + word](context)
+
+
+def _help(spec: Spec) -> bytes:
+    lines = [f"{spec.name.upper()} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
+    for subcommand in spec.subcommands:
+        lines += (subcommand.name.upper(), "    " + subcommand.summary)
+    return replies.array(replies.status(line.encode()) for line in (*lines, "HELP", "    Print this help."))
+
+
+def _script_kill(context: Context) -> bytes:
+    return replies.error(b"NOTBUSY No scripts in execution right now.")
+
+
+_ANSWERS: Final[Mapping[bytes, Answer]] = {
+    b"auth": _auth,
+    b"client": _container,
+    b"command": lambda context: _container(context) if len(context.args) > 1 else _command(context),
+    b"config": _container,
+    b"echo": _echo,
+    b"epaxos": _container,
+    b"hello": _hello,
+    b"info": info,
+    b"latency": _container,
+    b"ping": _ping,
+    b"pubsub": _container,
+    b"quit": _quit,
+    b"readonly": _readonly,
+    b"readwrite": _readwrite,
+    b"reset": _reset,
+    b"script": _container,
+    b"select": _select,
+    b"time": _time,
+    b"wait": _wait,
+    b"xgroup": _container,
+    b"xinfo": _container,
+    b"client|getname": _client_getname,
+    b"client|id": _client_id,
+    b"client|info": _client_info,
+    b"client|no-evict": _client_no_evict,
+    b"client|setinfo": _client_setinfo,
+    b"client|setname": _client_setname,
+    b"client|unblock": _client_unblock,
+    b"command|count": _command_count,
+    b"command|docs": _command_docs,
+    b"command|getkeys": _command_getkeys,
+    b"command|info": _command_info,
+    b"command|list": _command_list,
+    b"config|get": _config_get,
+    b"config|resetstat": _reset_stats,
+    b"config|set": _config_set,
+    b"epaxos|finishupgrade": _finish_upgrade,
+    b"epaxos|metrics": _metrics,
+    b"epaxos|resetstats": _reset_stats,
+    b"epaxos|status": _status,
+    b"latency|history": _latency_none,
+    b"latency|latest": _latency_none,
+    b"latency|reset": _latency_reset,
+    b"script|kill": _script_kill,
+    **subscriptions.ANSWERS,
+}
+"""command of `Shape.LOCAL` -> its answer. Others are answered in `transaction.py`, `sessions.py`, `stale.py`,
+`subscriptions.py` and `scripts.py`."""

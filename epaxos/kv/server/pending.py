@@ -1,0 +1,83 @@
+"""The replies that a connection waits for."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Protocol as Interface
+
+from epaxos.engine.submission import Waiter
+from epaxos.errors import Rejected, Unknown
+from epaxos.kv import replies
+
+
+class Outlet(Interface):
+    """The connection that sends the replies."""
+
+    def replied(self, pending: Pending, commands: int, size: int) -> None:
+        """Take note that `pending` has the replies to this many more commands."""
+
+
+class Canceller(Interface):
+    """The part of the replica that drops commands."""
+
+    def cancel(self, waiter: Waiter) -> None:
+        """See `submission.Cancel`."""
+
+
+class Pending:
+    """The `Waiter` of a run: it gathers the replies to consecutive commands of a connection."""
+
+    __slots__ = ("_connection", "_dialect", "_parts", "_taken", "commands", "pushed", "unanswered")
+
+    says_state: ClassVar[bool] = True
+    """True if a reply may tell the state of keys. No later message is sent before it: that could be about a change of
+    these keys."""
+
+    def __init__(self, connection: Outlet, commands: int, dialect: int) -> None:
+        self.commands = commands
+        self.unanswered = commands
+        self._connection = connection
+        self._dialect = dialect
+        self._parts: dict[int, tuple[int, bytes]] = {}
+        self._taken = 0
+        self.pushed: list[bytes] = []
+        """The messages to send behind the last reply."""
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+        self.settle(first, count, replies.to_resp3(data) if self._dialect == 3 else data)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self.settle(first, count, replies.failure(error) * count)
+
+    def settle(self, first: int, count: int, data: bytes) -> None:
+        """Take the replies to these commands."""
+        assert count > 0 and first + count <= self.commands, (first, count, self.commands)
+        assert first >= self._taken and first not in self._parts, (first, self._taken)
+        self._parts[first] = (count, data)
+        self.unanswered -= count
+        self._connection.replied(self, count, len(data))
+
+    def take(self) -> tuple[int, list[bytes]]:
+        """Return the new replies up to the first missing one, and the number of their commands."""
+        taken, parts = self._taken, []
+        while part := self._parts.pop(self._taken, None):
+            self._taken += part[0]
+            parts.append(part[1])
+        if self.complete:
+            parts += self.pushed
+        return self._taken - taken, parts
+
+    def drop(self) -> None:
+        """Take note that the connection has ended, and no reply is wanted."""
+
+    def leave(self, replica: Canceller) -> None:
+        """Cancel the commands without a reply: the client has gone."""
+        if self.unanswered:
+            self.drop()
+            replica.cancel(self)
+
+    @property
+    def complete(self) -> bool:
+        """True if every reply has been taken."""
+        return self._taken == self.commands

@@ -1,0 +1,133 @@
+"""Sessions for clients of the gateway: `EPAXOS SESSION` and `EPAXOS CALL`.
+
+    EPAXOS SESSION OPEN [FIFO]                          a handle
+    EPAXOS CALL handle number floor command [arg ...]   the reply to the command, the same for every copy of the number
+    EPAXOS SESSION CLOSE handle                         OK
+
+A client that does not know the outcome of a call sends it again, to any replica (`sessions/stamps.py`). The handle of a
+FIFO session ends in a letter. Calls and their replies are always in RESP2, so that copies over connections of both
+dialects are equal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Protocol as Interface
+
+from epaxos.command import writing
+from epaxos.errors import Rejected, Unknown
+from epaxos.kv import replies
+from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.parse.commands import plan, too_large, wrong_arity
+from epaxos.kv.parse.encode import NOT_AN_INTEGER, SYNTAX_ERROR
+from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.kv.server.pending import Outlet, Pending
+from epaxos.kv.server.scripts import Scripts
+from epaxos.packing import encode_run
+from epaxos.sessions.stamps import Ended, SessionId, Stamp, end_run, open_run, stamped
+
+_FIFO: Final = "f"
+_NO_SESSION: Final = Refused(replies.error(b"ERR this is not the handle of a session"))
+
+
+class Namer(Interface):
+    """The part of the replica that names sessions."""
+
+    @property
+    def secret(self) -> bytes:
+        """The key of the hash of keys."""
+
+    def new_session(self) -> SessionId:
+        """Return a name for a session to open. No replica ever gives it again."""
+
+
+class Asked(NamedTuple):
+    """One command to be replicated."""
+
+    run: bytes
+    reply: bytes | None
+    """The reply after the command was applied, or None for the command's own."""
+
+
+class Call(Pending):
+    """The `Waiter` of one command for a session."""
+
+    __slots__ = ("_own_reply",)
+
+    def __init__(self, connection: Outlet, dialect: int, own_reply: bytes | None) -> None:
+        """`own_reply` is `Asked.reply`."""
+        super().__init__(connection, 1, dialect)
+        self._own_reply = own_reply
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+        super().reply(first, count, data if self._own_reply is None else self._own_reply)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self.settle(first, count, replies.failure(error, in_session=True))
+
+
+def is_of_sessions(item: Local) -> bool:
+    """True if this is a command for `ask`."""
+    args = item.args
+    return len(args) > 1 and args[0].lower() == b"epaxos" and args[1].lower() in (b"session", b"call")
+
+
+def ask(args: Sequence[bytes], replica: Namer, limits: ParseLimits, scripts: Scripts) -> Asked | Refused:
+    """Return the command to replicate, or the reply to a wrong one."""
+    if args[1].lower() == b"session":
+        return _session(args, replica)
+    return _call(args, replica, limits, scripts)
+
+
+def handle_of(session: SessionId, *, fifo: bool) -> str:
+    """Return the handle of a session."""
+    return str(session) + (_FIFO if fifo else "")
+
+
+def _session(args: Sequence[bytes], replica: Namer) -> Asked | Refused:
+    if len(args) not in (3, 4):
+        return Refused(wrong_arity("epaxos|session"))
+    what, word = args[2].lower(), args[3] if len(args) == 4 else None
+    if what == b"open" and (word is None or word.lower() == b"fifo"):
+        session = replica.new_session()
+        handle = handle_of(session, fifo=word is not None)
+        return Asked(open_run(replica.secret, session, fifo=word is not None), replies.bulk(handle.encode()))
+    if what == b"close" and word is not None:
+        found = _parse_handle(word)
+        return _NO_SESSION if found is None else Asked(end_run([Ended(found[0], None)]), replies.OK)
+    return Refused(SYNTAX_ERROR)
+
+
+def _call(args: Sequence[bytes], replica: Namer, limits: ParseLimits, scripts: Scripts) -> Asked | Refused:
+    if len(args) < 6:
+        return Refused(wrong_arity("epaxos|call"))
+    found = _parse_handle(args[2])
+    if found is None:
+        return _NO_SESSION
+    number, floor = parse_i64(args[3]), parse_i64(args[4])
+    if number is None or floor is None or number < 0 or floor < 0:
+        return Refused(NOT_AN_INTEGER)
+    limits = limits._replace(dialect=2)
+    planned = plan(args[5:], limits)
+    if isinstance(planned, Local):
+        planned = scripts.command(planned.args, limits) or planned
+    if isinstance(planned, Refused):
+        return planned
+    if isinstance(planned, Blocking | Local | Foreign):
+        return Refused(replies.error(b"ERR '%b' has no place in a session" % args[5].lower()))
+    try:
+        # A read that finds an ended key is proposed again. A numbered command cannot be, so it writes what it reads.
+        command = stamped(writing(planned), Stamp(found[0], number, floor, fifo=found[1]))
+    except Rejected as error:
+        return Refused(replies.failure(error))
+    return too_large(command, limits) or Asked(encode_run(replica.secret, [command]), None)
+
+
+def _parse_handle(word: bytes) -> tuple[SessionId, bool] | None:
+    text = word.decode("latin-1")
+    try:
+        return SessionId.parse(text.removesuffix(_FIFO)), text.endswith(_FIFO)
+    except ValueError:
+        return None

@@ -1,0 +1,299 @@
+"""Publish and subscribe for clients of the gateway.
+
+SUBSCRIBE is a command in the order of all others, and a subscription begins when this replica executes it. So the
+client gets what is published after it, and nothing else. UNSUBSCRIBE ends a subscription at once.
+
+Messages and replies share the output of the connection in the order of execution, as far as a client can tell: a reply
+that was made before a change never comes behind the message that announces the change.
+
+If SUBSCRIBE gets no place in the order, its client gets the error, and the connection is closed. Clients subscribe
+again when they connect again.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import Final, Protocol as Interface
+
+from epaxos.command import READ, WHOLE, Command, Entry, operations
+from epaxos.errors import Rejected, Unknown
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.channels import CHANNEL, SHARD, Channels, Message
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.glob import matcher
+from epaxos.kv.parse.commands import too_large
+from epaxos.kv.parse.items import Local, ParseLimits, Refused, Run
+from epaxos.kv.server.context import Answer, Client, Context
+from epaxos.kv.server.pending import Outlet, Pending
+from epaxos.packing import decode_run, encode_run
+
+MAX_CHANNELS: Final = 1 << 16
+"""The most channels to which one connection subscribes."""
+MAX_PATTERNS: Final = 1024
+"""The most patterns to which one connection subscribes. Each costs time at every message."""
+
+_TOKEN_BYTES: Final = 8
+
+_CHANNELS: Final = b""
+_PATTERNS: Final = b"p"
+_SHARDS: Final = b"s"
+"""The kinds of subscriptions, by the letter in front of their commands."""
+
+
+Ordered = list[tuple[bytes, Pending]]
+"""Runs to submit, each with its waiter."""
+
+
+class Output(Outlet, Interface):
+    """The connection as subscriptions use it."""
+
+    def push(self, data: bytes, subscription: Subscription) -> None:
+        """Send a message behind the reply to its SUBSCRIBE, and behind those that may tell the state."""
+
+    def finish(self) -> None:
+        """Take no more commands, and close the connection behind the last reply."""
+
+
+class _Expected(Pending):
+    """The `Waiter` of one command that hears when the command executes."""
+
+    __slots__ = ("_owner", "_token")
+
+    says_state = False
+
+    def __init__(self, owner: Subscriptions) -> None:
+        super().__init__(owner.output, 1, owner.client.dialect)
+        self._owner = owner
+        self._token = secrets.token_bytes(_TOKEN_BYTES)
+        owner.channels.expect(self._token, self.executed)
+
+    def executed(self, reached: int) -> None:
+        """See `channels.Executed`."""
+
+    def drop(self) -> None:
+        """See `Pending.drop`."""
+        self._owner.channels.forget(self._token)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self.drop()
+        super().fail(first, count, error)
+
+
+class Subscription(_Expected):
+    """The `Waiter` of one SUBSCRIBE, and then the listener of its channels."""
+
+    __slots__ = ("_kind", "_names", "_text")
+
+    def __init__(self, owner: Subscriptions, kind: bytes, names: Sequence[bytes]) -> None:
+        super().__init__(owner)
+        self._kind = kind
+        self._names = names
+        self._text = b""
+
+    def run(self, text: bytes) -> bytes:
+        """Return the command to submit. `text` is its reply for the client."""
+        self._text = text
+        return encode_run(self._owner.secret, [_placing(self._kind, self._names, self._token)])
+
+    def executed(self, reached: int) -> None:
+        """See `channels.Executed`."""
+        self._owner.begin(self._kind, self._names, self)
+        self._names = ()
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+        text, self._text = self._text, b""
+        self.settle(first, count, text)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self._owner.output.finish()
+        super().fail(first, count, error)
+
+    def hear(self, message: Message) -> None:
+        """See `channels.Listener`."""
+        self._owner.output.push(message.encoded(self._owner.client.dialect), self)
+
+
+class Publication(_Expected):
+    """The `Waiter` of one PUBLISH. Its reply counts the subscribers at this replica, which no other knows."""
+
+    __slots__ = ("_reached",)
+
+    def run(self, publish: Entry) -> bytes:
+        """Return the command to submit."""
+        payload = publish.payload + pack_words([self._token])
+        return encode_run(self._owner.secret, [(publish._replace(op=Op.TELL, payload=payload),)])
+
+    def executed(self, reached: int) -> None:
+        """See `channels.Executed`."""
+        self._reached = reached
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+        self.settle(first, count, replies.integer(self._reached))
+
+
+class Subscriptions:
+    """The subscriptions of one connection."""
+
+    __slots__ = ("_limits", "_of", "channels", "client", "output", "secret")
+
+    def __init__(self, output: Output, client: Client, channels: Channels, secret: bytes, limits: ParseLimits) -> None:
+        self.output = output
+        self.client = client
+        self.channels = channels
+        self.secret = secret
+        self._limits = limits
+        self._of: dict[bytes, dict[bytes, Subscription]] = {}
+        """For each kind, the names and what listens to them, or will when its SUBSCRIBE has executed."""
+
+    def take(self, item: Local) -> Local | Refused | Ordered:
+        """Return the runs to submit for an item, its known reply, or the item itself."""
+        name = item.args[0].lower()
+        if name == b"reset":
+            self.end()
+        elif name in _BEGINS:
+            return self._subscribe(_BEGINS[name], item.args[1:])
+        elif name in _ENDS:
+            return Refused(b"".join(self._unsubscribe(_ENDS[name], item.args[1:])))
+        return item
+
+    def end(self) -> None:
+        """End all subscriptions."""
+        for kind, names in self._of.items():
+            for name in tuple(names):
+                self._leave(kind, name)
+
+    def begin(self, kind: bytes, names: Iterable[bytes], subscription: Subscription) -> None:
+        """Listen to these channels, except those that the client has left meanwhile."""
+        of = self._of.get(kind, {})
+        for name in names:
+            if of.get(name) is not subscription:
+                continue
+            if kind == _PATTERNS:
+                self.channels.listen_to_pattern(name, subscription)
+            else:
+                self.channels.listen(_KEYS[kind] + name, subscription)
+
+    def waiters(self, item: Run) -> Iterable[tuple[bytes, Pending]]:
+        """Return a run in parts: each PUBLISH has a waiter of its own."""
+        if Op.PUBLISH not in operations(item.run):
+            return ((item.run, Pending(self.output, item.commands, self.client.dialect)),)
+        return self._apart(item)
+
+    def _apart(self, item: Run) -> Iterator[tuple[bytes, Pending]]:
+        dialect = self.client.dialect
+        for publishes, group in groupby(decode_run(item.run), lambda command: command[0].op == Op.PUBLISH):
+            if publishes:
+                for (publish,) in group:
+                    publication = Publication(self)
+                    yield publication.run(publish), publication
+            else:
+                commands = list(group)
+                yield encode_run(self.secret, commands), Pending(self.output, len(commands), dialect)
+
+    def _subscribe(self, kind: bytes, names: Sequence[bytes]) -> Refused | Ordered:
+        of = self._of.setdefault(kind, {})
+        fresh = [name for name in dict.fromkeys(names) if name not in of]
+        most = MAX_PATTERNS if kind == _PATTERNS else MAX_CHANNELS
+        if len(of) + len(fresh) > most:
+            what = "patterns" if kind == _PATTERNS else "channels"
+            detail = f"a connection subscribes to {most} {what} at most"
+            return Refused(replies.failure(Rejected("too_large", detail)))
+        if not fresh:
+            return Refused(b"".join(self._told(kind + b"subscribe", kind, name) for name in names))
+        if refused := too_large(_placing(kind, fresh, bytes(_TOKEN_BYTES)), self._limits):
+            return refused
+        subscription = Subscription(self, kind, fresh)
+        text = []
+        for name in names:
+            of.setdefault(name, subscription)
+            text.append(self._told(kind + b"subscribe", kind, name))
+        return [(subscription.run(b"".join(text)), subscription)]
+
+    def _unsubscribe(self, kind: bytes, names: Sequence[bytes]) -> Iterator[bytes]:
+        """End these subscriptions, or all of this kind. Yield the replies."""
+        word = kind + b"unsubscribe"
+        for name in names or tuple(self._of.get(kind, ())) or (None,):
+            if name is not None:
+                self._leave(kind, name)
+            yield self._told(word, kind, name)
+
+    def _leave(self, kind: bytes, name: bytes) -> None:
+        subscription = self._of.get(kind, {}).pop(name, None)
+        if subscription is None:
+            return
+        if kind == _PATTERNS:
+            self.channels.leave_pattern(name, subscription)
+        else:
+            self.channels.leave(_KEYS[kind] + name, subscription)
+        self._count()
+
+    def _told(self, word: bytes, kind: bytes, name: bytes | None) -> bytes:
+        """Return the reply for one name, with the number of subscriptions that are left."""
+        self._count()
+        shards = len(self._of.get(_SHARDS, ()))
+        count = shards if kind == _SHARDS else self.client.subscriptions - shards
+        dialect = self.client.dialect
+        shown = replies.null(dialect) if name is None else replies.bulk(name)
+        return replies.push((replies.bulk(word), shown, replies.integer(count)), dialect)
+
+    def _count(self) -> None:
+        self.client.subscriptions = sum(map(len, self._of.values()))
+
+
+def _placing(kind: bytes, names: Iterable[bytes], token: bytes) -> Command:
+    """Return the command that places a subscription in the order. Patterns may match any channel, so theirs conflicts
+    with every write."""
+    payload = pack_words([token])
+    if kind == _PATTERNS:
+        return (Entry(Op.SUBSCRIBE, READ | WHOLE, b"", payload),)
+    return tuple(Entry(Op.SUBSCRIBE, READ, _KEYS[kind] + name, b"" if i else payload) for i, name in enumerate(names))
+
+
+_KEYS: Final = {_CHANNELS: CHANNEL, _SHARDS: SHARD}
+_BEGINS: Final = {kind + b"subscribe": kind for kind in (_CHANNELS, _PATTERNS, _SHARDS)}
+_ENDS: Final = {kind + b"unsubscribe": kind for kind in (_CHANNELS, _PATTERNS, _SHARDS)}
+
+
+# --------------------------------------------------------------------------------------------------------------- PUBSUB
+
+
+def _names(prefix: bytes) -> Answer:
+    def answer(context: Context) -> bytes:
+        if len(context.args) > 3:
+            text = b"ERR unknown subcommand or wrong number of arguments for '%b'. Try PUBSUB HELP."
+            return replies.error(text % context.args[1])
+        matches: Callable[[bytes], bool] = matcher(context.args[2] if len(context.args) == 3 else b"*")
+        return replies.array(map(replies.bulk, filter(matches, context.server.host.channels.names(prefix))))
+
+    return answer
+
+
+def _counts(prefix: bytes) -> Answer:
+    def answer(context: Context) -> bytes:
+        count = context.server.host.channels.count
+        return replies.array(
+            reply for name in context.args[2:] for reply in (replies.bulk(name), replies.integer(count(prefix + name)))
+        )
+
+    return answer
+
+
+def _count_patterns(context: Context) -> bytes:
+    return replies.integer(context.server.host.channels.count_patterns())
+
+
+ANSWERS: Final[Mapping[bytes, Answer]] = {
+    b"pubsub|channels": _names(CHANNEL),
+    b"pubsub|numpat": _count_patterns,
+    b"pubsub|numsub": _counts(CHANNEL),
+    b"pubsub|shardchannels": _names(SHARD),
+    b"pubsub|shardnumsub": _counts(SHARD),
+}
+"""The answers of PUBSUB, as in `local.py`."""

@@ -1,0 +1,213 @@
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH: a step between the parser of a connection and the replica.
+
+Commands behind MULTI are queued. EXEC makes one command of the state machine of them (`kv/commands/transactions.py`), so a
+transaction is atomic across keys and sites. WATCH is a replicated command that leaves marks on its keys. EXEC does
+nothing if a mark is missing.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from epaxos.command import MAX_ENTRIES, READ, WHOLE, Command, Entry
+from epaxos.errors import Rejected
+from epaxos.kv import replies
+from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.parse.commands import EXEC_MISCALLED, packed_bytes, too_large
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
+from epaxos.packing import decode_run, encode_run
+
+MAX_WATCHED: Final = 1024
+"""The most keys that one connection can watch."""
+MAX_QUEUED: Final = MAX_ENTRIES - MAX_WATCHED - 1
+"""The most keys in one transaction. Together with the watched keys they fit a run."""
+
+_QUEUED: Final = Refused(replies.status(b"QUEUED"))
+_OK: Final = Refused(replies.OK)
+_NESTED: Final = Refused(replies.error(b"ERR MULTI calls can not be nested"))
+_WATCH_INSIDE: Final = Refused(replies.error(b"ERR WATCH inside MULTI is not allowed"))
+_ALONE_INSIDE: Final = Refused(replies.error(b"ERR Command not allowed inside a transaction"))
+_EXEC_ALONE: Final = Refused(replies.error(b"ERR EXEC without MULTI"))
+_DISCARD_ALONE: Final = Refused(replies.error(b"ERR DISCARD without MULTI"))
+_ABORTED: Final = Refused(replies.error(b"EXECABORT Transaction discarded because of previous errors."))
+_ALONE: Final = frozenset(
+    {
+        *(b"auth", b"hello", b"client setinfo", b"client setname", b"config resetstat"),
+        *(word + b"subscribe" for word in (b"", b"un", b"p", b"pun", b"s", b"sun")),
+        *(b"epaxos call", b"epaxos finishupgrade", b"epaxos resetstats", b"epaxos session", b"epaxos stale"),
+        *(b"readonly", b"readwrite"),
+    }
+)
+"""Commands that are refused in a transaction. Most change more than keys, so they would take effect although EXEC does
+nothing. A stale read has no place in the order."""
+_NO_WATCHER: Final = bytes(WATCHER_BYTES)
+
+
+class Transactions:
+    """The current transaction of one connection, and the keys that it watches."""
+
+    def __init__(self, secret: bytes, limits: ParseLimits, answer: Callable[[Local], bytes]) -> None:
+        self._secret = secret
+        self._limits = limits
+        self._answer = answer
+        self._queue: list[Command | Local | Refused] | None = None
+        self._lost = False
+        self._bytes = 0
+        self._entries = 0
+        self._watched: dict[bytes, None] = {}
+        self._watcher = b""
+        self._verbs: dict[bytes, Callable[[Local], list[Step]]] = {
+            b"multi": self._multi,
+            b"exec": self._exec,
+            b"discard": self._discard,
+            b"watch": self._watch,
+            b"unwatch": self._unwatch,
+            b"reset": lambda item: [*self.forget(), item],
+        }
+
+    @property
+    def is_open(self) -> bool:
+        """True between MULTI and EXEC. Otherwise `take` returns what is to be replicated as it is."""
+        return self._queue is not None
+
+    def take(self, item: Item) -> Sequence[Step]:
+        """Return the steps that take the place of `item`."""
+        if isinstance(item, Local):
+            name = item.args[0].lower()
+            verb = self._verbs.get(name)
+            if verb is not None and not (name == b"unwatch" and self._queue is not None):
+                return verb(item)
+            if self._queue is None or name == b"quit":
+                return (item,)
+            if name in _ALONE or b" ".join(word.lower() for word in item.args[:2]) in _ALONE:
+                self._lost = True
+                return (_ALONE_INSIDE,)
+            return (self._keep(item),)
+        if self._queue is None or isinstance(item, Broken | Foreign):
+            return (item,)
+        if isinstance(item, Run):
+            return [self._keep(command) for command in decode_run(item.run)]
+        if isinstance(item, Blocking):
+            return (self._keep(item.first),)
+        if item is EXEC_MISCALLED:
+            return [*self.forget(), item]
+        if item.fatal:
+            self._lost = True
+            return (item,)
+        return (self._keep(item),)
+
+    def forget(self) -> list[Step]:
+        """Drop the transaction and the watched keys. Return the step that removes the marks of the keys."""
+        self._queue = None
+        keys, watcher = list(self._watched), self._watcher
+        self._watched.clear()
+        if not keys:
+            return []
+        return [Unheard(encode_run(self._secret, [_marking(Op.UNWATCH, keys, watcher)]))]
+
+    # -- the verbs
+
+    def _multi(self, item: Local) -> list[Step]:
+        if self._queue is not None:
+            return [_NESTED]
+        self._queue, self._lost, self._bytes, self._entries = [], False, 0, 0
+        return [_OK]
+
+    def _exec(self, item: Local) -> list[Step]:
+        queue = self._queue
+        if queue is None:
+            return [_EXEC_ALONE]
+        if self._lost:
+            return [*self.forget(), _ABORTED]
+        answered = self._answered(queue)
+        if answered is None:
+            detail = f"replies of more than {self._limits.run_bytes} bytes that need no state, in one transaction"
+            return [*self.forget(), Refused(replies.failure(Rejected("too_large", detail)))]
+        first = next((each[0] for each in answered if not isinstance(each, bytes)), None)
+        if not self._watched and first is None:
+            self._queue = None
+            return [Refused(replies.array(each for each in answered if isinstance(each, bytes)))]
+        watched = list(self._watched)
+        # A reply that is already known needs an entry. It gets the key of another one, so the footprint stays the same.
+        if watched or first is None:
+            place = Entry(Op.SAY, READ, watched[0], b"")
+        else:
+            place = Entry(Op.SAY, READ | first.flags & WHOLE, first.key, b"")
+        commands = [
+            (place._replace(payload=pack_words([each])),) if isinstance(each, bytes) else each for each in answered
+        ]
+        command = exec_command(Op.EXEC, Op.WATCH, self._watcher if watched else _NO_WATCHER, watched, commands)
+        if refused := too_large(command, self._limits):
+            return [*self.forget(), refused]
+        self._queue = None
+        self._watched.clear()
+        return [Run(encode_run(self._secret, [command]), 1)]
+
+    def _discard(self, item: Local) -> list[Step]:
+        return [_DISCARD_ALONE] if self._queue is None else [*self.forget(), _OK]
+
+    def _watch(self, item: Local) -> list[Step]:
+        if self._queue is not None:
+            return [_WATCH_INSIDE]
+        keys = [key for key in dict.fromkeys(item.args[1:]) if key not in self._watched]
+        if not keys:
+            return [_OK]
+        if len(self._watched) + len(keys) > MAX_WATCHED:
+            return [Refused(replies.failure(Rejected("too_large", f"{MAX_WATCHED} keys are watched at most")))]
+        if not self._watched:
+            self._watcher = secrets.token_bytes(WATCHER_BYTES)
+        command = _marking(Op.WATCH, keys, self._watcher)
+        if refused := too_large(command, self._limits):
+            return [refused]
+        self._watched |= dict.fromkeys(keys)
+        return [Run(encode_run(self._secret, [command]), 1)]
+
+    def _unwatch(self, item: Local) -> list[Step]:
+        return [*self.forget(), _OK]
+
+    # -- the queue
+
+    def _keep(self, item: Command | Local | Refused) -> Step:
+        """Queue an item, unless the transaction would be too large."""
+        assert self._queue is not None
+        self._bytes += len(item.reply) if isinstance(item, Refused) else _size(item)
+        self._entries += 1 if isinstance(item, Local | Refused) else len(item)
+        if self._bytes > self._limits.run_bytes or self._entries > MAX_QUEUED:
+            self._lost = True
+            self._queue.clear()
+            detail = f"a transaction of more than {self._limits.run_bytes} bytes or {MAX_QUEUED} keys"
+            return Refused(replies.failure(Rejected("too_large", detail)))
+        self._queue.append(item)
+        return _QUEUED
+
+    def _answered(self, queue: Sequence[Command | Local | Refused]) -> list[Command | bytes] | None:
+        """Return the queue with the replies of items that need no state in their place, or None if these replies
+        exceed `run_bytes`."""
+        answered: list[Command | bytes] = []
+        left = self._limits.run_bytes
+        for item in queue:
+            if not isinstance(item, Local | Refused):
+                answered.append(item)
+                continue
+            if isinstance(item, Refused):
+                reply = item.reply
+            else:
+                reply = replies.OK if item.args[0].lower() == b"unwatch" else self._answer(item)
+            left -= len(reply)
+            if left < 0:
+                return None
+            answered.append(reply)
+        return answered
+
+
+def _size(item: Command | Local) -> int:
+    return sum(map(len, item.args)) if isinstance(item, Local) else packed_bytes(item)
+
+
+def _marking(op: int, keys: Sequence[bytes], watcher: bytes) -> Command:
+    """Return the command that marks keys, or the one that removes the marks."""
+    return tuple(Entry(op, 0, key, b"" if i else pack_words([watcher])) for i, key in enumerate(keys))
