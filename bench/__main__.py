@@ -23,7 +23,7 @@ from epaxos.bench.redis_load import redis
 from epaxos.bench.report import report
 from epaxos.bench.sessions import sessions
 from epaxos.bench.throughput import throughput
-from epaxos.cli.console import run_line
+from epaxos.terminal.console import run_line
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})

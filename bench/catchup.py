@@ -17,11 +17,11 @@ import click
 from epaxos.bench.options import JSON, MATRIX
 from epaxos.bench.tally import percentile
 from epaxos.bench.virtual import LINKS_UP_US, SECOND_US, Lab
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, ms, render
 from epaxos.ids import Lane, ReplicaId, Vector
 from epaxos.messages import Commit, Message
 from epaxos.protocols.epaxos.catchup import STEP_IDS, STEP_US
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Life
 from epaxos.topology import load as load_matrix
 

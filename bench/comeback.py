@@ -32,9 +32,9 @@ from epaxos.bench.options import JSON, OUT, PROTOCOL
 from epaxos.bench.processors import pin, used_s
 from epaxos.bench.provenance import provenance, source_words
 from epaxos.bench.tally import Tally, percentile
-from epaxos.cli.amount import POSITIVE, Amount
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, render
+from epaxos.terminal.amount import POSITIVE, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, render
 
 FORMAT: Final = 1
 OTHERS: Final = ("r1", "r2")

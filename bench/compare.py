@@ -24,9 +24,9 @@ from epaxos.bench.cell import HOT_KEY, CellError, CellLoad, Progress
 from epaxos.bench.comparison import Cell, Comparison, SiteFigures, as_table, percentiles, steps
 from epaxos.bench.options import BACKEND, JSON, MATRIX, OUT
 from epaxos.bench.provenance import provenance
-from epaxos.cli.amount import POSITIVE, Amount
-from epaxos.cli.console import Console
-from epaxos.cli.tables import percent
+from epaxos.terminal.amount import POSITIVE, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import percent
 from epaxos.topology import Matrix, bounds, load as load_matrix
 from epaxos.topology.lab import Lab
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from epaxos.bench.places import in_words
 from epaxos.bench.provenance import source_words
 from epaxos.bench.tally import percentile
-from epaxos.cli.tables import ABSENT, Column, count, ms, percent, ratio, render
+from epaxos.terminal.tables import ABSENT, Column, count, ms, percent, ratio, render
 
 FORMAT: Final = 2
 """The version of a result as JSON. It grows when a field changes its meaning."""

@@ -11,9 +11,9 @@ import click
 
 from epaxos.bench.options import JSON
 from epaxos.bench.report import Result, read
-from epaxos.cli.amount import NOT_NEGATIVE
-from epaxos.cli.tables import ABSENT, Column, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.amount import NOT_NEGATIVE
+from epaxos.terminal.tables import ABSENT, Column, render
 
 _PERCENTILES: Final = ("p50", "p99")
 

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 from epaxos.bench.tally import percentile
 from epaxos.bench.virtual import LINKS_UP_US, SECOND_US, Lab
-from epaxos.cli.tables import Column, ms, render
 from epaxos.command import Payload
 from epaxos.errors import ConfigError
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import AppendEntries, Message
 from epaxos.protocols.interface import Order
+from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Life
 from epaxos.topology import Matrix, load as load_matrix
 

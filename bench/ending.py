@@ -21,8 +21,8 @@ from epaxos.bench.load import Shape
 from epaxos.bench.options import JSON, OUT, PROTOCOL
 from epaxos.bench.provenance import provenance, source_words
 from epaxos.bench.tally import Tally, percentile
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, render
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, render
 
 FORMAT: Final = 1
 PIPELINE: Final = 1_000

@@ -24,11 +24,11 @@ from epaxos.bench.options import BACKEND, JSON, MATRIX, OUT
 from epaxos.bench.outage import Progress, Record, Script
 from epaxos.bench.provenance import provenance, source_words
 from epaxos.bench.timeline import KINDS, OTHER, SHARED, Bucket, Gap, Outage, buckets, gaps
-from epaxos.cli.amount import PERCENT, Amount
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, ms, render, sparks
 from epaxos.config import PROTOCOLS
 from epaxos.errors import ConfigError
+from epaxos.terminal.amount import PERCENT, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, render, sparks
 from epaxos.topology import Matrix, bounds, load as load_matrix
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.options import JSON, OUT, PROTOCOL
 from epaxos.bench.provenance import provenance, source_words
 from epaxos.bench.svg import Line, line_chart
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, render
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, render
 
 FORMAT: Final = 1
 CLIENTS: Final = 12

@@ -16,10 +16,10 @@ import click
 from epaxos.bench.options import JSON, MATRIX
 from epaxos.bench.tally import percentile
 from epaxos.bench.virtual import LINKS_UP_US, SECOND_US, Asked, Lab
-from epaxos.cli.amount import POSITIVE, Amount
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, ms, render
 from epaxos.engine.submission import DEFAULT_LIMITS
+from epaxos.terminal.amount import POSITIVE, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import bounds, load as load_matrix
 
 HOT_KEY: Final = b"hot"

@@ -28,10 +28,10 @@ from epaxos.bench.load import OUTCOME_UNKNOWN
 from epaxos.bench.options import JSON, PROTOCOL
 from epaxos.bench.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.bench.sites import leader_of
-from epaxos.cli.amount import POSITIVE
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, ms, render
 from epaxos.errors import ConfigError, Rejected, Unknown
+from epaxos.terminal.amount import POSITIVE
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Outcome
 from epaxos.testing.history import History, Load
 from epaxos.topology import Matrix, load as load_matrix

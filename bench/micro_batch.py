@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple
 
 from epaxos import packing
 from epaxos.accel import choose
-from epaxos.cli.tables import ABSENT, Column, render
 from epaxos.command import ENTRY, HEADER, RUN_HEADER, Batch, Command, Entry
 from epaxos.ids import BatchNumber, InstanceId, zero
 from epaxos.protocols.epaxos.deps import PyConflictIndex
+from epaxos.terminal.tables import ABSENT, Column, render
 
 SECRET: Final = bytes(range(16))
 LANES: Final = 5

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from epaxos.accel import choose
-from epaxos.cli.tables import ABSENT, Column, render
 from epaxos.command import ENTRY, RUN_HEADER, Batch
 from epaxos.execution.graph import PyGraphExecutor
 from epaxos.ids import BatchNumber, InstanceId, Vector
+from epaxos.terminal.tables import ABSENT, Column, render
 
 LANES: Final = 3
 UNDER_WAY: Final = 64

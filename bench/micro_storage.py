@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from epaxos.cli.tables import Column, ms, render
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.lmdb import LmdbStore
 from epaxos.storage.staged import StagedStore
+from epaxos.terminal.tables import Column, ms, render
 
 SHAPES: Final = ((1, 64), (1, 1024), (3, 200), (3, 20_000), (30, 200))
 """(records a group, bytes a value): a lone command, a small batch, and the turn of a loaded replica."""

@@ -24,10 +24,10 @@ from epaxos.bench.comparison import percentiles
 from epaxos.bench.contenders import Embedded, Epaxos, Etcd, Redis, Running, System
 from epaxos.bench.options import JSON, OUT
 from epaxos.bench.provenance import provenance
-from epaxos.cli.amount import Amount
-from epaxos.cli.console import Console
-from epaxos.cli.tables import ABSENT, Column, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.amount import Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import ABSENT, Column, render
 
 FORMAT: Final = 1
 WARMUP_S: Final = 0.5

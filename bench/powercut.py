@@ -30,9 +30,9 @@ import trio
 
 from epaxos.bench.options import JSON
 from epaxos.bench.powercut_guest import SHARED, SITES, WORD
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, render
 from epaxos.errors import ConfigError, EpaxosError
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, render
 from epaxos.topology.lab import machine
 
 FORMAT: Final = "mkfs.ext4"

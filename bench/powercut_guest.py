@@ -22,9 +22,9 @@ import trio
 
 from epaxos.bench.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.cli import run
-from epaxos.cli.pidfd import pidfd_open
 from epaxos.storage import staged
 from epaxos.storage.syncer import PureWorker, Syncer
+from epaxos.terminal.pidfd import pidfd_open
 
 SITES: Final = ("A", "B", "C", "D", "E")
 SHARED: Final = "shared"

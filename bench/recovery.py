@@ -17,12 +17,12 @@ import click
 from epaxos.bench.options import JSON, MATRIX
 from epaxos.bench.tally import percentile
 from epaxos.bench.virtual import LINKS_UP_US, SECOND_US, Lab
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, ms, percent, render
 from epaxos.command import NOP, Payload
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message, PreAccept
 from epaxos.protocols.interface import Order
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, percent, render
 from epaxos.testing.checkers.record import Life
 from epaxos.topology import load as load_matrix
 

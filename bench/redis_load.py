@@ -21,8 +21,8 @@ import trio
 from epaxos.bench.cell import READY_WITHIN_S
 from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.options import JSON, PROTOCOL
-from epaxos.cli.tables import Column, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.tables import Column, render
 
 NAMES: Final = ("CA", "VA", "IR")
 SAMPLE: Final = 200

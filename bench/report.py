@@ -22,8 +22,8 @@ from epaxos.bench.places import in_words
 from epaxos.bench.provenance import source_words
 from epaxos.bench.svg import COLOURS, Group, Line, bar_chart, line_chart, site_map
 from epaxos.bench.throughput import FORMAT as THROUGHPUT_FORMAT
-from epaxos.cli.tables import count, percent, ratio
 from epaxos.errors import ConfigError
+from epaxos.terminal.tables import count, percent, ratio
 
 Result = dict[str, Any]
 

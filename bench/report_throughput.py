@@ -7,7 +7,7 @@ from typing import Any
 
 from epaxos.bench.page import figure, in_ms, legend, ms, table
 from epaxos.bench.svg import Line, line_chart
-from epaxos.cli.tables import count, percent
+from epaxos.terminal.tables import count, percent
 
 
 def section(result: dict[str, Any]) -> Iterator[str]:

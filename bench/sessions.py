@@ -21,8 +21,8 @@ import epaxos
 from epaxos.bench.cell import READY_WITHIN_S
 from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.options import JSON, PROTOCOL
-from epaxos.cli.amount import POSITIVE
-from epaxos.cli.tables import Column, render
+from epaxos.terminal.amount import POSITIVE
+from epaxos.terminal.tables import Column, render
 
 POLL_S: Final = 0.05
 SITES: Final = ("A", "B", "C")

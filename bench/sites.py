@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from epaxos.bench.tally import percentile, rank
-from epaxos.cli import tables
-from epaxos.cli.tables import Column
 from epaxos.observe.metrics import fast_share
+from epaxos.terminal import tables
+from epaxos.terminal.tables import Column
 from epaxos.topology import bounds
 
 if TYPE_CHECKING:

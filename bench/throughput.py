@@ -23,11 +23,11 @@ from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.comparison import Percentiles, percentiles
 from epaxos.bench.options import JSON, OUT
 from epaxos.bench.provenance import provenance, source_words
-from epaxos.cli.amount import PERCENT, Amount
-from epaxos.cli.console import Console
-from epaxos.cli.tables import ABSENT, Column, ms, percent, render
 from epaxos.config import PROTOCOLS
 from epaxos.errors import ConfigError
+from epaxos.terminal.amount import PERCENT, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
 
 FORMAT: Final = 1
 WARMUP_S: Final = 0.5

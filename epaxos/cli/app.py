@@ -15,10 +15,10 @@ import click
 
 from epaxos._version import VERSION
 from epaxos.cli import checks, words
-from epaxos.cli.amount import LIFETIME, NOT_NEGATIVE, PERCENT, POSITIVE
-from epaxos.cli.console import EXIT_DONE, Console, run_line
 from epaxos.cli.options import config_option, json_option, set_option
 from epaxos.config import PROTOCOLS, Config, nearest
+from epaxos.terminal.amount import LIFETIME, NOT_NEGATIVE, PERCENT, POSITIVE
+from epaxos.terminal.console import EXIT_DONE, Console, run_line
 
 
 def _print_version(context: click.Context, option: click.Parameter, wanted: bool) -> None:

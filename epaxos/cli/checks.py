@@ -10,10 +10,10 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
-from epaxos.cli.console import Console
 from epaxos.cli.options import json_option
 from epaxos.config import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
+from epaxos.terminal.console import Console
 
 
 def _refuse(why: str, *names: str) -> None:

@@ -19,8 +19,8 @@ from epaxos.bench.cell import HOT_KEY, CellLoad, Progress, run_cell
 from epaxos.bench.cluster import ClusterSpec
 from epaxos.bench.provenance import machine_words
 from epaxos.bench.sites import SiteResult
-from epaxos.cli.console import EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED, Console
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED, Console
 from epaxos.topology import bounds, load as load_matrix
 
 

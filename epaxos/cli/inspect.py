@@ -10,8 +10,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from epaxos.cli.console import EXIT_DONE, EXIT_FAILED, Console
-from epaxos.cli.tables import Column, render
 from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.core import Engine
@@ -25,6 +23,8 @@ from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.lives import KEY as LIVES, check_past
 from epaxos.storage.records import END_OF_KEYS, unframe
 from epaxos.storage.staged import StoredRecords
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.terminal.tables import Column, render
 
 DAMAGE_SHOWN: Final = 20
 """The number of damaged records that are named. The others are counted."""

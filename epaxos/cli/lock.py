@@ -11,10 +11,10 @@ from typing import Final, TextIO
 
 import trio
 
-from epaxos.cli.console import Console
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError
+from epaxos.terminal.console import Console
 
 TOKEN: Final = "EPAXOS_TOKEN"
 """The variable that tells the command the token of the lock."""

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from epaxos.cli.console import EXIT_DONE, EXIT_FAILED, Console
-from epaxos.cli.tables import Column, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.terminal.tables import Column, render
 from epaxos.testing.model.counterexample import scenario
 from epaxos.testing.model.explore import Explorer, Found
 from epaxos.testing.model.scope import SCOPES

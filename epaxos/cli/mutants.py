@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from epaxos.cli.console import EXIT_DONE, EXIT_FAILED, Console
-from epaxos.cli.tables import Column, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.terminal.tables import Column, render
 from epaxos.testing.mutants import MUTANTS, Hunt, Mutant, hunt, hunts, retold, row
 from epaxos.testing.scenarios.arguments import ScenarioError
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
-from epaxos.cli.console import Console
-from epaxos.cli.tables import Column, ms, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import Matrix, load
 from epaxos.topology.planner import Choice, advice, plan
 

@@ -15,7 +15,6 @@ from typing import Final
 
 import trio
 
-from epaxos.cli.pidfd import pidfd_open
 from epaxos.config import Config
 from epaxos.errors import ConfigError, StateFetched
 from epaxos.kv.machine import Kv
@@ -24,6 +23,7 @@ from epaxos.net.link import MAX_STRANGERS
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
 from epaxos.replica import open_replica
+from epaxos.terminal.pidfd import pidfd_open
 from epaxos.topology import load
 
 OWN_FILES: Final = 56

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
-from epaxos.cli.console import EXIT_FAILED, Console
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.from_seed import retold
 from epaxos.testing.sim.faults import KINDS

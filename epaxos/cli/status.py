@@ -10,13 +10,13 @@ from typing import Any, Final
 import trio
 
 from epaxos.cli import do
-from epaxos.cli.console import EXIT_DONE, EXIT_FAILED, Console
-from epaxos.cli.tables import ABSENT, Column, ms, percent, render
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import EpaxosError
 from epaxos.observe.metrics import fast_share
 from epaxos.storage.identity import FIRST_VERSION
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
 
 ANSWER_WITHIN_S: Final = 2.0
 WATCH_EVERY_S: Final = 1.0

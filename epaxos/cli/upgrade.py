@@ -6,11 +6,11 @@ from typing import Final
 
 import trio
 
-from epaxos.cli.console import Console
 from epaxos.cli.status import WAIT_EVERY_S, cluster_version, gather, newest_version
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import Unknown
+from epaxos.terminal.console import Console
 
 AGREE_WITHIN_S: Final = 10.0
 """The time that replicas have to agree. Each needs a ping and a sync."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from epaxos.cli.console import Console
 from epaxos.client import Client
 from epaxos.config import Config
+from epaxos.terminal.console import Console
 
 
 async def run(config: Config, at: str | None, prefix: str, console: Console) -> None:

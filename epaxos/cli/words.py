@@ -6,10 +6,10 @@ from typing import Final
 
 import click
 
-from epaxos.cli.amount import NOT_NEGATIVE
-from epaxos.cli.console import Console
 from epaxos.cli.options import config_option, json_option, set_option
 from epaxos.config import Config
+from epaxos.terminal.amount import NOT_NEGATIVE
+from epaxos.terminal.console import Console
 
 _WORDS: Final = (
     ("get", "KEY", "Print the value of a key.", "epaxos get greeting --at CA"),

@@ -20,7 +20,7 @@ import pytest
 import trio
 
 from epaxos.bench.cluster import ClusterSpec, LocalCluster, free_ports, local_cluster
-from epaxos.cli.pidfd import pidfd_open
+from epaxos.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S, ClusterText
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]

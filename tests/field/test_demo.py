@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from epaxos.cli.pidfd import pidfd_open
+from epaxos.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.cli.pidfd import pidfd_open
+from epaxos.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S
 
 pytestmark = pytest.mark.field

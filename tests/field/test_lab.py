@@ -22,8 +22,8 @@ from click.testing import CliRunner
 
 from epaxos.bench.cell import CellError, CellLoad, run_cell
 from epaxos.bench.cluster import ClusterSpec
-from epaxos.cli.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.errors import ConfigError
+from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology import Matrix
 from epaxos.topology.__main__ import topology
 from epaxos.topology.lab import Lab, LabError, bring_up, find, state as lab_state, tear_down

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.cli.pidfd import pidfd_open
+from epaxos.terminal.pidfd import pidfd_open
 from epaxos.topology import bounds, load
 from tests.conftest import WITHIN_S
 

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import trio
 
-from epaxos.cli.console import EXIT_FAILED, EXIT_USAGE, exit_code
 from epaxos.config import Address, Config
 from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.net import tcp
 from epaxos.net.tcp import TcpNetwork, listen_on
 from epaxos.observe.log import Log
+from epaxos.terminal.console import EXIT_FAILED, EXIT_USAGE, exit_code
 
 pytestmark = pytest.mark.trio
 

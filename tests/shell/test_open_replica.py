@@ -19,13 +19,13 @@ import trio.testing
 import epaxos
 from epaxos.bench.cluster import free_ports
 from epaxos.cli.status import table
-from epaxos.cli.tables import ABSENT
 from epaxos.config import Config
 from epaxos.kv.machine import Kv
 from epaxos.net.tcp import TcpNetwork
 from epaxos.observe import progress
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import PROTOCOLS
+from epaxos.terminal.tables import ABSENT
 from tests.conftest import WITHIN_S, ClusterText
 
 pytestmark = pytest.mark.trio

@@ -14,12 +14,12 @@ from epaxos import cli
 from epaxos._version import VERSION
 from epaxos.bench.__main__ import bench
 from epaxos.cli import demo
-from epaxos.cli.console import exit_code, foreseen
 from epaxos.cli.reference import PAGES
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.config.keys import key_docs
 from epaxos.errors import ConfigError, MachineError, Rejected, StorageError, Unknown
+from epaxos.terminal.console import exit_code, foreseen
 from epaxos.testing.sim.loads import LOADS, USUAL
 from tests.conftest import ClusterText
 

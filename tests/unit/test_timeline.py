@@ -6,7 +6,7 @@ import pytest
 
 from epaxos.bench.failover import FailoverOptions, who_dies
 from epaxos.bench.timeline import OTHER, SHARED, Answer, Bucket, Outage, buckets, gaps, longest_gap_us, survivors_rtt_us
-from epaxos.cli.tables import sparks
+from epaxos.terminal.tables import sparks
 from epaxos.topology import load
 
 MATRIX = load("gryff5")

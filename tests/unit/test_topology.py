@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given, strategies as st
 
-from epaxos.cli.console import run_line
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import run_line
 from epaxos.topology import Matrix, builtin_names, load
 from epaxos.topology.__main__ import topology
 from epaxos.topology.files import parse

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from epaxos.cli.tables import Column, ms, render
 from epaxos.errors import ConfigError
+from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology.lab import lab as labs, machine, state as lab_state, tun
 from epaxos.topology.lab.lab import Lab
 from epaxos.topology.lab.links import Link

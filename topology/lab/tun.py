@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from time import monotonic, sleep
 
-from epaxos.cli.pidfd import pidfd_open, pidfd_send_signal
+from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology.lab.namespaces import LabError, batch
 from epaxos.topology.lab.state import State
 

@@ -1,0 +1,1 @@
+"""What all command-line programs share: output, tables, amounts and child processes."""
