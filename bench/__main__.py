@@ -6,23 +6,23 @@ import sys
 
 import click
 
-from epaxos.bench.catchup import catchup
-from epaxos.bench.checkpoint import checkpoint
-from epaxos.bench.comeback import comeback
-from epaxos.bench.compare import compare
-from epaxos.bench.diff import diff
-from epaxos.bench.ending import ending
-from epaxos.bench.failover import failover
-from epaxos.bench.growth import growth
-from epaxos.bench.hotkey import hotkey
-from epaxos.bench.kill import kill
-from epaxos.bench.peers import peers
-from epaxos.bench.powercut import powercut
-from epaxos.bench.recovery import recovery
-from epaxos.bench.redis_load import redis
-from epaxos.bench.report import report
-from epaxos.bench.sessions import sessions
-from epaxos.bench.throughput import throughput
+from epaxos.bench.experiments.catchup import catchup
+from epaxos.bench.experiments.checkpoint import checkpoint
+from epaxos.bench.experiments.comeback import comeback
+from epaxos.bench.experiments.compare import compare
+from epaxos.bench.experiments.ending import ending
+from epaxos.bench.experiments.failover import failover
+from epaxos.bench.experiments.growth import growth
+from epaxos.bench.experiments.hotkey import hotkey
+from epaxos.bench.experiments.peers import peers
+from epaxos.bench.experiments.recovery import recovery
+from epaxos.bench.experiments.redis_load import redis
+from epaxos.bench.experiments.throughput import throughput
+from epaxos.bench.faults.kill import kill
+from epaxos.bench.faults.powercut import powercut
+from epaxos.bench.faults.sessions import sessions
+from epaxos.bench.report.diff import diff
+from epaxos.bench.report.document import report
 from epaxos.terminal.console import run_line
 
 

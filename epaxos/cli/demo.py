@@ -14,11 +14,11 @@ from typing import Any
 import trio
 
 from epaxos._version import VERSION
-from epaxos.bench import sites
-from epaxos.bench.cell import HOT_KEY, CellLoad, Progress, run_cell
-from epaxos.bench.cluster import ClusterSpec
-from epaxos.bench.provenance import machine_words
-from epaxos.bench.sites import SiteResult
+from epaxos.bench.harness import sites
+from epaxos.bench.harness.cell import HOT_KEY, CellLoad, Progress, run_cell
+from epaxos.bench.harness.cluster import ClusterSpec
+from epaxos.bench.harness.provenance import machine_words
+from epaxos.bench.harness.sites import SiteResult
 from epaxos.errors import ConfigError
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED, Console
 from epaxos.topology import bounds, load as load_matrix

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from epaxos.bench.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.resp import ErrorReply
+from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.load.resp import ErrorReply
 from tests.compat.releases import RELEASES, ROOT, Release
 from tests.conftest import WITHIN_S
 from tests.field.crowd import Crowd

@@ -7,7 +7,7 @@ from random import Random
 import trio
 
 import epaxos
-from epaxos.bench.cluster import LocalCluster
+from epaxos.bench.harness.cluster import LocalCluster
 from epaxos.testing.checkers.record import Outcome
 from epaxos.testing.history import History, Load
 

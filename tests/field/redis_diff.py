@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
 from tests.field.redis_clock import SharedClock
 from tests.field.redis_compare import Comparison, Unequal, run_corpus, run_random

@@ -10,8 +10,9 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from epaxos.bench import kill, peers, redis_load
 from epaxos.bench.__main__ import bench
+from epaxos.bench.experiments import peers, redis_load
+from epaxos.bench.faults import kill
 from epaxos.errors import ConfigError
 
 pytestmark = pytest.mark.field

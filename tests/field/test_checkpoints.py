@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from bench.cluster import ClusterSpec, LocalCluster, local_cluster
-from bench.resp import RespConnection
+from bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from bench.load.resp import RespConnection
 from tests.conftest import WITHIN_S
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]

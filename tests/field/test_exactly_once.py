@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from epaxos.bench.sessions import SessionOptions, as_table, run_sessions
+from epaxos.bench.faults.sessions import SessionOptions, as_table, run_sessions
 
 pytestmark = pytest.mark.field
 

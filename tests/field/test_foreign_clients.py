@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.bench.cluster import ClusterSpec, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.testing.checkers.record import Outcome
 from tests.conftest import WITHIN_S
 from tests.field.crowd import Crowd

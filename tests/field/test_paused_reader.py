@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from bench.cluster import free_ports
+from bench.harness.cluster import free_ports
 from epaxos import Client, Rejected
 from tests.conftest import WITHIN_S, ClusterText
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.server.gateway import serve_clients

@@ -15,7 +15,7 @@ import redis
 import trio
 from redis.connection import Connection
 
-from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from tests.conftest import WITHIN_S
 from tests.field import redis_py
 from tests.field.lossy import lossy_way

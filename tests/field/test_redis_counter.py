@@ -9,8 +9,8 @@ from typing import Final
 import pytest
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.resp import RespConnection
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.load.resp import RespConnection
 from tests.conftest import WITHIN_S
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]

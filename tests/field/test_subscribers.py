@@ -13,7 +13,7 @@ import redis
 import redis.asyncio
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from tests.conftest import WITHIN_S
 from tests.field.redis_pair import Talk, packed, redis_server
 

@@ -10,7 +10,7 @@ import pytest
 import redis
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from tests.conftest import WITHIN_S
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]

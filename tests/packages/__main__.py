@@ -14,7 +14,7 @@ from typing import Final
 import click
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
 from tests.packages.page import PAGE, WORKS, Program, page, programs, results
 from tests.packages.process import printed, python, stop_when_terminated

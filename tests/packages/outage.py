@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import click
 import trio
 
-from epaxos.bench.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from tests.conftest import WITHIN_S
 from tests.packages.process import printed, python, stop_when_terminated
 

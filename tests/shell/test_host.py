@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from epaxos import open_replica
-from epaxos.bench.cluster import free_ports
+from epaxos.bench.harness.cluster import free_ports
 from epaxos.config import Config
 from epaxos.kv.machine import Kv
 from epaxos.net import host

@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.bench.cluster import free_ports
-from epaxos.bench.resp import ErrorReply, RespConnection
+from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.load.resp import ErrorReply, RespConnection
 from epaxos.config import Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.machine import Kv

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.catchup import CatchupOptions, CatchupResult, as_table, run_catchup
-from epaxos.bench.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.experiments.catchup import CatchupOptions, CatchupResult, as_table, run_catchup
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.cli.status import table
 from epaxos.topology import load
 

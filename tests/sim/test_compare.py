@@ -7,8 +7,8 @@ import json
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.compare import CompareOptions, run_compare
-from epaxos.bench.comparison import as_table
+from epaxos.bench.experiments.compare import CompareOptions, run_compare
+from epaxos.bench.harness.comparison import as_table
 
 
 def test_without_conflicts_epaxos_is_near_the_optimum_and_raft_near_its_bound() -> None:

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.elections import NEXT_WITHIN_US, ElectionOptions, ElectionResult, as_table, run_elections
-from epaxos.bench.failover import FailoverOptions, as_table as failover_table, run_failover
-from epaxos.bench.timeline import OTHER
+from epaxos.bench.experiments.elections import NEXT_WITHIN_US, ElectionOptions, ElectionResult, as_table, run_elections
+from epaxos.bench.experiments.failover import FailoverOptions, as_table as failover_table, run_failover
+from epaxos.bench.harness.timeline import OTHER
 from epaxos.errors import ConfigError
 
 

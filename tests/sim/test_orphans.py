@@ -7,7 +7,7 @@ import json
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.recovery import RecoveryOptions, as_table, run_recovery
+from epaxos.bench.experiments.recovery import RecoveryOptions, as_table, run_recovery
 
 
 def test_what_a_dead_coordinator_left_is_finished_within_three_round_trips() -> None:

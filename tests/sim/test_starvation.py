@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.hotkey import HotkeyOptions, HotkeyResult, as_table, run_hotkey
+from epaxos.bench.experiments.hotkey import HotkeyOptions, HotkeyResult, as_table, run_hotkey
 
 SMALL = """
 sites = ["A", "B", "C"]

@@ -6,8 +6,8 @@ from array import array
 
 import pytest
 
-from epaxos.bench.closed_loop import Closed
-from epaxos.bench.outage import LANES, before_they_queue
+from epaxos.bench.harness.outage import LANES, before_they_queue
+from epaxos.bench.load.closed_loop import Closed
 
 pytestmark = pytest.mark.trio
 

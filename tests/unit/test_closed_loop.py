@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 import pytest
 
-from epaxos.bench import closed_loop
-from epaxos.bench.closed_loop import HOT_KEY, ClosedLoad, RedisSpeech, keys, run
-from epaxos.bench.cluster import connected_socket
-from epaxos.bench.grpc_put import WINDOW_MAX, EtcdSpeech
+from epaxos.bench.harness.cluster import connected_socket
+from epaxos.bench.load import closed_loop
+from epaxos.bench.load.closed_loop import HOT_KEY, ClosedLoad, RedisSpeech, keys, run
+from epaxos.bench.load.grpc_put import WINDOW_MAX, EtcdSpeech
 from tests.conftest import WITHIN_S
 
 SMALL = ClosedLoad(clients=2, window=3, seconds=0.1, warmup_s=0.0)

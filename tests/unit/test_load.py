@@ -19,10 +19,10 @@ import trio
 import trio.testing
 from hypothesis import given, strategies as st
 
-from epaxos.bench.load import Shape, draw
-from epaxos.bench.open_loop import OpenLoop, Site, run
-from epaxos.bench.resp import ConnectionLost, ErrorReply, RespConnection
-from epaxos.bench.tally import REASONS_MAX, Tally, percentile, rank
+from epaxos.bench.load.open_loop import OpenLoop, Site, run
+from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
+from epaxos.bench.load.schedule import Shape, draw
+from epaxos.bench.load.tally import REASONS_MAX, Tally, percentile, rank
 
 SECOND_US = 1_000_000
 BEGINS_S = 6.0

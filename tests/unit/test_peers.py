@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from epaxos.bench import peers
-from epaxos.bench.closed_loop import Closed, ClosedLoad
-from epaxos.bench.contenders import Running, System
-from epaxos.bench.diff import changes
-from epaxos.bench.peers import Load, PeersOptions, as_table, run_peers
-from epaxos.bench.report import page
+from epaxos.bench.experiments import peers
+from epaxos.bench.experiments.peers import Load, PeersOptions, as_table, run_peers
+from epaxos.bench.harness.contenders import Running, System
+from epaxos.bench.load.closed_loop import Closed, ClosedLoad
+from epaxos.bench.report.diff import changes
+from epaxos.bench.report.document import page
 from epaxos.errors import ConfigError
 
 pytestmark = pytest.mark.trio

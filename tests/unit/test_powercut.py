@@ -6,10 +6,10 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from epaxos.bench import powercut
 from epaxos.bench.__main__ import bench
-from epaxos.bench.powercut import Outcome, PowercutOptions, PowercutResult
-from epaxos.bench.powercut_guest import SHARED, SITES, keys
+from epaxos.bench.faults import powercut
+from epaxos.bench.faults.powercut import Outcome, PowercutOptions, PowercutResult
+from epaxos.bench.faults.powercut_guest import SHARED, SITES, keys
 from epaxos.errors import ConfigError
 
 

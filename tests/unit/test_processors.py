@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.bench import processors
-from epaxos.bench.processors import Spent, busy_share
+from epaxos.bench.harness import processors
+from epaxos.bench.harness.processors import Spent, busy_share
 
 
 def test_the_share_is_that_of_the_time_between_two_moments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

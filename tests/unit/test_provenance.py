@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-import epaxos.bench.provenance
+import epaxos.bench.harness.provenance
 from epaxos import VERSION
 from tests.conftest import WITHIN_S
 
@@ -34,7 +34,7 @@ def provenance_in(root: Path) -> dict[str, object]:
     """What the package says of itself when it lies in `root`."""
     copied = root / "bench" / "provenance.py"
     copied.parent.mkdir(parents=True)
-    shutil.copy(epaxos.bench.provenance.__file__, copied)
+    shutil.copy(epaxos.bench.harness.provenance.__file__, copied)
     spec = util.spec_from_file_location("provenance_elsewhere", copied)
     assert spec is not None and spec.loader is not None
     module = util.module_from_spec(spec)

@@ -13,13 +13,13 @@ import pytest
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.comparison import Cell, Comparison, SiteFigures, percentiles, steps
-from epaxos.bench.diff import changes
-from epaxos.bench.failover import FailoverResult, Timeline
-from epaxos.bench.report import page, read
-from epaxos.bench.svg import Group, Line, bar_chart, line_chart, round_values, site_map, unfold
-from epaxos.bench.throughput import Curve, Step, ThroughputOptions, ThroughputResult
-from epaxos.bench.timeline import KINDS, Answer, Outage, buckets, gaps
+from epaxos.bench.experiments.failover import FailoverResult, Timeline
+from epaxos.bench.experiments.throughput import Curve, Step, ThroughputOptions, ThroughputResult
+from epaxos.bench.harness.comparison import Cell, Comparison, SiteFigures, percentiles, steps
+from epaxos.bench.harness.timeline import KINDS, Answer, Outage, buckets, gaps
+from epaxos.bench.report.diff import changes
+from epaxos.bench.report.document import page, read
+from epaxos.bench.report.svg import Group, Line, bar_chart, line_chart, round_values, site_map, unfold
 from epaxos.errors import ConfigError
 from epaxos.topology import Matrix
 

@@ -6,9 +6,9 @@ from array import array
 
 import pytest
 
-from epaxos.bench import sites
-from epaxos.bench.sites import Measured, judge, links_off
-from epaxos.bench.tally import Tally
+from epaxos.bench.harness import sites
+from epaxos.bench.harness.sites import Measured, judge, links_off
+from epaxos.bench.load.tally import Tally
 from epaxos.topology import Matrix, bounds, load
 
 GRYFF5 = load("gryff5")

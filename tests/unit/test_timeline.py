@@ -4,8 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.bench.failover import FailoverOptions, who_dies
-from epaxos.bench.timeline import OTHER, SHARED, Answer, Bucket, Outage, buckets, gaps, longest_gap_us, survivors_rtt_us
+from epaxos.bench.experiments.failover import FailoverOptions, who_dies
+from epaxos.bench.harness.timeline import (
+    OTHER,
+    SHARED,
+    Answer,
+    Bucket,
+    Outage,
+    buckets,
+    gaps,
+    longest_gap_us,
+    survivors_rtt_us,
+)
 from epaxos.terminal.tables import sparks
 from epaxos.topology import load
 

@@ -1,0 +1,142 @@
+"""The price of checkpoints at the tail: the same load with them and without, in virtual time.
+
+A checkpoint conflicts with every command, so those that are under way at one take a round trip more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from typing import Final
+
+import click
+
+from epaxos.bench.harness.options import JSON, MATRIX
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.load.tally import percentile
+from epaxos.engine.submission import DEFAULT_LIMITS
+from epaxos.terminal.amount import POSITIVE, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, ms, render
+from epaxos.topology import load as load_matrix
+
+NEVER_BYTES: Final = 1 << 60
+KEYS: Final = 10_000
+"""The keys that each site writes in turn."""
+DRAIN_US: Final = 5 * SECOND_US
+SHARES: Final = (0.5, 0.99, 0.999)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointOptions:
+    """What to run."""
+
+    matrix: str = "gryff5"
+    seconds: float = 60.0
+    """The simulated time under load."""
+    rate_per_s: float = 100.0
+    """At each site."""
+    checkpoint_bytes: int = 1 << 22
+    seed: int = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tail:
+    """The outcome of one load."""
+
+    checkpoints: int
+    commands: int
+    took_us: tuple[int | None, ...]
+    """The percentiles of `SHARES`."""
+    slowest_us: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointResult:
+    """Both loads."""
+
+    options: CheckpointOptions
+    without: Tail
+    checkpoints: Tail
+
+
+def run_checkpoint(options: CheckpointOptions, progress: Callable[[str], None] = lambda text: None) -> CheckpointResult:
+    """Run both loads. Raises Violation if safety is lost, and ConfigError for an unknown matrix."""
+    return CheckpointResult(
+        options=options,
+        without=_run(options, NEVER_BYTES, progress),
+        checkpoints=_run(options, options.checkpoint_bytes, progress),
+    )
+
+
+def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[str], None]) -> Tail:
+    limits = DEFAULT_LIMITS._replace(checkpoint_bytes=checkpoint_bytes)
+    lab = Lab(load_matrix(options.matrix), limits=limits, seed=options.seed)
+    end_us = LINKS_UP_US + int(options.seconds * SECOND_US)
+    for site in range(lab.n):
+        lab.open_loop(
+            site,
+            rate_per_s=options.rate_per_s,
+            from_us=LINKS_UP_US,
+            until_us=end_us,
+            key=lambda number, site=site: b"%d/%d" % (site, number % KEYS),  # type: ignore[misc]
+        )
+    for at_us in range(LINKS_UP_US, end_us + DRAIN_US, SECOND_US):
+        lab.run_until(at_us)
+        progress(f"{(at_us - LINKS_UP_US) // SECOND_US} s of virtual time")
+    took_us = sorted(each.took_us for each in lab.asked if each.took_us is not None)
+    own = lab.nodes[0].engine.checkpoints.own
+    return Tail(
+        checkpoints=0 if own is None else own.number,
+        commands=len(took_us),
+        took_us=tuple(percentile(took_us, share) for share in SHARES),
+        slowest_us=took_us[-1],
+    )
+
+
+def as_table(result: CheckpointResult) -> str:
+    """For people."""
+    options = result.options
+    columns = [Column("checkpoints"), Column("commands"), *map(Column, ("p50", "p99", "p99.9", "max"))]
+    rows = [
+        [str(each.checkpoints), str(each.commands), *map(ms, each.took_us), ms(each.slowest_us)]
+        for each in (result.without, result.checkpoints)
+    ]
+    return "\n".join(
+        [
+            f"{options.matrix}, {options.rate_per_s:g} commands/s at each site for {options.seconds:g} s, cold keys",
+            "virtual time, modelled links and disks; ms from the command to its reply",
+            "",
+            render(columns, rows),
+        ]
+    )
+
+
+@click.command()
+@MATRIX
+@click.option("--seconds", default=60.0, show_default=True, type=Amount(1, 3600), help="Simulated time of load.")
+@click.option(
+    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands a second at each site."
+)
+@click.option(
+    "--checkpoint-bytes",
+    default=CheckpointOptions.checkpoint_bytes,
+    show_default=True,
+    type=click.IntRange(1),
+    help="limits.checkpoint_bytes.",
+)
+@click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
+@JSON
+def checkpoint(matrix: str, seconds: float, rate_per_s: float, checkpoint_bytes: int, seed: int, as_json: bool) -> None:
+    """Measure what checkpoints cost the slowest commands, in virtual time.
+
+    \b
+    Example: python -m bench checkpoint --matrix gryff5
+    """
+    console = Console(as_json)
+    options = CheckpointOptions(
+        matrix=matrix, seconds=seconds, rate_per_s=rate_per_s, checkpoint_bytes=checkpoint_bytes, seed=seed
+    )
+    result = run_checkpoint(options, console.progress)
+    console.progress_done()
+    console.result(asdict(result), as_table(result))

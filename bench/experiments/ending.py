@@ -1,0 +1,230 @@
+"""What it costs other commands when very many keys end at nearly the same time."""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import click
+import trio
+
+from epaxos.bench.harness.cell import READY_WITHIN_S, Progress, load_sites
+from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.options import JSON, OUT, PROTOCOL
+from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.load.schedule import Shape
+from epaxos.bench.load.tally import Tally, percentile
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, render
+
+FORMAT: Final = 1
+PIPELINE: Final = 1_000
+"""The keys that are written together."""
+SAMPLE: Final = 20_000
+"""The keys that are written first, to see how long all of them will take."""
+MARGINS: Final = (1.5, 4.0, 12.0)
+"""How much longer than that they may take, at each attempt."""
+APPLIED: Final = b"+OK\r\n"
+SEED: Final = 1
+POLL_S: Final = 1.0
+GONE_WITHIN_S: Final = 120.0
+"""How long the replicas may take to remove the last keys after their end."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EndingOptions:
+    """What to run."""
+
+    keys: int = 1_000_000
+    seconds: float = 60.0
+    """The time in which all keys end, and the length of both loads."""
+    rate: float = 50.0
+    """Other commands a second, at each replica."""
+    protocol: str = "epaxos"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Latency:
+    """The other commands of one load."""
+
+    commands: int
+    failed: int
+    p50_us: int | None
+    p99_us: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class EndingResult:
+    """A whole run."""
+
+    options: EndingOptions
+    provenance: dict[str, Any]
+    without: Latency
+    """The load before there was any key with an end."""
+    ending: Latency
+    """The load while they ended."""
+    gone_s: float
+    """When the last key had left every replica, counted from its end."""
+    memory_bytes: tuple[int, int, int]
+    """The memory of the largest replica: before there were keys, with all of them, and without them again."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as plain values."""
+        return {"format": FORMAT, "what": "ending"} | asdict(self)
+
+
+async def run_ending(options: EndingOptions, progress: Progress = lambda words: None) -> EndingResult:
+    """Load three replicas twice: before any key has an end, and while they end.
+
+    Raises ClusterError if a replica ends, or if keys stay.
+    """
+    shape = Shape(clients=2, rate_per_s=options.rate / 2, duration_s=options.seconds)
+    with TemporaryDirectory(prefix="epaxos-ending-") as directory:
+        spec = ClusterSpec(names=("r1", "r2", "r3"), directory=Path(directory), protocol=options.protocol)
+        async with local_cluster(spec) as cluster:
+            await cluster.wait_ready(within_s=READY_WITHIN_S)
+            without = _latency(await load_sites(cluster, shape, "without", progress))
+            before_bytes = _memory_bytes(cluster)
+            progress("writing keys that end")
+            first_s = await trio.to_thread.run_sync(partial(_write, cluster.socket_to("r1"), options))
+            last_s = first_s + options.seconds
+            full_bytes = _memory_bytes(cluster)
+            await trio.sleep(first_s - time.time())
+            ending = _latency(await load_sites(cluster, shape, "ending", progress))
+            progress("waiting until the last keys are removed")
+            while await _any_ends(cluster):
+                if time.time() > last_s + GONE_WITHIN_S:
+                    raise ClusterError(f"some keys are still there {GONE_WITHIN_S:.0f} s after their end")
+                await trio.sleep(POLL_S)
+            gone_s = max(0.0, time.time() - last_s)
+            return EndingResult(
+                options=options,
+                provenance=provenance(),
+                without=without,
+                ending=ending,
+                gone_s=gone_s,
+                memory_bytes=(before_bytes, full_bytes, _memory_bytes(cluster)),
+            )
+
+
+def _write(connection: socket.socket, options: EndingOptions) -> float:
+    """Write all keys, each with an end within `options.seconds`. Return the wall time of the first end.
+
+    Raises ClusterError if that comes before the last key is written, or if a reply is an error.
+    """
+    with connection:
+        began_s = time.time()
+        _write_keys(connection, range(options.keys, options.keys + SAMPLE), began_s, 1.0)
+        expected_s = 1 + (time.time() - began_s) * options.keys / SAMPLE
+        for margin in MARGINS:
+            first_s = time.time() + margin * expected_s
+            _write_keys(connection, range(options.keys), first_s, options.seconds)
+            if time.time() <= first_s:
+                return first_s
+    raise ClusterError("the first keys ended before the last one was written: is this machine busy?")
+
+
+def _write_keys(connection: socket.socket, keys: range, first_s: float, seconds: float) -> None:
+    """Write keys that end within `seconds` from `first_s` on."""
+    rng = Random(SEED)
+    for at in range(0, len(keys), PIPELINE):
+        together = keys[at : at + PIPELINE]
+        ends_ms = (b"%d" % (1e3 * (first_s + seconds * rng.random())) for _ in together)
+        words = (
+            b"$3\r\nSET\r\n$9\r\n%09d\r\n$1\r\nv\r\n$4\r\nPXAT\r\n$13\r\n%b\r\n" % each
+            for each in zip(together, ends_ms, strict=True)
+        )
+        connection.sendall(b"".join(b"*5\r\n%b" % each for each in words))
+        _read_all(connection, len(together))
+
+
+def _read_all(connection: socket.socket, count: int) -> None:
+    replies = b""
+    while len(replies) < len(APPLIED) * count:
+        data = connection.recv(1 << 16)
+        replies += data
+        if not data or replies.count(APPLIED) != len(replies) // len(APPLIED):
+            raise ClusterError(f"a key was not written: {replies[-200:].decode(errors='replace')}")
+
+
+async def _any_ends(cluster: LocalCluster) -> bool:
+    """True if some replica still has a key with an end."""
+    told = [(await cluster.ask(name, "INFO", "keyspace")).decode() for name in cluster.spec.names]
+    return any("expires=" in each and "expires=0" not in each for each in told)
+
+
+def _memory_bytes(cluster: LocalCluster) -> int:
+    return max(cluster.memory_bytes(name) for name in cluster.spec.names)
+
+
+def _latency(tallies: dict[str, Tally]) -> Latency:
+    took_us = sorted(each for tally in tallies.values() for each in tally.ascending_us())
+    return Latency(
+        commands=len(took_us),
+        failed=sum(tally.failed for tally in tallies.values()),
+        p50_us=percentile(took_us, 0.5),
+        p99_us=percentile(took_us, 0.99),
+    )
+
+
+def as_table(result: EndingResult) -> str:
+    """For people."""
+    options = result.options
+    rows = [
+        [name, f"{each.commands:,}", str(each.failed), _ms(each.p50_us), _ms(each.p99_us)]
+        for name, each in (("without", result.without), ("while keys end", result.ending))
+    ]
+    columns = [Column("", right=False), Column("commands"), Column("failed"), Column("p50\nms"), Column("p99\nms")]
+    return "\n".join(
+        [
+            f"three replicas ({options.protocol}), {options.keys:,} keys that end within {options.seconds:g} s",
+            f"{result.provenance['machine']}, {source_words(result.provenance)}",
+            "",
+            render(columns, rows),
+            "",
+            f"the last key was removed everywhere {result.gone_s:.0f} s after its end",
+            "a replica had {} MB before, {} with all keys, {} at the end".format(
+                *(round(each / 1e6) for each in result.memory_bytes)
+            ),
+        ]
+    )
+
+
+def _ms(took_us: int | None) -> str:
+    return "-" if took_us is None else f"{took_us / 1e3:.1f}"
+
+
+@click.command()
+@click.option("--keys", default=EndingOptions.keys, show_default=True, type=click.IntRange(1), help="How many end.")
+@click.option(
+    "--seconds",
+    default=EndingOptions.seconds,
+    show_default=True,
+    type=click.FloatRange(1),
+    help="Time in which all end.",
+)
+@PROTOCOL
+@OUT
+@JSON
+def ending(keys: int, seconds: float, protocol: str, out: Path | None, as_json: bool) -> None:
+    """Measure other commands while very many keys end.
+
+    Three replicas get a steady load twice: before any key has an end, and while all of them end.
+
+    \b
+    Example: python -m bench ending --keys 100000 --seconds 10
+    """
+    console = Console(as_json)
+    options = EndingOptions(keys=keys, seconds=seconds, protocol=protocol)
+    result = trio.run(partial(run_ending, options, console.progress))
+    console.progress_done()
+    if out is not None:
+        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
+    console.result(result.to_json(), as_table(result))

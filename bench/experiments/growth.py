@@ -1,0 +1,183 @@
+"""Disk and memory of replicas that write for a long time, and how soon one of them serves after a restart.
+
+A closed loop overwrites the same keys again and again. Between two slices of it each replica is looked at.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import click
+import trio
+
+from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.options import JSON, OUT, PROTOCOL
+from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.load.closed_loop import COMMANDS_AHEAD, ClosedLoad, run
+from epaxos.bench.report.svg import Line, line_chart
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import Column, render
+
+FORMAT: Final = 1
+CLIENTS: Final = 12
+WINDOW: Final = 250
+"""The commands that each client has in flight."""
+SLICE_S: Final = 2.0
+STYLE: Final = (
+    "<style>text{fill:#57606a;font:11px system-ui,sans-serif}"
+    ".grid{stroke:#d9dee3}.line{fill:none;stroke-width:2}</style>"
+)
+"""For a picture that stands alone."""
+COLOURS: Final = ("#0b6e4f", "#c8553d")
+SHOWN: Final = 12
+"""The rows of the table. The result has all."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GrowthOptions:
+    """What to run."""
+
+    commands: int = 5_000_000
+    """How many to write, at least."""
+    protocol: str = "epaxos"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Look:
+    """The largest replica at one moment."""
+
+    executed: int
+    """The commands so far."""
+    disk_bytes: int
+    """What the files of its data directory take."""
+    memory_bytes: int
+    """See `LocalCluster.memory_bytes`."""
+    checkpoints: int
+
+
+@dataclass(kw_only=True)
+class GrowthResult:
+    """A whole run."""
+
+    options: GrowthOptions
+    provenance: dict[str, Any]
+    looks: list[Look] = field(default_factory=list)
+    per_s: float = 0.0
+    """Commands answered a second, over all slices."""
+    restart_s: float = 0.0
+    """From the start of a process on its data until it is linked and serves."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as plain values."""
+        return {"format": FORMAT, "what": "growth"} | asdict(self)
+
+
+async def run_growth(options: GrowthOptions, progress: Progress = lambda words: None) -> GrowthResult:
+    """Write to three replicas, and restart one. Raises ClusterError if a replica ends."""
+    result = GrowthResult(options=options, provenance=provenance())
+    load = ClosedLoad(clients=CLIENTS, window=WINDOW, seconds=SLICE_S, warmup_s=0.0)
+    with TemporaryDirectory(prefix="epaxos-growth-") as directory:
+        spec = ClusterSpec(names=("r1", "r2", "r3"), directory=Path(directory), protocol=options.protocol)
+        async with local_cluster(spec) as cluster:
+            await cluster.wait_ready(within_s=READY_WITHIN_S)
+            connects = [partial(cluster.socket_to, name) for name in spec.names]
+            rates = []
+            while not result.looks or result.looks[-1].executed < options.commands:
+                rates.append((await trio.to_thread.run_sync(partial(run, connects, load))).per_s)
+                cluster.check()
+                result.looks.append(await _look(cluster))
+                progress(f"{result.looks[-1].executed:,} of {options.commands:,} commands")
+            result.per_s = sum(rates) / len(rates)
+            progress("restarting a replica")
+            await cluster.stop("r3")
+            began_s = trio.current_time()
+            await cluster.launch("r3")
+            await cluster.wait_ready(within_s=READY_WITHIN_S)
+            result.restart_s = trio.current_time() - began_s
+    return result
+
+
+async def _look(cluster: LocalCluster) -> Look:
+    statuses = [await cluster.status(name) for name in cluster.spec.names]
+    return Look(
+        executed=min(status["executed"] for status in statuses),
+        disk_bytes=max(_disk_bytes(cluster.spec.directory / name) for name in cluster.spec.names),
+        memory_bytes=max(cluster.memory_bytes(name) for name in cluster.spec.names),
+        checkpoints=min(status["checkpoints"]["kept"] for status in statuses),
+    )
+
+
+def _disk_bytes(directory: Path) -> int:
+    return sum(512 * path.stat().st_blocks for path in directory.rglob("*") if path.is_file())
+
+
+def as_table(result: GrowthResult) -> str:
+    """For people."""
+    step = max(1, len(result.looks) // SHOWN)
+    rows = [
+        [
+            f"{look.executed:,}",
+            f"{look.disk_bytes / 1e6:.0f}",
+            f"{look.memory_bytes / 1e6:.0f}",
+            str(look.checkpoints),
+        ]
+        for look in result.looks[step - 1 :: step]
+    ]
+    columns = [Column("commands"), Column("disk\nMB"), Column("memory\nMB"), Column("check-\npoints")]
+    return "\n".join(
+        [
+            f"three replicas ({result.options.protocol}), {COMMANDS_AHEAD:,} keys that are overwritten again and again",
+            f"{result.provenance['machine']}, {source_words(result.provenance)}",
+            "",
+            render(columns, rows),
+            "",
+            f"{result.per_s:,.0f} commands/s; a restarted replica serves after {result.restart_s:.1f} s",
+        ]
+    )
+
+
+def as_plot(result: GrowthResult) -> str:
+    """Return a picture of the result, as SVG."""
+    lines = [
+        Line(f"{name}, MB", colour, [(look.executed / 1e6, getattr(look, each) / 1e6) for look in result.looks])
+        for colour, (name, each) in enumerate((("disk", "disk_bytes"), ("memory", "memory_bytes")))
+    ]
+    chart = line_chart(
+        lines, title="Disk and memory of a replica", x="million commands", y="MB: disk green, memory red", width=640
+    )
+    for colour, rgb in enumerate(COLOURS):
+        chart = chart.replace(f"var(--c{colour})", rgb)
+    chart = chart.replace("<svg ", '<svg xmlns="http://www.w3.org/2000/svg" width="640" ', 1)
+    return chart.replace("</title>", f"</title>{STYLE}", 1)
+
+
+@click.command()
+@click.option(
+    "--commands", default=GrowthOptions.commands, show_default=True, type=click.IntRange(1), help="How many to write."
+)
+@PROTOCOL
+@click.option("--plot", type=click.Path(dir_okay=False, path_type=Path), help="Also draw the result, as SVG.")
+@OUT
+@JSON
+def growth(commands: int, protocol: str, plot: Path | None, out: Path | None, as_json: bool) -> None:
+    """Measure disk and memory while replicas write for a long time.
+
+    Three replicas overwrite the same keys. At the end one is restarted.
+
+    \b
+    Example: python -m bench growth --commands 1000000
+    """
+    console = Console(as_json)
+    result = trio.run(partial(run_growth, GrowthOptions(commands=commands, protocol=protocol), console.progress))
+    console.progress_done()
+    if out is not None:
+        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
+    if plot is not None:
+        plot.write_text(as_plot(result), encoding="utf-8")
+    console.result(result.to_json(), as_table(result))

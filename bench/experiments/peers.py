@@ -1,0 +1,302 @@
+"""This project beside other replicated systems, on one machine in one run: latency, rate and cost of a command.
+
+The systems take turns. In every round each system starts on empty data, gets every load, and is stopped. Figures depend
+on the machine and its other work, so the ratios between systems of one run say more than the figures.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import click
+import trio
+
+from epaxos.bench.harness import processors
+from epaxos.bench.harness.comparison import percentiles
+from epaxos.bench.harness.contenders import Embedded, Epaxos, Etcd, Redis, Running, System
+from epaxos.bench.harness.options import JSON, OUT
+from epaxos.bench.harness.provenance import provenance
+from epaxos.bench.load.closed_loop import Closed, ClosedLoad
+from epaxos.errors import ConfigError
+from epaxos.terminal.amount import Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import ABSENT, Column, render
+
+FORMAT: Final = 1
+WARMUP_S: Final = 0.5
+REPLICAS_MAX: Final = 13
+_SHARES: Final = ("p50", "p99")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Load:
+    """A closed loop with a constant number of commands in flight."""
+
+    title: str
+    clients: int
+    window: int = 1
+    """Of each client."""
+    hot_share: float = 0.0
+
+
+LOADS: Final = (
+    Load(title="one command", clients=1),
+    Load(title="256 clients, one command each", clients=256),
+    Load(title="3 000 in flight", clients=15, window=200),
+    Load(title="3 000 in flight, 2 % on one key", clients=15, window=200, hot_share=0.02),
+)
+
+SYSTEMS: Final[dict[str, Callable[[], System]]] = {
+    "epaxos": Epaxos,
+    "etcd": Etcd,
+    "redis": Redis,
+    "epaxos-embedded": lambda: Embedded("epaxos"),
+    "pysyncobj": lambda: Embedded("pysyncobj"),
+}
+"""The systems, in the order of their turns."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeersOptions:
+    """The systems and loads to run. Raises ConfigError for impossible values."""
+
+    systems: tuple[str, ...] = tuple(SYSTEMS)
+    against: tuple[Path, ...] = ()
+    """Other checkouts of this project to measure."""
+    replicas: tuple[int, ...] = (3, 5)
+    runs: int = 3
+    seconds: float = 2.0
+    """Counted, a load."""
+    loads: tuple[Load, ...] = LOADS
+
+    def __post_init__(self) -> None:
+        if unknown := set(self.systems) - set(SYSTEMS):
+            raise ConfigError(f"no system is called {', '.join(sorted(unknown))}: there are {', '.join(SYSTEMS)}")
+        if not self.replicas or not all(1 <= count <= REPLICAS_MAX for count in self.replicas):
+            raise ConfigError(f"every cluster has 1 to {REPLICAS_MAX} replicas")
+
+    def contenders(self) -> list[System]:
+        """Return the systems. Other checkouts come after this one."""
+        systems = [SYSTEMS[name]() for name in self.systems]
+        return [*systems[:1], *map(Epaxos, self.against), *systems[1:]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Run:
+    """One run of one system under one load. Times are in microseconds."""
+
+    per_s: float
+    p50: int | None
+    p99: int | None
+    cpu_us: float | None
+    """The processor time of all replicas for each command."""
+    syncs: float | None
+    """The number of syncs of all disks for each command."""
+    load_us: float | None
+    """The processor time of the load for each command, or None if it runs inside the replicas."""
+
+
+@dataclass(kw_only=True)
+class Row:
+    """One system under one load."""
+
+    system: str
+    replicas: int
+    load: str
+    compiled: str | None
+    """The system's description of its own build."""
+    runs: list[Run] = field(default_factory=list)
+    errors: dict[str, int] = field(default_factory=dict)
+    """Error text -> number of replies."""
+
+    def median(self, name: str) -> float | None:
+        """Return the median of one figure over the runs that have it."""
+        known = [value for run in self.runs if (value := getattr(run, name)) is not None]
+        return median(known) if known else None
+
+
+FIGURES: Final = tuple(Run.__dataclass_fields__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeersResult:
+    """A whole run."""
+
+    options: PeersOptions
+    provenance: dict[str, Any]
+    missing: dict[str, str] = field(default_factory=dict)
+    """System -> the command that installs it."""
+    rows: list[Row] = field(default_factory=list)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as plain values, with the medians."""
+        rows = [asdict(row) | {"median": {name: row.median(name) for name in FIGURES}} for row in self.rows]
+        options = asdict(self.options) | {"against": [str(path) for path in self.options.against]}
+        head = {"format": FORMAT, "what": "peers", "options": options, "provenance": self.provenance}
+        return head | {"missing": self.missing, "rows": rows}
+
+
+async def run_peers(options: PeersOptions, progress: Callable[[str], None] = lambda words: None) -> PeersResult:
+    """Run all systems in turn, `runs` times. Raises ClusterError if one does not start, or ends."""
+    result = PeersResult(options=options, provenance=provenance())
+    present = []
+    for system in options.contenders():
+        how = system.missing()
+        if how is None:
+            present.append(system)
+        else:
+            result.missing[system.label] = how
+    for round_ in range(options.runs):
+        for replicas, system in _turns(options, present):
+            progress(f"round {round_ + 1} of {options.runs}: {system.label}, {replicas} replicas")
+            with TemporaryDirectory(prefix="epaxos-peers-") as directory:
+                async with system.started(replicas, Path(directory)) as running:
+                    for load in options.loads:
+                        row = _row(result, system, replicas, load, running)
+                        await _measure(running, load, options.seconds, row)
+    return result
+
+
+def _turns(options: PeersOptions, systems: Sequence[System]) -> Iterator[tuple[int, System]]:
+    for at, replicas in enumerate(options.replicas):
+        for system in systems:
+            if system.replicated:
+                yield replicas, system
+            elif at == 0:
+                yield 1, system
+
+
+def _row(result: PeersResult, system: System, replicas: int, load: Load, running: Running) -> Row:
+    for row in result.rows:
+        if (row.system, row.replicas, row.load) == (system.label, replicas, load.title):
+            return row
+    row = Row(system=system.label, replicas=replicas, load=load.title, compiled=running.compiled)
+    result.rows.append(row)
+    return row
+
+
+async def _measure(running: Running, load: Load, seconds: float, row: Row) -> None:
+    closed_load = ClosedLoad(
+        clients=load.clients, window=load.window, hot_share=load.hot_share, seconds=seconds, warmup_s=WARMUP_S
+    )
+    before_syncs, before_s = await running.syncs(), processors.used_s(running.pids)
+    closed = await running.load(closed_load)
+    after_s, after_syncs = processors.used_s(running.pids), await running.syncs()
+    took_us = percentiles(sorted(closed.took_us))
+    row.errors = dict(Counter(row.errors) + closed.errors)
+    row.runs.append(
+        Run(
+            per_s=closed.per_s,
+            p50=took_us["p50"],
+            p99=took_us["p99"],
+            cpu_us=_each(closed, before_s, after_s, 1e6),
+            syncs=_each(closed, before_syncs, after_syncs),
+            load_us=closed.load_us,
+        )
+    )
+
+
+def _each(closed: Closed, before: float | None, after: float | None, unit: float = 1.0) -> float | None:
+    """Return the growth of a counter for each command."""
+    if before is None or after is None or not closed.all_answered:
+        return None
+    return unit * (after - before) / closed.all_answered
+
+
+def figures(row: dict[str, Any]) -> list[str]:
+    """Return the medians of a row of the JSON as cells of a table."""
+    values = row["median"]
+    return [
+        f"{values['per_s']:,.0f}",
+        *(ABSENT if values[name] is None else f"{values[name] / 1000:.2f}" for name in _SHARES),
+        ABSENT if values["cpu_us"] is None else f"{values['cpu_us']:,.1f}",
+        ABSENT if values["syncs"] is None else f"{values['syncs']:.3f}",
+        ABSENT if values["load_us"] is None else f"{values['load_us']:.1f}",
+        str(sum(row["errors"].values())),
+    ]
+
+
+HEAD: Final = ("commands/s", "p50, ms", "p99, ms", "CPU µs a command", "syncs a command", "load µs a command", "errors")
+
+NOTES: Final = (
+    "CPU: all replicas together, for one command. Load: the load generator, for one command. For an embedded library it"
+    " runs inside the replicas and is part of their figure.",
+    "Syncs: all disks together, as epaxos and etcd count them. Redis and PySyncObj have no such counter.",
+    "Durable when answered: epaxos, etcd, Redis. PySyncObj writes its journal and does not sync it.",
+)
+
+
+def as_table(result: dict[str, Any]) -> str:
+    """Return the JSON of a result as text."""
+    options = result["options"]
+    columns = [Column("load", right=False), Column("replicas"), Column("system", right=False)]
+    columns += [Column(title.replace(" a command", "\na command")) for title in HEAD]
+    rows = [[row["load"], str(row["replicas"]), row["system"], *figures(row)] for row in in_order(result)]
+    texts = sorted({text for row in result["rows"] for text in row["errors"]})
+    return "\n".join(
+        [
+            f"Everything on one machine's loopback; closed loop, {options['seconds']:g} s a load;"
+            f" medians of {options['runs']} runs, the systems in turn",
+            f"{result['provenance']['machine']}, commit {result['provenance']['commit']}",
+            "",
+            render(columns, rows),
+            "",
+            *NOTES,
+            *(f"{row['system']}: {row['compiled']}" for row in _builds(result)),
+            *(f"Not measured: {system}. To install it: {how}" for system, how in result["missing"].items()),
+            *texts,
+        ]
+    )
+
+
+def in_order(result: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the rows by load, then by replicas."""
+    loads = [load["title"] for load in result["options"]["loads"]]
+    return sorted(result["rows"], key=lambda row: (loads.index(row["load"]), row["replicas"]))
+
+
+def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
+    return list({row["system"]: row for row in result["rows"] if row["compiled"]}.values())
+
+
+@click.command()
+@click.option("--replicas", default="3,5", show_default=True, metavar="N,N,…", help="Sizes of the clusters.")
+@click.option("--runs", default=3, show_default=True, type=click.IntRange(1, 100), help="Runs of each system.")
+@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 30), help="Counted time for each load.")
+@click.option("--systems", default=",".join(SYSTEMS), show_default=True, help="Systems, with commas.")
+@click.option(
+    "--against",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Another checkout of this project to measure. May be repeated.",
+)
+@OUT
+@JSON
+def peers(
+    replicas: str, systems: str, against: tuple[Path, ...], out: Path | None, as_json: bool, **chosen: Any
+) -> None:
+    """Compare this project with etcd, Redis and PySyncObj on this machine: rate, latency, processor time, syncs.
+
+    Systems that are not installed are skipped, with the command that installs them.
+
+    \b
+    Example: python -m bench peers --runs 5 --out peers.json
+    """
+    console = Console(as_json)
+    try:
+        sizes = tuple(int(word) for word in replicas.split(","))
+    except ValueError:
+        raise click.UsageError(f"--replicas {replicas}: must be whole numbers, separated by commas") from None
+    options = PeersOptions(replicas=sizes, systems=tuple(systems.split(",")), against=against, **chosen)
+    result = trio.run(run_peers, options, console.progress).to_json()
+    console.progress_done()
+    if out is not None:
+        out.write_text(json.dumps(result), encoding="utf-8")
+    console.result(result, as_table(result))

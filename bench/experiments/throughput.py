@@ -1,0 +1,204 @@
+"""Throughput and latency of durable replicas on the bare loopback, for a growing number of clients.
+
+Each client is a closed loop with one command in flight, and every replica has clients. Replicas and load share one
+machine and the rates depend on it, so the processor time of a command says more.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import click
+import trio
+
+from epaxos.bench.harness import processors
+from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.comparison import Percentiles, percentiles
+from epaxos.bench.harness.options import JSON, OUT
+from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.load.closed_loop import Closed, ClosedLoad, run
+from epaxos.config import PROTOCOLS
+from epaxos.errors import ConfigError
+from epaxos.terminal.amount import PERCENT, Amount
+from epaxos.terminal.console import Console
+from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
+
+FORMAT: Final = 1
+WARMUP_S: Final = 0.5
+REPLICAS_MAX: Final = 13
+
+
+@dataclass(frozen=True, kw_only=True)
+class ThroughputOptions:
+    """The clusters and loads to run. Raises ConfigError for impossible values."""
+
+    replicas: int = 3
+    clients: tuple[int, ...] = (1, 8, 64, 256, 1024)
+    """The numbers of clients, spread over the replicas. Each is a step."""
+    seconds: float = 2.0
+    """Counted, a step."""
+    conflict: float = 0.0
+    """The share of the commands on the key that all clients share."""
+    protocols: tuple[str, ...] = PROTOCOLS
+    seed: int = 1
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.replicas <= REPLICAS_MAX:
+            raise ConfigError(f"{self.replicas} replicas: 1 to {REPLICAS_MAX} make a cluster")
+        if not self.clients or min(self.clients) < 1:
+            raise ConfigError("every step needs at least one client")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Step:
+    """The figures for one number of clients."""
+
+    clients: int
+    per_s: float
+    """Commands answered a second."""
+    took_us: Percentiles
+    cpu_us: float | None
+    """The processor time of all replicas for each command, or None if the system does not tell."""
+    errors: dict[str, int]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Curve:
+    """One protocol."""
+
+    protocol: str
+    steps: list[Step] = field(default_factory=list)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ThroughputResult:
+    """A whole run."""
+
+    options: ThroughputOptions
+    provenance: dict[str, Any]
+    curves: list[Curve] = field(default_factory=list)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as plain values."""
+        return {"format": FORMAT, "what": "throughput"} | asdict(self)
+
+
+async def run_throughput(options: ThroughputOptions, progress: Progress = lambda words: None) -> ThroughputResult:
+    """Run all steps, for each protocol in a cluster of its own. Raises ClusterError if a replica ends."""
+    result = ThroughputResult(options=options, provenance=provenance())
+    for protocol in options.protocols:
+        curve = Curve(protocol=protocol)
+        result.curves.append(curve)
+        with TemporaryDirectory(prefix="epaxos-throughput-") as directory:
+            names = [f"r{number}" for number in range(1, options.replicas + 1)]
+            leader = names[0] if protocol == "raft" else None
+            spec = ClusterSpec(names=names, directory=Path(directory), protocol=protocol, leader=leader)
+            progress(f"{protocol}: starting {options.replicas} replicas")
+            async with local_cluster(spec) as cluster:
+                await cluster.wait_ready(within_s=READY_WITHIN_S)
+                for clients in options.clients:
+                    progress(f"{protocol}: {clients} clients")
+                    curve.steps.append(await _step(cluster, options, clients))
+    return result
+
+
+async def _step(cluster: LocalCluster, options: ThroughputOptions, clients: int) -> Step:
+    load = ClosedLoad(
+        clients=clients,
+        seconds=options.seconds,
+        warmup_s=WARMUP_S,
+        hot_share=options.conflict,
+        seed=options.seed,
+    )
+    connects = [partial(cluster.socket_to, name) for name in cluster.spec.names]
+    pids = [cluster.pid(name) for name in cluster.spec.names]
+    before_s = processors.used_s(pids)
+    closed: Closed = await trio.to_thread.run_sync(partial(run, connects, load))
+    after_s = processors.used_s(pids)
+    cluster.check()
+    return Step(
+        clients=clients,
+        per_s=closed.per_s,
+        took_us=percentiles(sorted(closed.took_us)),
+        cpu_us=_cpu_us(closed, before_s, after_s),
+        errors=dict(closed.errors),
+    )
+
+
+def _cpu_us(closed: Closed, before_s: float | None, after_s: float | None) -> float | None:
+    """Return the processor time for each command, including the warm-up."""
+    if before_s is None or after_s is None or not closed.all_answered:
+        return None
+    return 1e6 * (after_s - before_s) / closed.all_answered
+
+
+def as_table(result: ThroughputResult) -> str:
+    """For people."""
+    options = result.options
+    rows = [
+        [
+            curve.protocol,
+            str(step.clients),
+            f"{step.per_s:,.0f}",
+            *(ms(step.took_us[name]) for name in ("p50", "p90", "p99", "p99.9")),
+            ABSENT if step.cpu_us is None else f"{step.cpu_us:.0f}",
+            str(sum(step.errors.values())),
+        ]
+        for curve in result.curves
+        for step in curve.steps
+    ]
+    columns = [
+        *(Column("protocol", right=False), Column("clients"), Column("commands/s"), Column("p50, ms"), Column("p90")),
+        *(Column("p99"), Column("p99.9"), Column("CPU us\na command"), Column("errors")),
+    ]
+    texts = {text for curve in result.curves for step in curve.steps for text in step.errors}
+    return "\n".join(
+        [
+            f"{options.replicas} durable replicas and the load on one machine, bare loopback; closed loop,"
+            f" {options.seconds:g} s a step, {percent(options.conflict)} conflicts, seed {options.seed}",
+            f"{result.provenance['machine']}, {source_words(result.provenance)}",
+            "",
+            render(columns, rows),
+            "",
+            f"CPU: all replicas together, without the load. {ABSENT}: too few commands for the figure.",
+            *sorted(texts),
+        ]
+    )
+
+
+@click.command()
+@click.option(
+    "--replicas", default=3, show_default=True, type=click.IntRange(1, REPLICAS_MAX), help="Size of the cluster."
+)
+@click.option("--clients", default="1,8,64,256,1024", show_default=True, metavar="N,N,…", help="Numbers of clients.")
+@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 600), help="Counted time for each step.")
+@click.option("--conflict", default=0.0, show_default=True, type=PERCENT, help="Percent on one key.")
+@click.option("--protocols", default="epaxos,raft", show_default=True, help="Protocols, with commas.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the keys.")
+@OUT
+@JSON
+def throughput(clients: str, conflict: float, protocols: str, out: Path | None, as_json: bool, **chosen: Any) -> None:
+    """Measure throughput and latency of replicas on the loopback for a growing number of clients.
+
+    \b
+    Example: python -m bench throughput --clients 1,64,1024 --seconds 5
+    """
+    console = Console(as_json)
+    try:
+        numbers = tuple(int(word) for word in clients.split(","))
+    except ValueError:
+        raise click.UsageError(f"--clients {clients}: must be whole numbers, separated by commas") from None
+    options = ThroughputOptions(
+        clients=numbers, conflict=conflict / 100, protocols=tuple(protocols.split(",")), **chosen
+    )
+    result = trio.run(run_throughput, options, console.progress)
+    console.progress_done()
+    if out is not None:
+        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
+    console.result(result.to_json(), as_table(result))

@@ -1,0 +1,1 @@
+"""Clusters to measure: real processes, or whole engines in virtual time."""

@@ -1,0 +1,305 @@
+"""A cluster of real replica processes on this machine's loopback, for the demo, the bench and the field tests.
+
+Each process has a session of its own. So Ctrl-C in the terminal reaches only the parent, which stops the others in
+order. Each process exits with its parent, so that `kill -9` of the parent leaves none.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
+from epaxos.errors import EpaxosError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+
+    from epaxos.topology.lab import Lab
+
+STOP_WITHIN_S: Final = 5.0
+"""The time that a replica has to stop before it is killed."""
+
+CONNECT_WITHIN_S: Final = 5.0
+"""The time limit for a connection to a replica on this machine."""
+
+LAB_PORTS: Final = (7400, 6379)
+"""The ports for peers and for clients in every region of a lab. No other program runs there."""
+
+POLL_S: Final = 0.1
+"""The pause between two status requests while a replica is not ready."""
+
+_LOG_TAIL_BYTES: Final = 2_000
+
+_PORTS: Final = range(10_000, 32_768)
+"""The system gives these to no connection, so a port stays free until its replica listens, and while it is down."""
+_turn: Final = itertools.count(os.getpid() * 997)
+
+
+class ClusterError(EpaxosError):
+    """The cluster did not start, or a replica ended. The message has the end of that replica's log."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterSpec:
+    """The replicas to start, in the regions of a `lab` or on the loopback.
+
+    `emulate` is a matrix by name or path. With it the replicas delay their messages on the loopback.
+    """
+
+    names: Sequence[str]
+    directory: Path
+    protocol: str = "epaxos"
+    emulate: str | None = None
+    watched: Sequence[str] = ()
+    """The keys whose commands the replicas count separately."""
+    lab: Lab | None = None
+    """A lab whose regions have the names of the replicas."""
+    leader: str | None = None
+    """The preferred leader, for a protocol that has one."""
+    limits: Mapping[str, int] = field(default_factory=dict)
+    """The table `limits` of `cluster.toml`."""
+    program: Sequence[str] = (sys.executable, "-m", "epaxos")
+    """The command line `epaxos`."""
+
+
+class LocalCluster:
+    """Running replicas. Use `local_cluster` to start and stop one."""
+
+    def __init__(self, spec: ClusterSpec) -> None:
+        self.spec = spec
+        self._processes: dict[str, trio.Process] = {}
+        self._peer, self._client = _addresses(spec)
+
+    async def start(self) -> None:
+        """Write `cluster.toml` and start every process. Does not wait until they serve."""
+        config = self.spec.directory / "cluster.toml"
+        config.write_text(self._config_text(), encoding="utf-8")
+        for name in self.spec.names:
+            await self.launch(name)
+
+    async def launch(self, name: str) -> None:
+        """Start the process of one replica on its data directory as it is."""
+        words = [*self.spec.program, "replica", name]
+        words += ["--config", str(self.spec.directory / "cluster.toml")]
+        words += ["--data", str(self.spec.directory / name), "--exit-with-parent"]
+        if self.spec.emulate is not None:
+            words += ["--emulate", self.spec.emulate]
+        if self.spec.lab is not None:
+            words = self.spec.lab.command_in(name, words)
+        with self._log(name).open("ab") as log:
+            self._processes[name] = await trio.lowlevel.open_process(
+                words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+
+    async def kill(self, name: str) -> None:
+        """Kill a replica with `kill -9` and wait for its end. `check` then expects it to be gone until `launch`."""
+        process = self._processes.pop(name)
+        _signal(process, signal.SIGKILL)
+        await process.wait()
+
+    async def wait_ready(self, *, within_s: float) -> None:
+        """Wait until every replica answers and sees all its peers. Raises ClusterError if one ends, or at the limit."""
+        names = set(self.spec.names)
+
+        def connected(name: str, status: dict[str, Any]) -> bool:
+            up = {peer for peer, link in status["peers"].items() if link["up"]}
+            return up >= names - {name}
+
+        for name in self.spec.names:
+            await self.wait_until(name, connected, within_s=within_s, what="serve with all its peers")
+
+    async def wait_until(
+        self, name: str, holds: Callable[[str, dict[str, Any]], bool], *, within_s: float, what: str
+    ) -> None:
+        """Wait until `holds(name, its status)`. Raises ClusterError if a replica ends, or at the time limit."""
+        with trio.move_on_after(within_s):
+            while not await self._answers(name, holds):
+                self.check()
+                await trio.sleep(POLL_S)
+            return
+        raise ClusterError(f"{name} did not {what} within {within_s:g} s\n{self._tail(name)}".rstrip())
+
+    async def wait_quiet(self, *, within_s: float) -> None:
+        """Wait until every replica has executed all commands that any of them knows.
+
+        Until then a command of unknown outcome may still take effect. Raises ClusterError if a replica ends, or at the
+        time limit.
+        """
+        with trio.move_on_after(within_s):
+            while True:
+                self.check()
+                with suppress(OSError, ConnectionLost, ErrorReply):
+                    if _at_rest([await self.status(name) for name in self.spec.names]):
+                        return
+                await trio.sleep(POLL_S)
+        raise ClusterError(f"the replicas did not come to rest within {within_s:g} s")
+
+    async def _answers(self, name: str, holds: Callable[[str, dict[str, Any]], bool]) -> bool:
+        """True if the replica answers and `holds` accepts its status."""
+        try:
+            return holds(name, await self.status(name))
+        except (OSError, ConnectionLost, ErrorReply):
+            return False
+
+    def running(self) -> bool:
+        """True if no replica has ended unexpectedly."""
+        return all(process.poll() is None for process in self._processes.values())
+
+    def check(self) -> None:
+        """Raise ClusterError if a replica has ended unexpectedly."""
+        for name, process in self._processes.items():
+            code = process.poll()
+            if code is not None:
+                raise ClusterError(f"replica {name} ended with code {code}\n{self._tail(name)}".rstrip())
+
+    async def connect(self, name: str) -> trio.SocketStream:
+        """Connect to the client port of `name`, from its own region. Raises OSError."""
+        host, port = self._client[name]
+        if self.spec.lab is None:
+            return await trio.open_tcp_stream(host, port)
+        socket_ = trio.socket.from_stdlib_socket(self.spec.lab.socket_in(name))
+        try:
+            await socket_.connect((host, port))
+        except BaseException:
+            socket_.close()
+            raise
+        return trio.SocketStream(socket_)
+
+    def socket_to(self, name: str) -> socket.socket:
+        """As `connect`, with a socket for a thread that blocks. Raises OSError."""
+        lab = self.spec.lab
+        return connected_socket(*self._client[name], socket.socket() if lab is None else lab.socket_in(name))
+
+    async def ask(self, name: str, *words: str) -> Any:
+        """Return the reply of one replica to one command, over a new connection.
+
+        Raises OSError, ErrorReply or ConnectionLost.
+        """
+        async with RespConnection(await self.connect(name)) as connection:
+            return await connection.call(*words)
+
+    async def status(self, name: str) -> dict[str, Any]:
+        """Return the status of a replica. Raises as `ask`."""
+        status: dict[str, Any] = json.loads(await self.ask(name, "EPAXOS", "STATUS"))
+        return status
+
+    def port(self, name: str) -> int:
+        """Return the client port of a replica."""
+        return self._client[name][1]
+
+    def pid(self, name: str) -> int:
+        """Return the process id of a replica."""
+        return self._processes[name].pid
+
+    def memory_bytes(self, name: str) -> int:
+        """Return the memory of a replica, without the pages of its files, which the system takes back when it likes."""
+        _, resident, of_files, *_ = Path(f"/proc/{self.pid(name)}/statm").read_text(encoding="ascii").split()
+        return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
+
+    async def stop(self, *names: str) -> None:
+        """Stop these replicas, or all, and kill those that do not end in time. `check` then expects them to be gone
+        until `launch`."""
+        stopped = [self._processes.pop(name) for name in names or tuple(self._processes) if name in self._processes]
+        with trio.CancelScope(shield=True):
+            for process in stopped:
+                _signal(process, signal.SIGTERM)
+            with trio.move_on_after(STOP_WITHIN_S):
+                for process in stopped:
+                    await process.wait()
+            for process in stopped:
+                _signal(process, signal.SIGKILL)
+                await process.wait()
+
+    def _config_text(self) -> str:
+        lines = ['cluster = "local"', f"protocol = {json.dumps(self.spec.protocol)}", ""]
+        for name in self.spec.names:
+            lines += ["[[replica]]", f"name = {json.dumps(name)}"]
+            for key, (host, port) in (("peer", self._peer[name]), ("client", self._client[name])):
+                lines.append(f'{key} = "{host}:{port}"')
+            lines.append("")
+        if self.spec.leader is not None:
+            lines += [f"[{self.spec.protocol}]", f"preferred = {json.dumps(self.spec.leader)}", ""]
+        if self.spec.limits:
+            lines += ["[limits]", *(f"{key} = {value}" for key, value in self.spec.limits.items()), ""]
+        if self.spec.watched:
+            lines += ["[observe]", f"keys = {json.dumps(list(self.spec.watched))}", ""]
+        return "\n".join(lines)
+
+    def _log(self, name: str) -> Path:
+        return self.spec.directory / f"{name}.log"
+
+    def _tail(self, name: str) -> str:
+        """Return the end of a replica's output."""
+        log = self._log(name)
+        return log.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace").strip() if log.exists() else ""
+
+
+@asynccontextmanager
+async def local_cluster(spec: ClusterSpec) -> AsyncIterator[LocalCluster]:
+    """Run a cluster for as long as the block lasts. No process of it is left afterwards."""
+    cluster = LocalCluster(spec)
+    try:
+        await cluster.start()
+        yield cluster
+    finally:
+        await cluster.stop()
+
+
+def _at_rest(statuses: Sequence[dict[str, Any]]) -> bool:
+    """True if no command is in flight and all replicas have executed every command that one of them knows."""
+    details = [status["detail"] for status in statuses]
+    idle = not any(status[name] for status in statuses for name in ("behind", "in_flight", "pending"))
+    known = details[0]["known"]
+    return idle and all(detail["executed"] == known == detail["known"] for detail in details)
+
+
+def _addresses(spec: ClusterSpec) -> tuple[dict[str, tuple[str, int]], dict[str, tuple[str, int]]]:
+    """Return the address of each replica for peers, and for clients."""
+    if spec.lab is not None:
+        state = spec.lab.state
+        peer, client = ({name: (state.address(name), port) for name in spec.names} for port in LAB_PORTS)
+        return peer, client
+    ports = free_ports(2 * len(spec.names))
+    here = [("127.0.0.1", port) for port in ports]
+    return dict(zip(spec.names, here[::2], strict=True)), dict(zip(spec.names, here[1::2], strict=True))
+
+
+def connected_socket(host: str, port: int, connection: socket.socket | None = None) -> socket.socket:
+    """Connect a new socket, or the given one, for a thread that blocks. Raises OSError."""
+    connection = socket.socket() if connection is None else connection
+    try:
+        connection.settimeout(CONNECT_WITHIN_S)
+        connection.connect((host, port))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def free_ports(count: int) -> list[int]:
+    """Return ports of the loopback that are free. Each call, and each process, gets others."""
+    found: list[int] = []
+    while len(found) < count:
+        port = _PORTS[next(_turn) % len(_PORTS)]
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            found.append(port)
+    return found
+
+
+def _signal(process: trio.Process, number: signal.Signals) -> None:
+    if process.poll() is None:
+        os.kill(process.pid, number)

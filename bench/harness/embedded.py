@@ -1,0 +1,183 @@
+"""One process that embeds a library and loads it: `python -m bench.harness.embedded LIBRARY NUMBER PORT,PORT,… DIRECTORY`.
+
+Each line on stdin is a `ClosedLoad` as JSON, or `null`. The process keeps `window` commands of the load in flight, and
+answers with a line of JSON on stdout. It ends at the end of stdin.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+import epaxos
+from epaxos.bench.load.closed_loop import VALUE, ClosedLoad, keys
+
+HERE: Final = "127.0.0.1"
+LATE_S: Final = 10.0
+"""How long the process waits for answers after the end of the load."""
+
+
+class Count:
+    """The commands of one load of one process."""
+
+    def __init__(self, number: int, load: ClosedLoad) -> None:
+        self.keys = cycle(keys(number, load))
+        self._first_ns = time.perf_counter_ns() + round(load.warmup_s * 1e9)
+        self._last_ns = self._first_ns + round(load.seconds * 1e9)
+        self._took_us: list[int] = []
+        self._errors: Counter[str] = Counter()
+        self._all_answered = 0
+
+    def answered(self, sent_ns: int, error: str | None) -> bool:
+        """Count one command. Return False if the time is over."""
+        now_ns = time.perf_counter_ns()
+        if now_ns >= self._last_ns:
+            return False
+        if error is not None:
+            self._errors[error] += 1
+            return True
+        self._all_answered += 1
+        if now_ns >= self._first_ns:
+            self._took_us.append((now_ns - sent_ns) // 1000)
+        return True
+
+    def said(self) -> dict[str, Any]:
+        """Return the answer to the load."""
+        return {"took_us": self._took_us, "errors": self._errors, "all_answered": self._all_answered}
+
+
+def answer(said: dict[str, Any]) -> None:
+    """Write one line."""
+    sys.stdout.write(json.dumps(said) + "\n")
+    sys.stdout.flush()
+
+
+def asked(line: str) -> ClosedLoad | None:
+    """Return the load of one line."""
+    fields = json.loads(line)
+    return None if fields is None else ClosedLoad(**fields)
+
+
+# ---------------------------------------------------------------------------------------------------------------- ours
+
+
+class _Table(epaxos.StateMachine):
+    """A command is a key of 17 bytes and its value."""
+
+    def __init__(self) -> None:
+        self._values: dict[bytes, bytes] = {}
+
+    def apply(self, command: bytes) -> bytes:
+        self._values[command[:17]] = command[17:]
+        return b""
+
+    def save(self) -> Iterable[bytes]:
+        raise NotImplementedError("this table lives for one measurement")
+
+    def load(self, chunks: Iterable[bytes]) -> None:
+        raise NotImplementedError("this table lives for one measurement")
+
+
+async def run_epaxos(number: int, ports: list[int], directory: Path) -> None:
+    """Serve as one replica."""
+    lines = ['cluster = "embedded"']
+    for at, port in enumerate(ports):
+        lines += ["[[replica]]", f'name = "r{at}"', f'peer = "{HERE}:{port}"', f'client = "{HERE}:{at + 1}"']
+    file = directory / f"r{number}.toml"
+    file.write_text("\n".join(lines), encoding="utf-8")
+    async with epaxos.open_replica(file, f"r{number}", _Table(), data=directory / f"r{number}") as replica:
+        while line := await trio.to_thread.run_sync(sys.stdin.readline):
+            load = asked(line)
+            if load is None:
+                await replica.barrier()
+                answer({})
+                continue
+            count = Count(number, load)
+            async with trio.open_nursery() as nursery:
+                for _ in range(load.window):
+                    nursery.start_soon(_propose, replica, count)
+            answer(count.said())
+
+
+async def _propose(replica: epaxos.Replica, count: Count) -> None:
+    going = True
+    while going:
+        key, error = next(count.keys), None
+        sent_ns = time.perf_counter_ns()
+        try:
+            await replica.propose(key + VALUE, writes=(key,))
+        except (epaxos.Rejected, epaxos.Unknown) as caught:
+            error = str(caught)
+        going = count.answered(sent_ns, error)
+
+
+# ----------------------------------------------------------------------------------------------------------- PySyncObj
+
+
+def run_pysyncobj(number: int, ports: list[int], directory: Path) -> None:
+    """Serve as one node."""
+    import pysyncobj
+
+    class Table(pysyncobj.SyncObj):  # type: ignore[misc]
+        def __init__(self, me: str, others: list[str], conf: Any) -> None:
+            super().__init__(me, others, conf)
+            self._values: dict[bytes, bytes] = {}
+
+        @pysyncobj.replicated  # type: ignore[untyped-decorator]
+        def put(self, key: bytes, value: bytes) -> None:
+            self._values[key] = value
+
+    me, *others = (f"{HERE}:{port}" for port in (ports[number], *ports[:number], *ports[number + 1 :]))
+    conf = pysyncobj.SyncObjConf(journalFile=str(directory / f"journal{number}"), commandsQueueSize=1 << 20)
+    table = Table(me, others, conf)
+    for line in sys.stdin:
+        load = asked(line)
+        if load is None:
+            while not table.isReady():
+                time.sleep(0.05)
+            answer({})
+            continue
+        count = Count(number, load)
+        over = threading.Semaphore(0)
+        for _ in range(load.window):
+            _put(table.put, count, over)
+        last_s = time.monotonic() + load.warmup_s + load.seconds + LATE_S
+        for _ in range(load.window):
+            over.acquire(timeout=max(0.0, last_s - time.monotonic()))
+        answer(count.said())
+
+
+def _put(put: Callable[..., None], count: Count, over: threading.Semaphore) -> None:
+    """Keep one command in flight until the time is over. The library calls back in a thread of its own."""
+    sent_ns = time.perf_counter_ns()
+
+    def done(result: object, error: int) -> None:
+        if count.answered(sent_ns, None if error == 0 else f"FAIL_REASON {error}"):
+            _put(put, count, over)
+        else:
+            over.release()
+
+    put(next(count.keys), VALUE, callback=done)
+
+
+def main(library: str, number: str, ports: str, directory: str) -> None:
+    """Run one process."""
+    place = int(number), [int(port) for port in ports.split(",")], Path(directory)
+    if library == "pysyncobj":
+        run_pysyncobj(*place)
+    else:
+        trio.run(partial(run_epaxos, *place))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,68 @@
+"""The place of the replicas: the regions of a lab if this machine can have one, else its loopback."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from epaxos.bench.harness.cluster import ClusterSpec
+from epaxos.topology import Matrix
+from epaxos.topology.lab import Lab, LabError, bring_up, tear_down
+from epaxos.topology.lab.lab import choose
+
+NAME: Final = "bench"
+"""Of the lab."""
+NO_LAB: Final = ("none", "virtual")
+
+
+def chosen(backend: str) -> str:
+    """Return the back end to use. `auto` stands for the best available lab, or for `none` without one.
+
+    Raises LabError if the named one is not available."""
+    if backend in NO_LAB:
+        return backend
+    if backend != "auto":
+        return choose(backend)
+    try:
+        return choose(backend) if os.geteuid() == 0 else "none"
+    except LabError:
+        return "none"
+
+
+def in_words(backend: str) -> str:
+    """Return the emulation of the links in words."""
+    return {
+        "virtual": "whole engines in virtual time, without processing time",
+        "none": "links delayed inside the replicas",
+    }.get(backend, f"links by {backend}")
+
+
+@contextmanager
+def place(matrix: Matrix, backend: str) -> Iterator[Lab | None]:
+    """Run the lab of a back end for as long as the block lasts. Yields None for `none`. Raises LabError."""
+    if backend in NO_LAB:
+        yield None
+        return
+    lab = bring_up(matrix, name=NAME, backend=backend)
+    try:
+        yield lab
+    finally:
+        tear_down(NAME)
+
+
+def spec(
+    matrix: Matrix, name: str, lab: Lab | None, directory: Path, *, protocol: str, leader: str | None, hot_key: str
+) -> ClusterSpec:
+    """Return a cluster with a replica at every site of the matrix `name`, in the lab if there is one."""
+    return ClusterSpec(
+        names=matrix.sites,
+        directory=directory,
+        protocol=protocol,
+        emulate=name if lab is None else None,
+        watched=[hot_key],
+        lab=lab,
+        leader=leader,
+    )

@@ -1,0 +1,1 @@
+"""Load generators, and the tally of their outcomes."""

@@ -1,0 +1,1 @@
+"""Results as HTML, and the difference between two results."""
