@@ -15,8 +15,8 @@ export PYTHONDONTWRITEBYTECODE :=
 # An environment with the lowest versions that pyproject.toml allows, and the tests of the modules that use them most. A
 # version that is too low may hang in them, as lmdb 2 does: hence the timeout.
 LOWEST    := $(VENV)/lowest
-DEPENDENT := unit/test_storage.py unit/test_handshake.py unit/test_cli.py shell/test_lmdb_wakeup.py shell/test_link.py \
-             shell/test_loop.py shell/test_host.py shell/test_client.py shell/test_gateway.py
+DEPENDENT := unit/storage/test_storage.py unit/net/test_handshake.py unit/cli/test_cli.py shell/test_lmdb_wakeup.py \
+             shell/test_link.py shell/test_loop.py shell/test_host.py shell/test_client.py shell/test_gateway.py
 
 # The Python of `make test-newest`, by name or path.
 NEWEST    ?= python3.14

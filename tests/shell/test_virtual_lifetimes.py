@@ -14,7 +14,7 @@ from epaxos.packing import encode_run
 from epaxos.testing.virtual.cluster import BEGAN_US, VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.shell.virtual import linked, set_world
-from tests.unit.test_kv import command
+from tests.unit.kv.test_kv import command
 
 pytestmark = pytest.mark.trio
 

@@ -16,7 +16,7 @@ from epaxos.packing import encode_run
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.shell.virtual import linked, set_world
-from tests.unit.test_kv import LIMITS
+from tests.unit.kv.test_kv import LIMITS
 
 pytestmark = pytest.mark.trio
 

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from epaxos.ids import Frontier, Watermarks
-from tests.unit.graphs import id_at
+from tests.unit.execution.graphs import id_at
 
 
 @pytest.mark.parametrize("seed", range(50))

@@ -14,7 +14,7 @@ from epaxos.errors import ProtocolError
 from epaxos.execution.interface import GAPS_MAX, Group
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, zero
 from epaxos.packing import barrier_run, footprint
-from tests.unit.graphs import (
+from tests.unit.execution.graphs import (
     A1,
     A2,
     B1,
@@ -39,7 +39,7 @@ from tests.unit.graphs import (
     some_touches,
     write,
 )
-from tests.unit.oracle import Oracle, order_of
+from tests.unit.execution.oracle import Oracle, order_of
 
 # ----------------------------------------------------------------------------------------------- against the definition
 

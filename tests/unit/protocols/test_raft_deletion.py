@@ -21,8 +21,8 @@ from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.mutants import MUTANTS, Mutant
-from tests.unit.raft_by_chance import Chance, Replica, run
-from tests.unit.raft_by_hand import elected, led, raft, silence
+from tests.unit.protocols.raft_by_chance import Chance, Replica, run
+from tests.unit.protocols.raft_by_hand import elected, led, raft, silence
 
 SEEDS_MAX = 200
 KNOWN = ("raft-begin-unsaid", "raft-begin-said-later", "raft-deletes-what-is-read", "raft-looks-before-the-begin")

@@ -24,7 +24,7 @@ from epaxos.kv.machine import OPERATIONS
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.saved import save_records
 from tests.field.redis_stream import Stream
-from tests.unit.test_kv import LIMITS, TWINS, Machine, batch, both
+from tests.unit.kv.test_kv import LIMITS, TWINS, Machine, batch, both
 
 ALICE, BOB = b"a" * 16, b"b" * 16
 

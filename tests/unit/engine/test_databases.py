@@ -7,7 +7,7 @@ import pytest
 from epaxos.errors import StorageError
 from epaxos.machines.interface import Database
 from epaxos.protocols.interface import Decide, PeerUp
-from tests.unit.test_engine import Rig, batch, id_
+from tests.unit.engine.test_engine import Rig, batch, id_
 
 
 class Kept(Database):

@@ -13,7 +13,7 @@ import json
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def main(seeds: int, edits: list[tuple[str, str, str]]) -> None:
@@ -27,7 +27,7 @@ def main(seeds: int, edits: list[tuple[str, str, str]]) -> None:
         by_module.setdefault(module, []).append((old, new))
     sys.meta_path.insert(0, process._Finder(by_module))
     sys.path[0] = str(ROOT)
-    from tests.unit.raft_by_chance import run
+    from tests.unit.protocols.raft_by_chance import run
 
     for seed in range(seeds):
         try:

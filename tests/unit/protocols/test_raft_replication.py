@@ -10,7 +10,7 @@ from epaxos.protocols.raft.elect import ELECTION
 from epaxos.protocols.raft.protocol import TICK
 from epaxos.protocols.raft.state import Role
 from epaxos.testing.byhand import append, set_
-from tests.unit.raft_by_hand import elected, led, raft, role, silence, terms, with_logs
+from tests.unit.protocols.raft_by_hand import elected, led, raft, role, silence, terms, with_logs
 
 LEADER = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 FIGURE_7 = {

@@ -89,7 +89,7 @@ def test_a_table_is_read_as_spreadsheets_save_it(encoding: str) -> None:
 
 
 def test_the_tables_in_the_reference_are_one_matrix() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "topology.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "topology.md").read_text()
     found = [read(example) for example in re.findall(r"```csv\n(.*?)```", page, re.DOTALL)]
     assert [matrix.sites for matrix in found] == [("fra", "waw", "lis")] * 3
     assert {matrix.rtt_us for matrix in found} == {((0, 22_400, 41_000), (22_400, 0, 58_900), (41_000, 58_900, 0))}

@@ -10,7 +10,7 @@ from epaxos.protocols.raft.elect import ELECTION
 from epaxos.protocols.raft.protocol import TICK
 from epaxos.protocols.raft.state import Role
 from epaxos.testing.byhand import ByHand, get, set_
-from tests.unit.raft_by_hand import elected, led, raft, role, with_logs
+from tests.unit.protocols.raft_by_hand import elected, led, raft, role, with_logs
 
 
 def timeouts_us(rtt_us: int, n: int = 5) -> list[int]:

@@ -20,8 +20,8 @@ from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Hash, List, Set
 from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.saved import save_records
-from tests.unit.test_kv import TWINS, Machine, ask, batch, both
-from tests.unit.test_kv_types import command, random_commands
+from tests.unit.kv.test_kv import TWINS, Machine, ask, batch, both
+from tests.unit.kv.test_kv_types import command, random_commands
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from epaxos.kv.machine import PyKv
 from epaxos.kv.saved import save_records
 from epaxos.machines.interface import Unanswered
 from epaxos.packing import encode_run
-from tests.unit.test_kv import SECRET, TWINS, Machine, both, command
+from tests.unit.kv.test_kv import SECRET, TWINS, Machine, both, command
 
 T = 1_800_000_000_000
 """A time in milliseconds since 1970, with whole seconds."""

@@ -10,8 +10,8 @@ from epaxos.command import WHOLE
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.scripting.scripts import key_places, names_its_keys
-from tests.unit.test_kv import LIMITS
-from tests.unit.test_scripts import VOCABULARY
+from tests.unit.kv.test_kv import LIMITS
+from tests.unit.kv.test_scripts import VOCABULARY
 
 PROVED = (
     "return 1",

@@ -337,7 +337,7 @@ def test_looking_at_any_other_directory_is_refused(tmp_path: Path) -> None:
 FORKING = """
 import os, sys
 from pathlib import Path
-from tests.unit.test_directory import opened
+from tests.unit.storage.test_directory import opened
 path, how = Path(sys.argv[1]), sys.argv[2]
 directory = opened(path)
 born, bear = os.pipe()

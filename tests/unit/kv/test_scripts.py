@@ -22,9 +22,9 @@ from epaxos.kv.scripting import scripts
 from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import encode_run
 from tests.field.redis_stream import Stream
-from tests.unit.test_kv import SECRET, TWINS
-from tests.unit.test_kv_frozen import alive
-from tests.unit.test_kv_types import command
+from tests.unit.kv.test_kv import SECRET, TWINS
+from tests.unit.kv.test_kv_frozen import alive
+from tests.unit.kv.test_kv_types import command
 
 pytestmark = pytest.mark.parametrize("make", TWINS)
 

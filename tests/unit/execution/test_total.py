@@ -11,7 +11,7 @@ import pytest
 from epaxos.command import NOP, READ, Payload
 from epaxos.execution.total import TotalExecutor
 from epaxos.ids import Frontier, InstanceId
-from tests.unit.graphs import A1, A2, B1, B2, batch, id_at, run, write
+from tests.unit.execution.graphs import A1, A2, B1, B2, batch, id_at, run, write
 
 DECISIONS: list[tuple[InstanceId, Payload, int]] = [
     (A1, write(1), 1),

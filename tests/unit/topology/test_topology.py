@@ -69,7 +69,7 @@ def test_anyone_adds_a_matrix_by_path(tmp_path) -> None:
 
 
 def test_the_example_in_the_reference_is_a_matrix() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "topology.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "topology.md").read_text()
     (example,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     matrix = parse(example.encode(), name="mine", where="topology.md")
     assert matrix.between_us("waw", "fra") == 22_400
