@@ -1,4 +1,4 @@
-"""The script of `bench.harness.outage` with whole engines in virtual time: the protocol alone, the same on every machine."""
+"""The script of `outage` with whole engines in virtual time: the protocol alone, the same on every machine."""
 
 from __future__ import annotations
 

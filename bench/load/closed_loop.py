@@ -1,7 +1,7 @@
 """A closed-loop load: every client sends its next command as soon as it has the reply to an earlier one.
 
 It finds the highest throughput of a cluster, and the latency at each number of clients. It does not measure the latency
-under a given load: clients that wait do not send, so a stall hides the commands that would have arrived. `bench.load.schedule`
+under a given load: clients that wait do not send, so a stall hides the commands that would have arrived. `schedule`
 does. One thread and one epoll serve all connections. The load uses the same processors as the replicas, so commands are
 encoded beforehand, and `Closed.load_us` is the cost of one.
 """

@@ -1,6 +1,6 @@
 """An open-loop load: commands leave at drawn times, whether or not earlier ones were answered.
 
-The send times are drawn beforehand (`bench.load.schedule`), and latency counts from the *intended* time to the reply. So a pause
+The send times are drawn beforehand (`schedule`), and latency counts from the *intended* time to the reply. So a pause
 of a replica shows in every command that should have left in it (no coordinated omission). A delay of the load generator
 counts as well. Commands that fail are counted by what is known of their outcome.
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 from epaxos.imports import on_first_use
 
 if TYPE_CHECKING:
-    from epaxos.engine.core import Engine, Input, Turn
+    from epaxos.engine.core import Engine
+    from epaxos.engine.turn import Input, Turn
 
 __all__ = ["Engine", "Input", "Turn"]
 

@@ -9,7 +9,6 @@ Admission, batching, the protocol, the durability gate, the executor, the state 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final
 
@@ -26,6 +25,7 @@ from epaxos.engine.gate import Gate, Timers
 from epaxos.engine.key_window import NO_KEYS
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.room import Shortage, refusal, shortage
+from epaxos.engine.session_expiry import SessionExpiry
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
     NO_CLIENT,
@@ -39,6 +39,7 @@ from epaxos.engine.submission import (
     Waiter,
 )
 from epaxos.engine.sweeper import Sweeper
+from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected
 from epaxos.execution.interface import Executor, Group
 from epaxos.ids import BatchNumber, ReplicaId
@@ -75,12 +76,9 @@ from epaxos.protocols.interface import (
     Timer,
     Wake,
 )
-from epaxos.sessions.idle import IdleSessions
-from epaxos.sessions.stamps import Ended, SessionId, end_run
+from epaxos.sessions.stamps import SessionId
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.interface import Room, WriteGroup
-
-Input = Submit | Cancel | Receive | Durable | PeerUp | PeerDown | Rtt | Clock | Backlog | Room | Version
+from epaxos.storage.interface import Room
 
 CHECKPOINT_US: Final = 60_000_000
 """How long a proposed checkpoint may wait for its turn."""
@@ -88,32 +86,6 @@ PEERS_WAIT_PERCENT: Final = 25
 """From this backlog of the disk on, no messages of peers are read until the disk has caught up."""
 CLIENTS_WAIT_PERCENT: Final = 50
 """From this backlog of the disk on, commands of clients are rejected as busy."""
-
-
-@dataclass(slots=True)
-class Turn:
-    """What the shell does after a turn, in any order. The gate has held back what must wait."""
-
-    write: WriteGroup | None = None
-    sends: list[tuple[tuple[ReplicaId, ...], Message]] = field(default_factory=list)
-    notes: list[Note] = field(default_factory=list)
-    commits: list[tuple[int, int]] = field(default_factory=list)
-    """(microseconds from submission to decision, commands) of own batches decided in this turn."""
-    executions: list[tuple[int, int]] = field(default_factory=list)
-    """(microseconds from submission to reply, commands) of own batches executed in this turn."""
-    groups: list[int] = field(default_factory=list)
-    """The number of batches in each group that executed in this turn."""
-    delivered: int = 0
-    """The highest durable cursor of the log that `Engine.entries` reads."""
-    ends: bool = False
-    """True if this life is over: the replica was away for too long, and `write` has the state of a peer. Once that is
-    durable, a new life has to begin from the disk."""
-    froze: bool = False
-    """True if the state was copied for a snapshot in this turn. Commands waited meanwhile."""
-    peers_wait: bool = False
-    """True while the shell should read no messages of peers, because the disk has to catch up."""
-    wake_us: int | None = None
-    """The monotonic time of the next turn at the latest, also without input."""
 
 
 class Engine:
@@ -181,7 +153,7 @@ class Engine:
         self._learned = False
         """True if a `Learn` may have unblocked a decided instance."""
         self._serving: list[Serve] = []
-        self._idle = IdleSessions(me, limits.session_idle_ms * 1_000)
+        self._expiry = SessionExpiry(me, limits.session_idle_ms * 1_000, self.applier, self.admission)
         self._session_numbers = count(1)
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
@@ -263,9 +235,9 @@ class Engine:
         if self._decisions or self._learned or self._serving:
             self._execute()
         if self.applier.sessions.touched:
-            self._follow_sessions()
-        if self._idle.wake_us <= now.mono_us:
-            self._end(self._idle.due(now.mono_us))
+            self._expiry.follow(now.mono_us)
+        if self._expiry.idle.wake_us <= now.mono_us:
+            self._expiry.expire(now.mono_us)
         self._submit_own()
         if self.admission.stirred or self.admission.wake_us <= now.mono_us:
             self._propose()
@@ -286,7 +258,7 @@ class Engine:
             self._gate.leave_us,
             self.admission.wake_us,
             self._blocked_at_us,
-            self._idle.wake_us,
+            self._expiry.idle.wake_us,
             self._sweeper.wake_us,
             self.freshness.wake_us,
             self.checkpoints.fetching.wake_us,
@@ -368,29 +340,10 @@ class Engine:
             submit.waiter.fail(0, submit.count, Rejected("busy", detail))
         elif is_opening(submit.run) and len(self.applier.sessions) >= self.limits.sessions:
             submit.waiter.fail(0, submit.count, Rejected("busy", f"{len(self.applier.sessions)} sessions are open"))
-            self._follow_sessions()
-            self._end(self._idle.evictable(self._now.mono_us))
+            self._expiry.evict(self._now.mono_us)
         else:
             refused = None if submit.waiter is NO_CLIENT else self._no_room
             self.admission.submit(self._now.mono_us, submit, writes=refused)
-
-    def _follow_sessions(self) -> None:
-        """Take note of the sessions that were active since the last call."""
-        sessions = self.applier.sessions
-        for session in sessions.touched:
-            if session in sessions:
-                self._idle.touch((session,), self._now.mono_us)
-            else:
-                self._idle.forget((session,))
-        sessions.touched.clear()
-
-    def _end(self, idle: list[SessionId]) -> None:
-        """Propose to end idle sessions, unless they become active meanwhile."""
-        if idle:
-            now_us = self._now.mono_us
-            run = end_run(Ended(session, self.applier.sessions.last(session)) for session in idle)
-            self.admission.submit(now_us, Submit(NO_CLIENT, 0, run, 1, now_us + self.limits.session_idle_ms * 1_000))
-            self._idle.touch(idle, now_us)
 
     # -- effects
 

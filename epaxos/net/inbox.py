@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from epaxos.engine.core import Input
+from epaxos.engine.turn import Input
 
 
 class Inbox:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from epaxos.command import HEADER
-from epaxos.engine.core import Turn
+from epaxos.engine.turn import Turn
 from epaxos.observe.histogram import Histogram
 from epaxos.packing import count_commands, count_touching, key_hash
 from epaxos.protocols.interface import Note

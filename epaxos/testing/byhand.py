@@ -15,8 +15,9 @@ from typing import Final
 from epaxos.command import READ, Command, Entry, Payload
 from epaxos.engine import submission
 from epaxos.engine.checkpoints import DELETED_SINCE
-from epaxos.engine.core import Engine, Input, Turn
+from epaxos.engine.core import Engine
 from epaxos.engine.submission import Cancel, Limits, StaleRead, Submit, Version
+from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor, Group
 from epaxos.ids import InstanceId, ReplicaId

@@ -14,8 +14,8 @@ import trio
 from trio.testing import MockClock
 
 from epaxos import cbor
-from epaxos.engine.core import Input
 from epaxos.engine.submission import Clock
+from epaxos.engine.turn import Input
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message, Nack
 from epaxos.net import link, witness

@@ -47,7 +47,7 @@ async def cluster(
     monkeypatch.setitem(OPERATIONS, SHOUT, Operation(shout, since=NEWEST))
 
     def machine() -> PyKv:
-        return PyKv() if epaxos.replica.SCHEMA_VERSION == NEWEST else EarlierKv()
+        return PyKv() if epaxos.shell.driver.SCHEMA_VERSION == NEWEST else EarlierKv()
 
     async with open_cluster(Config.parse(cluster_text(3)), machine, seed=chance) as cluster:
         set_world(cluster)
@@ -67,7 +67,7 @@ class Releases:
     async def start(self, *names: str, newest: int = NEWEST) -> None:
         for name in names:
             assert self._cluster.disks[name].agreed <= newest, "the schema of the data refuses the earlier release"
-            self._monkeypatch.setattr("epaxos.replica.SCHEMA_VERSION", newest)
+            self._monkeypatch.setattr("epaxos.shell.driver.SCHEMA_VERSION", newest)
             await self._cluster.start(name)
 
 

@@ -25,7 +25,7 @@ HARMLESS: Final = {
 }
 """What pure code may import: nothing here waits, reads a clock, opens a file or draws random numbers."""
 
-SHARED_ROOMS: Final = ("engine", "sessions", "storage", "net", "kv/server", "client")
+SHARED_ROOMS: Final = ("engine", "shell", "sessions", "storage", "net", "kv/server", "client")
 SHARED: Final = (ROOT / "replica.py", *(path for room in SHARED_ROOMS for path in sorted((ROOT / room).glob("*.py"))))
 BRANCH: Final = re.compile(r"""\bprotocol\b\s*(?:==|!=|\bin\b|\bnot in\b|\bis\b)\s*["'([{]""")
 NAMED: Final = re.compile(r"""["']raft["']|epaxos\.protocols\.(?:epaxos|raft)|execution\.(?:graph|total)""")

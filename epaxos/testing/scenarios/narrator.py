@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import hiredis
 
-from epaxos.engine.core import Input, Turn
+from epaxos.engine.turn import Input, Turn
 from epaxos.errors import EpaxosError
 from epaxos.execution.interface import Group
 from epaxos.ids import InstanceId, ReplicaId

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from epaxos.engine.core import Input, Turn
 from epaxos.engine.submission import Backlog
+from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor
 from epaxos.ids import ReplicaId

@@ -12,8 +12,9 @@ from typing import Any, Final, Protocol as Interface
 
 from epaxos.command import Payload
 from epaxos.engine.checkpoints import DELETED_SINCE
-from epaxos.engine.core import Engine, Input, Turn
+from epaxos.engine.core import Engine
 from epaxos.engine.submission import Backlog, Submit, Version
+from epaxos.engine.turn import Input, Turn
 from epaxos.errors import LogTruncated, Rejected, StorageError
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.machines.interface import BatchMachine

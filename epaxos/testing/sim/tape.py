@@ -9,8 +9,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from epaxos.engine.core import Input
 from epaxos.engine.submission import Backlog, Cancel, StaleRead, Submit
+from epaxos.engine.turn import Input
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import Durable, PeerDown, PeerUp, Receive, Rtt, Timer
 from epaxos.storage.interface import Room

@@ -32,7 +32,7 @@ def repository(tmp_path: Path) -> Path:
 
 def provenance_in(root: Path) -> dict[str, object]:
     """What the package says of itself when it lies in `root`."""
-    copied = root / "bench" / "provenance.py"
+    copied = root / "bench" / "harness" / "provenance.py"
     copied.parent.mkdir(parents=True)
     shutil.copy(epaxos.bench.harness.provenance.__file__, copied)
     spec = util.spec_from_file_location("provenance_elsewhere", copied)

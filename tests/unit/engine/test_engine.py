@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 import pytest
 
 from epaxos.command import READ, Batch, Entry, Payload
-from epaxos.engine.core import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT, Engine, Turn
+from epaxos.engine.core import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT, Engine
 from epaxos.engine.submission import NO_CLIENT, Backlog, Cancel, Limits, Submit, Version
+from epaxos.engine.turn import Turn
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.execution.total import TotalExecutor
 from epaxos.ids import BatchNumber, Frontier, InstanceId

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from epaxos.command import READ, Batch, Entry
-from epaxos.engine.core import Turn
+from epaxos.engine.turn import Turn
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.observe.metrics import BUCKETS_US, Metrics
 from epaxos.packing import encode_run

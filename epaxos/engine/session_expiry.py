@@ -1,0 +1,49 @@
+"""The expiry of idle sessions, which a replica proposes by its own clock."""
+
+from __future__ import annotations
+
+from epaxos.engine.admission import Admission
+from epaxos.engine.applier import Applier
+from epaxos.engine.submission import (
+    NO_CLIENT,
+    Submit,
+)
+from epaxos.ids import ReplicaId
+from epaxos.sessions.idle import IdleSessions
+from epaxos.sessions.stamps import Ended, SessionId, end_run
+
+
+class SessionExpiry:
+    """Follows the activity of sessions, and queues the commands that end idle ones."""
+
+    def __init__(self, me: ReplicaId, idle_us: int, applier: Applier, admission: Admission) -> None:
+        self.idle = IdleSessions(me, idle_us)
+        self._idle_us = idle_us
+        self._applier = applier
+        self._admission = admission
+
+    def follow(self, now_us: int) -> None:
+        """Take note of the sessions that were active since the last call."""
+        sessions = self._applier.sessions
+        for session in sessions.touched:
+            if session in sessions:
+                self.idle.touch((session,), now_us)
+            else:
+                self.idle.forget((session,))
+        sessions.touched.clear()
+
+    def expire(self, now_us: int) -> None:
+        """Propose to end the sessions whose idle time is over."""
+        self._end(self.idle.due(now_us), now_us)
+
+    def evict(self, now_us: int) -> None:
+        """Propose to end the longest idle session, so that a new one can open."""
+        self.follow(now_us)
+        self._end(self.idle.evictable(now_us), now_us)
+
+    def _end(self, idle: list[SessionId], now_us: int) -> None:
+        """Propose to end idle sessions, unless they become active meanwhile."""
+        if idle:
+            run = end_run(Ended(session, self._applier.sessions.last(session)) for session in idle)
+            self._admission.submit(now_us, Submit(NO_CLIENT, 0, run, 1, now_us + self._idle_us))
+            self.idle.touch(idle, now_us)

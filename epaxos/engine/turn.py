@@ -1,0 +1,52 @@
+"""The inputs and the output of one turn of the engine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from epaxos.engine.submission import (
+    Backlog,
+    Cancel,
+    Clock,
+    Submit,
+    Version,
+)
+from epaxos.ids import ReplicaId
+from epaxos.messages import Message
+from epaxos.protocols.interface import (
+    Durable,
+    Note,
+    PeerDown,
+    PeerUp,
+    Receive,
+    Rtt,
+)
+from epaxos.storage.interface import Room, WriteGroup
+
+Input = Submit | Cancel | Receive | Durable | PeerUp | PeerDown | Rtt | Clock | Backlog | Room | Version
+
+
+@dataclass(slots=True)
+class Turn:
+    """What the shell does after a turn, in any order. The gate has held back what must wait."""
+
+    write: WriteGroup | None = None
+    sends: list[tuple[tuple[ReplicaId, ...], Message]] = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
+    commits: list[tuple[int, int]] = field(default_factory=list)
+    """(microseconds from submission to decision, commands) of own batches decided in this turn."""
+    executions: list[tuple[int, int]] = field(default_factory=list)
+    """(microseconds from submission to reply, commands) of own batches executed in this turn."""
+    groups: list[int] = field(default_factory=list)
+    """The number of batches in each group that executed in this turn."""
+    delivered: int = 0
+    """The highest durable cursor of the log that `Engine.entries` reads."""
+    ends: bool = False
+    """True if this life is over: the replica was away for too long, and `write` has the state of a peer. Once that is
+    durable, a new life has to begin from the disk."""
+    froze: bool = False
+    """True if the state was copied for a snapshot in this turn. Commands waited meanwhile."""
+    peers_wait: bool = False
+    """True while the shell should read no messages of peers, because the disk has to catch up."""
+    wake_us: int | None = None
+    """The monotonic time of the next turn at the latest, also without input."""

@@ -1,0 +1,333 @@
+"""The trio shell around the engine: sockets, disk, clock. No rule of any kind lives here.
+
+One task drives the engine. `net/loop.py` hands it what arrived on every socket and from the disk; it makes one
+`Engine.turn` of all that, carries out what the turn says, and lets other tasks run before the next. Batches form while
+a turn runs.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, closing
+from typing import Final
+
+import trio
+
+from epaxos import accel
+from epaxos.config import Config
+from epaxos.engine.core import Engine
+from epaxos.engine.executed import LogEntry
+from epaxos.engine.room import Shortage, advice, shortage
+from epaxos.engine.submission import Backlog, Cancel, Submit, Version, Waiter
+from epaxos.engine.turn import Input, Turn
+from epaxos.errors import Rejected, StateFetched, StorageError
+from epaxos.ids import ReplicaId
+from epaxos.machines.durable import MachineDatabase
+from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
+from epaxos.machines.opaque import OpaqueMachine
+from epaxos.net.frames import encode_frame
+from epaxos.net.handshake import Hello, fingerprint
+from epaxos.net.inbox import Inbox
+from epaxos.net.link import LinkLimits, Links
+from epaxos.net.loop import Loop
+from epaxos.net.nursery import bare_nursery
+from epaxos.net.signal import WALL, wall_us
+from epaxos.net.tcp import Network
+from epaxos.net.witness import Witness
+from epaxos.observe.log import Log
+from epaxos.observe.metrics import Metrics
+from epaxos.observe.progress import AloudView, Progress
+from epaxos.protocols.interface import Durable, Now, ProtocolConfig
+from epaxos.protocols.registry import build
+from epaxos.storage.directory import SCHEMA_VERSION
+from epaxos.storage.identity import FIRST_VERSION
+from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
+
+LOG_CHUNK: Final = 256
+"""Entries of the log that are read at once."""
+ROOM_EVERY_S: Final = 1.0
+"""How often the free space of the disk is measured between commits. Too long: other programs use up the reserve."""
+REPLAY_SLICE_S: Final = 0.01
+"""How long the replay keeps other tasks waiting."""
+FEW_INPUTS: Final = 4
+"""After a turn with at most this many inputs, the replica may wait for the disk itself: hardly anything else goes on."""
+
+
+class Driver:
+    """Drives the engine of one replica with its sockets, disk and clock."""
+
+    def __init__(
+        self,
+        *,
+        config: Config,
+        name: str,
+        machine: StateMachine | BatchMachine,
+        mounted: Mounted,
+        network: Network,
+        delays_us: Mapping[ReplicaId, int],
+        log: Log,
+        rng: random.Random,
+    ) -> None:
+        self.name = name
+        self.config = config
+        self.incarnation = mounted.past.incarnation
+        self.store = mounted.store
+        self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
+        self._network = network
+        self.log = log
+        self.metrics = Metrics(config.secret, config.observe.keys)
+        self.engine = _engine(config, name, machine, mounted, log, rng)
+        limits = config.limits
+        self.loop = Loop()
+        self._inbox = Inbox(
+            max_messages=limits.inbox_messages,
+            max_bytes=limits.link_queue_bytes,
+            ring=self.loop.wake,
+        )
+        self.witness = Witness(
+            hello=Hello(
+                cluster=config.cluster,
+                replica=config.id_of(name),
+                name=name,
+                disk=mounted.past.disk,
+                incarnation=mounted.past.incarnation,
+                n=config.n,
+                protocol=config.protocol,
+                secret=fingerprint(config.secret),
+                newest=SCHEMA_VERSION,
+            ),
+            names=config.names,
+            past=mounted.past,
+            reached=lambda: mounted.store.reached,
+            acquaintances=mounted.acquaintances,
+        )
+        self.links = Links(
+            witness=self.witness,
+            names=config.names,
+            limits=LinkLimits(
+                frame_bytes=limits.frame_bytes,
+                queue_bytes=limits.link_queue_bytes,
+                handshake_us=limits.handshake_timeout_ms * 1_000,
+                reconnect_max_us=limits.reconnect_max_ms * 1_000,
+            ),
+            inbox=self._inbox,
+            log=log,
+            dial=network.dial,
+            jitter=rng,
+            delays_us=delays_us,
+            carry=self.loop.carry,
+        )
+        WALL.set(WALL.get())  # trio finds a value faster than a default
+        self._clock = trio.lowlevel.current_clock()
+        self.started_s = trio.current_time()
+        self._closed = False
+        self._backlog_percent = 0
+        """As the engine was last told."""
+        self._room: Room | None = None
+        """The same."""
+        self._cluster_version = FIRST_VERSION
+        """The same."""
+        self._delivered = 0
+        """The highest cursor of the log that is durable."""
+        self._readers = trio.lowlevel.ParkingLot()
+        """The tasks that wait for the log to grow."""
+
+    def now_us(self) -> int:
+        """The monotonic clock that deadlines are counted on."""
+        return round(self._clock.current_time() * 1_000_000)
+
+    def put(self, submit: Submit) -> None:
+        """Queue commands for the next turn, or reject them if the replica has closed."""
+        if self._closed:
+            submit.waiter.fail(0, submit.count, Rejected("closed", "the replica has shut down"))
+        else:
+            self._inbox.put(submit)
+
+    def cancel(self, waiter: Waiter) -> None:
+        """See `submission.Cancel`."""
+        if not self._closed:
+            self._inbox.put(Cancel(waiter))
+
+    async def entries(self, after: int) -> list[LogEntry]:
+        """Return the next entries after `after`, as soon as there are any; none when the replica has ended."""
+        while not self._closed:
+            entries = self.engine.entries(after, LOG_CHUNK)
+            if entries:
+                return entries
+            await self._readers.park()
+        return []
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run for as long as the block lasts, which is entered when the replica can serve."""
+        with closing(self.loop):
+            await self._replay()
+            self._turn([])  # the protocol reads its log in the first turn, before the replica reports that it serves
+            async with bare_nursery() as nursery:
+                for listener in await self._network.listen():
+                    nursery.start_soon(self._accept, listener, nursery)
+                nursery.start_soon(self.links.run)
+                nursery.start_soon(self.witness.run)
+                nursery.start_soon(self._watch_disk)
+                nursery.start_soon(self._watch_room)
+                nursery.start_soon(self._drive)
+                await self.witness.introduced()
+                self.log.event("serving", incarnation=self.incarnation, compiled=accel.summary())
+                try:
+                    yield
+                finally:
+                    nursery.cancel_scope.cancel()
+                    self._shut()
+        self.log.event("stopped")
+
+    async def _replay(self) -> None:
+        """Bring the machine up to date with the log."""
+        progress = Progress(self.log, "replaying", "commands")
+        rested_s = trio.current_time()
+        for commands in self.engine.replay():
+            progress.at(commands)
+            if trio.current_time() - rested_s >= REPLAY_SLICE_S:
+                await trio.lowlevel.checkpoint()
+                rested_s = trio.current_time()
+
+    async def _drive(self) -> None:
+        """Turn after turn, with a rest in between in which the others run."""
+        await self.loop.run(lambda: self._turn(self._inbox.take()))
+
+    def _turn(self, inputs: list[Input]) -> int | None:
+        """One turn of the engine, and what it asks for; when to call again at the latest.
+
+        If the loop has waited for the disk, another turn follows at once, with what has arrived meanwhile.
+        """
+        while True:
+            self._look_around(inputs)
+            began_us = self.now_us()
+            turn = self.engine.turn(Now(began_us, wall_us()), inputs)
+            if turn.froze:
+                self.metrics.paused(self.now_us() - began_us)
+            for peers, message in turn.sends:
+                self.links.send(peers, encode_frame(message))
+            self._inbox.hold(turn.peers_wait)
+            self._observe(turn)
+            is_ahead = turn.write is not None and self._write(turn.write, quiet=len(inputs) <= FEW_INPUTS)
+            if turn.ends:
+                raise StateFetched(
+                    "the others have deleted what this replica missed, so it has fetched the state of one"
+                )
+            if not is_ahead:
+                return turn.wake_us
+            self.loop.read()
+            inputs = [Durable(mark=self.store.durable), *self._inbox.take()]
+
+    def _look_around(self, inputs: list[Input]) -> None:
+        """Have the engine told first what has changed: the disk's backlog, its room, the version of the cluster."""
+        percent = 100 * self.store.backlog_bytes // self.store.backlog_bytes_max
+        if percent != self._backlog_percent:
+            self._backlog_percent = percent
+            inputs.insert(0, Backlog(percent))
+        if self.store.room != self._room:
+            self._room = self.store.room
+            inputs.insert(0, self._room)
+        if self.witness.version.number != self._cluster_version:
+            self._cluster_version = self.witness.version.number
+            inputs.insert(0, Version(self._cluster_version))
+
+    def _write(self, group: WriteGroup, *, quiet: bool) -> bool:
+        """Hand a group to the disk. Return True if something is durable already.
+
+        In a `quiet` moment the loop waits for the disk, unless that delays other work. So a lone command saves the
+        way to another thread and back at each sync.
+        """
+        try:
+            if quiet and self._pollable is not None and self.loop.is_quiet:
+                return self._pollable.write_here(group)
+            self.store.write(group)
+        except StorageError:
+            pass  # it stands in `failure` too, and `_watch_disk` raises it
+        return False
+
+    def _observe(self, turn: Turn) -> None:
+        self.metrics.observe(turn)
+        for note in turn.notes:
+            self.log.note(note)
+        if turn.delivered > self._delivered:
+            self._delivered = turn.delivered
+            if self._readers:
+                self._readers.unpark_all()
+
+    @property
+    def shortage(self) -> Shortage:
+        """The disk pressure."""
+        return shortage(self.store.room, self.config.limits.reserve_bytes)
+
+    async def _watch_room(self) -> None:
+        """Measure the free space of the disk: other programs use it, too. Tell the log when it runs short."""
+        told = Shortage.NONE
+        while True:
+            if self.shortage is not told:
+                told = self.shortage
+                if told:
+                    self.log.event("disk_full" if told is Shortage.FULL else "disk_low", advice(self.store.room))
+                else:
+                    self.log.event("disk_has_room")
+            await trio.sleep(ROOM_EVERY_S)
+            self.store.look_for_room()
+
+    async def _watch_disk(self) -> None:
+        """Tell the engine what has become durable. Raises StorageError when nothing more will."""
+        store, pollable = self.store, self._pollable
+        if pollable is not None:
+            with self.loop.watching(pollable.fileno(), lambda _: self._moved(pollable.acknowledge())):
+                await trio.sleep_forever()
+        while True:
+            self._moved(await store.moved())
+
+    def _moved(self, mark: int) -> None:
+        if self.store.failure is not None:
+            raise self.store.failure
+        self._inbox.put(Durable(mark=mark))
+
+    async def _accept(self, listener: trio.abc.Listener[trio.abc.Stream], nursery: trio.Nursery) -> None:
+        await trio.serve_listeners(self.links.accept, [listener], handler_nursery=nursery)
+
+    def _shut(self) -> None:
+        """Give every waiting client the outcome of its commands."""
+        self._closed = True
+        for item in self._inbox.take():
+            if isinstance(item, Submit):
+                item.waiter.fail(0, item.count, Rejected("closed", "the replica is shutting down"))
+        self.engine.shut()
+        self._readers.unpark_all()
+
+
+def _engine(
+    config: Config,
+    name: str,
+    machine: StateMachine | BatchMachine,
+    mounted: Mounted,
+    log: Log,
+    rng: random.Random,
+) -> Engine:
+    me = config.id_of(name)
+    limits = config.limits
+    protocol, executor = build(
+        config.protocol,
+        ProtocolConfig(me=me, n=config.n, window=limits.window, retry_us=limits.retry_us, preferred=config.preferred),
+        rng,
+        AloudView(mounted.store, log),
+    )
+    return Engine(
+        me=me,
+        n=config.n,
+        incarnation=mounted.past.incarnation,
+        protocol=protocol,
+        executor=executor,
+        machine=OpaqueMachine(machine) if isinstance(machine, StateMachine) else machine,
+        database=MachineDatabase(machine, mounted.past, lambda: mounted.store.reached)
+        if isinstance(machine, DurableStateMachine)
+        else None,
+        log=mounted.store,
+        limits=limits.engine(),
+        secret=config.secret,
+    )

@@ -1,0 +1,50 @@
+"""The status of a running replica. `docs/reference/status.md` explains every field."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+
+from epaxos import accel
+from epaxos.engine.room import advice
+from epaxos.net.signal import wall_us
+from epaxos.protocols.interface import Now
+from epaxos.quorums import quorums
+from epaxos.shell.driver import Driver
+
+
+def status_of(driver: Driver) -> dict[str, Any]:
+    """Return the fields that `epaxos status --json` shows."""
+    engine = driver.engine.status()
+    disk = driver.store.counters
+    peers = driver.links.status()
+    return {
+        "name": driver.name,
+        "protocol": driver.config.protocol,
+        "incarnation": driver.incarnation,
+        "up_s": round(trio.current_time() - driver.started_s, 1),
+        **{key: engine[key] for key in ("executed", "behind", "in_flight", "pending", "sessions")},
+        "cluster_version": engine["cluster_version"],
+        "newest_version": driver.witness.version.newest,
+        "clock_ahead_us": engine["clock_ahead_us"],
+        "state_age_ms": driver.engine.freshness.age_ms(Now(driver.now_us(), wall_us())),
+        "checkpoints": {**driver.engine.checkpoints.status(), "pause_us_max": driver.metrics.pause_us_max},
+        "quorum": 1 + sum(peer["up"] for peer in peers.values()) >= quorums(driver.config.n).majority,
+        "peers": peers,
+        **driver.metrics.status(),
+        "detail": engine["protocol"],
+        "disk": {
+            "syncs": disk.syncs,
+            "records": disk.records,
+            "bytes": disk.stored_bytes,
+            "sync_us_max": disk.max_sync_us,
+            "used_bytes": driver.store.used_bytes,
+            "max_bytes": driver.store.max_bytes,
+            "left_bytes": min(driver.store.room[:2]),
+            "shortage": int(driver.shortage),
+            "advice": advice(driver.store.room) if driver.shortage else "",
+        },
+        "log": {"dropped": driver.log.dropped},
+        "compiled": accel.summary(),
+    }
