@@ -18,8 +18,6 @@ from epaxos.config import Config
 from epaxos.engine.executed import LogEntry
 from epaxos.engine.submission import StaleRead, Submit, Waiter
 from epaxos.errors import Rejected, Unknown
-from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.news import News
 from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import opaque_command, opaque_query
@@ -102,10 +100,8 @@ class Replica:
         self.name = driver.name
         self.config = driver.config
         self.incarnation = driver.incarnation
-        self.channels = machine.channels if isinstance(machine, BatchMachine) else Channels()
-        """Who hears here what clients publish."""
-        self.news = machine.news if isinstance(machine, BatchMachine) else News(lambda key: None)
-        """The changes of keys here, for clients that wait."""
+        self.machine = machine
+        """The state machine that the replica applies commands to."""
         self._opaque = isinstance(machine, StateMachine)
         self._driver = driver
         self._streams = itertools.count(1)

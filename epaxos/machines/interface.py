@@ -17,8 +17,6 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from typing import ClassVar, NamedTuple, Protocol as Interface
 
 from epaxos.command import Batch, Command
-from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.news import News
 from epaxos.storage.identity import MACHINE_KEY_VALUE, MACHINE_UNNAMED
 
 
@@ -148,16 +146,6 @@ class BatchMachine(abc.ABC):
     """As `StateMachine.machine_name`: a machine of another kind than the key-value machine has a name of its own."""
     unanswered: Sequence[Unanswered] = ()
     """The reads of the last batch that have no reply in its buffers, in order."""
-
-    @property
-    def channels(self) -> Channels:
-        """Who hears at this replica what clients publish."""
-        return Channels()
-
-    @property
-    def news(self) -> News:
-        """The changes of keys, for clients that wait at this replica."""
-        return News(lambda key: None)
 
     @abc.abstractmethod
     def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:

@@ -39,6 +39,7 @@ class FakeReplica:
 
     def __init__(self, *, holding: bool = False) -> None:
         self.kv = Kv()
+        self.machine = self.kv
         self.channels = self.kv.channels
         self.news = self.kv.news
         self._applier = Applier(machine=self.kv, log=MemoryDisk(), recall=lambda id_: None)

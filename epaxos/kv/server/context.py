@@ -14,10 +14,6 @@ from epaxos.kv.server.blocking import Room
 class Host(Interface):
     """The part of the replica that local answers use."""
 
-    @property
-    def channels(self) -> Channels:
-        """Who hears at this replica what clients publish."""
-
     def now_us(self) -> int:
         """Return the time of the monotonic clock."""
 
@@ -110,6 +106,8 @@ class Server:
     traffic: Traffic
     room: Room
     """The clients that wait for an element."""
+    channels: Channels
+    """The pub/sub subscribers at this replica."""
 
     def client(self, number: int) -> Client:
         """Return the state of a new connection."""

@@ -21,7 +21,7 @@ import math
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Protocol as Interface
+from typing import Final, Protocol as Interface, runtime_checkable
 
 import trio
 
@@ -29,6 +29,7 @@ from epaxos.config.cluster import Address
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.submission import NO_CLIENT, Waiter
 from epaxos.kv import replies
+from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
 from epaxos.kv.parse.resp import Parser, halts
@@ -51,6 +52,14 @@ TELL_EVERY_S: Final = 60.0
 TOO_MANY_CLIENTS: Final = replies.error(b"ERR max number of clients reached")
 _CLOSING_US: Final = 1_000_000
 """How long a refused client has to read the reason."""
+
+
+@runtime_checkable
+class Publisher(Interface):
+    """A state machine that notifies subscribers and blocked clients."""
+
+    channels: Channels
+    news: News
 
 
 class Replica(context.Host, sessions.Namer, Interface):
@@ -77,8 +86,8 @@ class Replica(context.Host, sessions.Namer, Interface):
         """See `submission.Cancel`."""
 
     @property
-    def news(self) -> News:
-        """The changes of keys at this replica."""
+    def machine(self) -> object:
+        """The state machine. The key-value machine is a `Publisher`."""
 
     def now_us(self) -> int:
         """Return the time of the monotonic clock, which deadlines refer to."""
@@ -100,7 +109,7 @@ class Connection(Endpoint):
             self._replica.secret, gateway.parse_limits(client), lambda item: gateway.answer(client, item)
         )
         self._subscriptions = Subscriptions(
-            self, client, self._replica.channels, self._replica.secret, gateway.parse_limits(client)
+            self, client, gateway.channels, self._replica.secret, gateway.parse_limits(client)
         )
         self._pushed: list[bytes] = []
         """The messages to send before further replies."""
@@ -368,10 +377,13 @@ class Gateway:
         self._unsent = 0
         """The size of their unsent replies, in bytes."""
         self.traffic = context.Traffic()
-        self.room = Room(replica, limits.request_timeout_ms * 1_000, replica.news)
+        machine = replica.machine
+        self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
+        news = machine.news if isinstance(machine, Publisher) else News(lambda key: None)
+        self.room = Room(replica, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element. Its `run` must be running."""
         self._server = context.Server(
-            replica, password, limits.connections, count_keys, count_ends, port, self.traffic, self.room
+            replica, password, limits.connections, count_keys, count_ends, port, self.traffic, self.room, self.channels
         )
         self._ids = itertools.count(1)
 

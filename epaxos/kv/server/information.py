@@ -47,7 +47,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
     resident_bytes = _resident_bytes(peak_bytes)
     keys, traffic = context.server.count_keys(), context.server.traffic
     ends, ended = context.server.count_ends()
-    channels = context.server.host.channels
+    channels = context.server.channels
     yield (
         "Server",
         [

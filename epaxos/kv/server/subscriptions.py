@@ -270,14 +270,14 @@ def _names(prefix: bytes) -> Answer:
             text = b"ERR unknown subcommand or wrong number of arguments for '%b'. Try PUBSUB HELP."
             return replies.error(text % context.args[1])
         matches: Callable[[bytes], bool] = matcher(context.args[2] if len(context.args) == 3 else b"*")
-        return replies.array(map(replies.bulk, filter(matches, context.server.host.channels.names(prefix))))
+        return replies.array(map(replies.bulk, filter(matches, context.server.channels.names(prefix))))
 
     return answer
 
 
 def _counts(prefix: bytes) -> Answer:
     def answer(context: Context) -> bytes:
-        count = context.server.host.channels.count
+        count = context.server.channels.count
         return replies.array(
             reply for name in context.args[2:] for reply in (replies.bulk(name), replies.integer(count(prefix + name)))
         )
@@ -286,7 +286,7 @@ def _counts(prefix: bytes) -> Answer:
 
 
 def _count_patterns(context: Context) -> bytes:
-    return replies.integer(context.server.host.channels.count_patterns())
+    return replies.integer(context.server.channels.count_patterns())
 
 
 ANSWERS: Final[Mapping[bytes, Answer]] = {

@@ -27,7 +27,6 @@ class Host:
         self.resets = 0
         self.clock_us = 0
         self.before_upgrade = ""
-        self.channels = Channels()
 
     def now_us(self) -> int:
         return self.clock_us
@@ -60,6 +59,7 @@ class Conversation:
             6379,
             Traffic(),
             Room(FakeReplica(), 1, News(lambda key: None)),
+            Channels(),
         )
 
     def ask(self, *words: str | bytes) -> bytes:
