@@ -32,14 +32,24 @@ import trio
 
 from epaxos.errors import StorageError
 from epaxos.storage import correction
-from epaxos.storage.identity import DISK_ID_BYTES, FIRST_VERSION, LOST, Acquaintance, Owner, Past, is_disk
+from epaxos.storage.identity import (
+    DISK_ID_BYTES,
+    FIRST_VERSION,
+    LOST,
+    NEWEST_VERSION,
+    Acquaintance,
+    Owner,
+    Past,
+    is_disk,
+)
 from epaxos.storage.lives import begin_life
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, sync_directory
 
-SCHEMA_VERSION: Final = 2
-"""The newest layout, and so the highest cluster version that this release can agree to. A directory has it while its
-newest records are in a log, which 0.1.0 does not read. While LMDB has everything, before a start uses the log and after
-a stop in order, the layout is the cluster version (`Identity.agreed`)."""
+SCHEMA_VERSION: Final = NEWEST_VERSION
+"""The newest layout. The schema of a directory is the cluster version that it has agreed to (`Identity.agreed`)."""
+
+WAL_SCHEMA: Final = 2
+"""The lowest schema of a directory whose newest records are in the write-ahead log, which 0.1.0 does not read."""
 
 RECORDS: Final = "records"
 """Where in the directory the store lives."""
@@ -169,7 +179,7 @@ class DataDirectory:
 
     def use_log(self) -> None:
         """Write down that from now on the newest records are in a log. Raises OSError."""
-        self.identity = replace(self.identity, schema=SCHEMA_VERSION)
+        self.identity = replace(self.identity, schema=max(WAL_SCHEMA, self.identity.agreed))
         _write_durably(self.path, self.identity)
 
     def rest(self, *, in_order: bool) -> None:

@@ -21,6 +21,9 @@ MACHINE_KEY_VALUE: Final = "key-value"
 FIRST_VERSION: Final = 1
 """The cluster version of 0.1.0, which says none."""
 
+NEWEST_VERSION: Final = 3
+"""The highest cluster version that this release can agree to."""
+
 LOST: Final = (
     "this replica is lost: leave it down, for this release cannot replace it; the others go on while a majority of all "
     "lives"

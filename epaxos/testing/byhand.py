@@ -14,7 +14,6 @@ from typing import Final
 
 from epaxos.command import READ, Command, Entry, Payload
 from epaxos.engine import submission
-from epaxos.engine.checkpoints import DELETED_SINCE
 from epaxos.engine.core import Engine
 from epaxos.engine.submission import Cancel, Limits, StaleRead, Submit, Version
 from epaxos.engine.turn import Input, Turn
@@ -39,6 +38,7 @@ from epaxos.protocols.interface import (
     Timer,
 )
 from epaxos.protocols.registry import build
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.invariants.probes import WatchedExecutor
 from epaxos.testing.sim.forks import Forks
@@ -153,7 +153,7 @@ class ByHand:
         """The messages that have arrived at sites which read none at present."""
         self.sites = [self._site(i, MemoryDisk(), 1) for i in range(n)]
         for i in range(n):
-            self.turn(i, Version(DELETED_SINCE))
+            self.turn(i, Version(NEWEST_VERSION))
 
     def _site(self, i: ReplicaId, disk: MemoryDisk, incarnation: int) -> Site:
         machine = PyKv()
@@ -389,7 +389,7 @@ class ByHand:
         self.sites[i] = self._site(i, old.disk, old.incarnation + 1)
         for _ in self.sites[i].engine.replay():
             self.sites[i].replayed += 1
-        self.turn(i, Version(DELETED_SINCE))
+        self.turn(i, Version(NEWEST_VERSION))
         for peer in () if alone else range(self.n):
             if peer != i and self.sites[peer].up:
                 self.turn(i, PeerUp(peer=peer))

@@ -21,11 +21,16 @@ from zlib import crc32
 import trio
 
 import epaxos
-from bench.cluster import free_ports
-from bench.resp import ErrorReply, RespConnection
 from epaxos.gateway.server import serve_clients
 from epaxos.machines.kv import Kv
 from epaxos.net.tcp import listen_on
+
+try:  # these helpers are private: the released versions have them elsewhere
+    from bench.cluster import free_ports
+    from bench.resp import ErrorReply, RespConnection
+except ModuleNotFoundError:
+    from epaxos.bench.harness.cluster import free_ports
+    from epaxos.bench.load.resp import ErrorReply, RespConnection
 
 NAMES: Final = ("CA", "VA", "IR")
 CLIENTS: Final = 9

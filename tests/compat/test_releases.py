@@ -38,7 +38,7 @@ def test_no_replica_meets_an_operation_or_message_that_its_release_does_not_know
     """0.1.0 executes an unknown operation as an error without effect, and breaks the link at an unknown message."""
     if not release.in_history:
         pytest.skip(f"the history here does not reach back to {release.version}")
-    known = codes(release, "kv/machine.py", r"    [A-Z]+ = (0x[0-9A-F]{2})$")
+    known = codes(release, "machines/kv.py", r"    [A-Z]+ = (0x[0-9A-F]{2})$")
     assert known and known <= set(Op)
     assert all(op in known or PyKv().since().get(op, 1) > release.schema for op in Op)
     known = codes(release, "messages.py", r"@_message\((\d+)\)$")

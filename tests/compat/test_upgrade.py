@@ -104,7 +104,7 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 await cluster.wait_ready(within_s=WITHIN_S)
 
             def refuses(name: str, _: dict[str, Any]) -> bool:
-                reason = "CA had agreed to cluster version 2, which its release does not know"
+                reason = "CA had agreed to cluster version 3, which its release does not know"
                 return reason in (tmp_path / f"{name}.log").read_text()
 
             async with trio.open_nursery() as nursery:
@@ -120,7 +120,7 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                         await cluster.ask("CA", *newer)
                 assert await finish_upgrade(cluster) == (
                     1,
-                    "epaxos: ERR not every replica has shown that it knows cluster version 2: upgrade IR first",
+                    "epaxos: ERR not every replica has shown that it knows cluster version 3: upgrade IR first",
                 )
                 await restart("IR", LATER)
                 assert await versions(cluster) == {1}
@@ -128,8 +128,8 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 await cluster.stop("CA")
                 shutil.copytree(tmp_path / "CA", tmp_path / "copy")
                 await restart("CA", LATER)
-                assert await finish_upgrade(cluster) == (0, "cluster version 2")
-                assert await versions(cluster) == {2}
+                assert await finish_upgrade(cluster) == (0, "cluster version 3")
+                assert await versions(cluster) == {3}
                 assert [await cluster.ask(name, "SHOUT", "hello") for name in NAMES] == [b"!", b"!!", b"!!!"]
                 assert await cluster.ask("CA", "SET", "lease", "CA", "EX", "1000") == b"OK"
                 assert 0 < int(await cluster.ask("IR", "TTL", "lease")) <= 1000
@@ -137,7 +137,7 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 await cluster.stop("CA")
                 cluster.spec = replace(spec, program=released)
                 await cluster.launch("CA")
-                with pytest.raises(ClusterError, match="written with schema 2, and this release reads up to 1"):
+                with pytest.raises(ClusterError, match="written with schema 3, and this release reads up to 1"):
                     await cluster.wait_until("CA", serves, within_s=WITHIN_S, what="serve clients")
                 await cluster.stop("CA")
                 (tmp_path / "CA").rename(tmp_path / "latest")

@@ -45,6 +45,7 @@ async def cluster(
 ) -> AsyncIterator[Cluster]:
     """Three replicas that do not run yet, on data of the earlier release."""
     monkeypatch.setitem(OPERATIONS, SHOUT, Operation(shout, since=NEWEST))
+    monkeypatch.setattr("epaxos.shell.driver.SCHEMA_VERSION", NEWEST)
 
     def machine() -> PyKv:
         return PyKv() if epaxos.shell.driver.SCHEMA_VERSION == NEWEST else EarlierKv()

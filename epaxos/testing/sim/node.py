@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol as Interface
 
 from epaxos.command import Payload
-from epaxos.engine.checkpoints import DELETED_SINCE
 from epaxos.engine.core import Engine
 from epaxos.engine.submission import Backlog, Submit, Version
 from epaxos.engine.turn import Input, Turn
@@ -21,7 +20,7 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Message
 from epaxos.protocols.interface import Durable, Now, PeerDown, Protocol, ProtocolConfig, Receive
 from epaxos.protocols.registry import Factory
-from epaxos.storage.identity import FIRST_VERSION
+from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import SECRET
@@ -100,7 +99,7 @@ class Node:
         self.disk = MemoryDisk()
         self.database: WatchedDatabase | None = None
         """That of its machine, if machines have databases."""
-        self.version = FIRST_VERSION if world.swarm.upgraded_us else DELETED_SINCE
+        self.version = FIRST_VERSION if world.swarm.upgraded_us else NEWEST_VERSION
         """The cluster version, as this replica has it on its disk."""
         self.linked: dict[ReplicaId, Life] = {}
         """The peers that this replica has links to, and the life of each. It cannot send to others."""

@@ -14,7 +14,6 @@ from itertools import permutations
 from random import Random
 from typing import Final, NamedTuple
 
-from epaxos.engine.checkpoints import DELETED_SINCE
 from epaxos.engine.submission import Version
 from epaxos.ids import ReplicaId
 from epaxos.kv.keyspace.codes import Op
@@ -23,6 +22,7 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Message
 from epaxos.protocols.registry import Factory
 from epaxos.protocols.view import View
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Life, Model, Record, Violation
 from epaxos.testing.invariants import ALL, Final as World_at_rest, Invariant, Watch
@@ -158,7 +158,7 @@ class World(Stage):
 
     def _upgraded(self, node: Node) -> None:
         """Let a replica learn, for good, that all have agreed to the newest cluster version."""
-        self.record.version = node.version = DELETED_SINCE
+        self.record.version = node.version = NEWEST_VERSION
         if node.up:
             node.put(Version(node.version))
 
