@@ -30,7 +30,7 @@ def _print_version(context: click.Context, option: click.Parameter, wanted: bool
 def _version() -> str:
     """Return the release, the Python version, and whether compiled modules are in use."""
     for module in ("epaxos.replica", "epaxos.kv.server.gateway"):
-        importlib.import_module(module)  # everything with a compiled twin has chosen one now
+        importlib.import_module(module)  # importing chooses between compiled modules and their fallbacks
     from epaxos.accel import in_use, summary
 
     text = f"epaxos {VERSION}, Python {platform.python_version()}, {summary()}"
@@ -40,10 +40,10 @@ def _version() -> str:
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
-    "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the release."
+    "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the version."
 )
 def cli() -> None:
-    """A leaderless, geo-distributed replication engine and key-value store.
+    """A leaderless, geo-distributed consensus engine (EPaxos) and a linearizable key-value store.
 
     Exit codes: 0 done, 1 failed (certainly not applied), 2 usage or configuration, 3 outcome unknown, 130 interrupted.
 
@@ -67,13 +67,11 @@ def cli() -> None:
     type=click.Choice(["auto", "json", "text"]),
     default="auto",
     show_default=True,
-    help="auto: text on a terminal, JSON lines elsewhere.",
+    help="The format of the event log. auto: text on a terminal, JSON lines elsewhere.",
 )
-@click.option(
-    "--trace", is_flag=True, help="Also log the events of the protocol: one line for each batch that it commits."
-)
+@click.option("--trace", is_flag=True, help="Also log protocol events: one line for each committed batch.")
 @click.option("--emulate", metavar="MATRIX", help="Delay messages to peers as in this matrix: a name, or a file.")
-@click.option("--exit-with-parent", is_flag=True, help="Stop when the process that started this one has ended.")
+@click.option("--exit-with-parent", is_flag=True, help="Shut down when the parent process exits.")
 @json_option
 def replica(
     name: str,
@@ -88,7 +86,7 @@ def replica(
 ) -> None:
     """Run the replica NAME with the key-value store, and serve Redis clients, until SIGINT or SIGTERM.
 
-    Its log goes to stderr; with --json, as JSON lines, to stdout.
+    The event log goes to stderr; with --json, as JSON lines, to stdout.
 
     Example: epaxos replica CA --config cluster.toml --data ./ca
     """
@@ -109,7 +107,7 @@ def replica(
 
 @cli.command()
 @click.option("--matrix", default="gryff5", show_default=True, help="Round trips: a built-in matrix, or a file.")
-@click.option("--protocol", type=click.Choice(PROTOCOLS), default=PROTOCOLS[0], show_default=True, help="What to run.")
+@click.option("--protocol", type=click.Choice(PROTOCOLS), default=PROTOCOLS[0], show_default=True, help="The protocol.")
 @click.option("--seconds", type=POSITIVE, default=48.0, show_default=True, help="How long to measure.")
 @click.option(
     "--clients", type=click.IntRange(min=1), default=10, show_default=True, help="Open-loop clients at each site."
@@ -134,7 +132,7 @@ def demo(
     check: bool,
     as_json: bool,
 ) -> int:
-    """Run a cluster of real processes on this machine, with emulated wide-area links, and print what was measured.
+    """Run a cluster of real processes on this machine, with emulated wide-area links, and print its latencies.
 
     Example: epaxos demo --matrix gryff5 --seconds 10 --conflict 10
     """
@@ -186,7 +184,7 @@ def plan(matrix: str, clients: str, sizes: str, conflict_percent: float, as_json
 
 @cli.group()
 def config() -> None:
-    """Create, check and explain the file that describes the cluster.
+    """Create, check and explain the cluster's configuration file.
 
     Example: epaxos config check cluster.toml
     """
@@ -196,7 +194,7 @@ def config() -> None:
 @click.argument("names", nargs=-1, metavar="[KEY]...")
 @json_option
 def config_explain(names: Sequence[str], as_json: bool) -> None:
-    """Explain the keys of the file: unit, range, default, and what happens at both extremes.
+    """Explain settings: unit, range, default, and what happens at both extremes.
 
     Example: epaxos config explain limits.window
     """
@@ -217,7 +215,7 @@ def config_explain(names: Sequence[str], as_json: bool) -> None:
 @click.option("--clients", default=6401, show_default=True, help="The first replica's port for clients.")
 @json_option
 def config_new(names: Sequence[str], cluster: str, peers: int, clients: int, as_json: bool) -> None:
-    """Print a file to start from, for replicas of these names on this machine.
+    """Print a starter configuration for replicas of these names on this machine.
 
     Example: epaxos config new CA VA IR >cluster.toml
     """
@@ -232,7 +230,7 @@ def config_new(names: Sequence[str], cluster: str, peers: int, clients: int, as_
 @set_option
 @json_option
 def config_check(path: str, overrides: Sequence[str], as_json: bool) -> None:
-    """Check the file. An error says what is wrong, where, and what is allowed.
+    """Validate a configuration file. An error says what is wrong, where, and what is allowed.
 
     Example: epaxos config check cluster.toml
     """
@@ -268,8 +266,8 @@ def watch(prefix: str, at: str | None, config_path: str, overrides: Sequence[str
 @cli.command(context_settings={"allow_interspersed_args": False})
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
-@click.option("--ttl", type=LIFETIME, default=10.0, show_default=True, help="Seconds until others get it if this dies.")
-@click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="Give up if it is not free by then.")
+@click.option("--ttl", type=LIFETIME, default=10.0, show_default=True, help="The lock's TTL, in seconds.")
+@click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="How long to wait for the lock.")
 @click.option("--near", metavar="NAME", help="Prefer this replica.")
 @config_option
 @set_option
@@ -286,8 +284,8 @@ def lock(
 ) -> int:
     """Hold the lock NAME while COMMAND runs, and exit with its code.
 
-    Of all that use the same name, at any site, one runs at a time. The lock is renewed while the command runs. If it is
-    lost all the same, the command is stopped. Its variable EPAXOS_TOKEN is a number that grows with every holder.
+    The lock has one holder at a time, across all sites. It is renewed while the command runs. If it is lost, the
+    command is stopped. The environment variable EPAXOS_TOKEN holds a fencing token, which grows with every holder.
 
     Example: epaxos lock --wait 0 nightly -- ./backup.sh --full
     """
@@ -308,10 +306,10 @@ def lock(
     "wait_s",
     type=NOT_NEGATIVE,
     metavar="SECONDS",
-    help="Wait until all replicas are up, linked and caught up. Exit 1 after SECONDS.",
+    help="Wait until all replicas are up, connected and caught up. Exit 1 after SECONDS.",
 )
 @click.option("--at", metavar="NAME", help="Ask only this replica.")
-@click.option("--prometheus", is_flag=True, help="Print every figure of the replica --at in Prometheus's text format.")
+@click.option("--prometheus", is_flag=True, help="Print the metrics of the replica --at in Prometheus's text format.")
 @json_option
 def status(
     config_path: str,
@@ -322,7 +320,7 @@ def status(
     prometheus: bool,
     as_json: bool,
 ) -> int:
-    """Show one row for each replica: executed commands, how far behind it is, latencies, disk.
+    """Show one row for each replica: executed commands, lag, latencies, disk.
 
     Exit 0 if a replica that was asked answers and has a quorum, so that it can serve clients; otherwise 1.
 
@@ -335,7 +333,7 @@ def status(
     found, console = Config.load(config_path, overrides), Console(as_json)
     if prometheus:
         if at is None or watch or wait_s is not None:
-            raise click.UsageError("--prometheus prints the figures of one replica, once: name it with --at")
+            raise click.UsageError("--prometheus prints the metrics of one replica, once: name it with --at")
         return module.metrics(found, console, at)
     if wait_s is None:
         return trio.run(partial(module.show, found, console, at=at, watch=watch))
@@ -349,9 +347,9 @@ def status(
 @set_option
 @json_option
 def finish_upgrade(config_path: str, overrides: Sequence[str], as_json: bool) -> None:
-    """Let the cluster use what is new in a release, once every replica runs it.
+    """Enable the features of a new release, once a rolling upgrade has reached every replica.
 
-    It raises the cluster version, which `epaxos status` shows. After that no replica can go back to an earlier release.
+    It raises the cluster version, which `epaxos status` shows. After that no replica can be downgraded.
 
     Example: epaxos finish-upgrade --config cluster.toml
     """
@@ -364,12 +362,12 @@ def finish_upgrade(config_path: str, overrides: Sequence[str], as_json: bool) ->
 
 @cli.command()
 @click.argument("path", type=click.Path(file_okay=False, exists=True, path_type=Path), metavar="DIR")
-@click.option("--verify", is_flag=True, help="Also decode everything, as a start does.")
+@click.option("--verify", is_flag=True, help="Also decode everything, as a restart does.")
 @json_option
 def inspect(path: Path, verify: bool, as_json: bool) -> int:
-    """Show what a data directory holds. Its replica must not run. Exit 1 if something in it is damaged.
+    """Summarize the data directory of a stopped replica. Exit 1 if it is corrupt.
 
-    Every record is read through its checksum. Nothing is changed.
+    The checksum of every record is verified. Nothing is changed.
 
     Example: epaxos inspect ./ca --verify
     """
@@ -393,8 +391,8 @@ class _Package(click.Group):
 
 
 for _name, _about, _example in (
-    ("bench", "Measure clusters, of real processes on this machine or in virtual time.", "kill --matrix gryff5"),
-    ("topology", "Region matrices, the latencies they allow, and emulated regions.", "bounds gryff5"),
+    ("bench", "Benchmark clusters, as real processes on this machine or in virtual time.", "kill --matrix gryff5"),
+    ("topology", "Show latency matrices and their bounds, and emulate regions.", "bounds gryff5"),
 ):
     cli.add_command(_Package(_name, help=f"{_about}\n\nExample: epaxos {_name} {_example}"))
 

@@ -15,10 +15,10 @@ from epaxos.engine.submission import Limits
 from epaxos.errors import ConfigError
 
 FRAME_MARGIN_BYTES: Final = 128 << 10
-"""The room in a frame beside its batch. The message around it, with its longest list of ids, takes less."""
+"""The space in a frame beside its batch. The message around it, with its longest list of ids, takes less."""
 
 COMMAND_MARGIN_BYTES: Final = 64
-"""The room in a batch beside a command's key and value."""
+"""The space in a batch beside a command's key and value."""
 
 _MIB: Final = 1 << 20
 
@@ -78,15 +78,15 @@ class LimitsConfig:
     window: int = _limit(
         1024,
         Range(1, 1 << 16, "batches"),
-        bounds="own batches that are proposed and not yet executed here; under Raft as many more that only read",
+        bounds="the most unexecuted batches that this replica may have proposed; Raft allows as many again for reads",
         too_small="one wide-area round trip for every `window` batches: throughput falls on long links",
-        too_large="a site that is cut off leaves this much undecided work, which the other sites recover",
+        too_large="a partitioned site leaves this much undecided work, which the other sites recover",
     )
     entangled_window: int = _limit(
         8,
         Range(1, 1 << 16, "batches"),
-        bounds="own batches on one key with unexecuted commands that are not yet executed here themselves",
-        too_small="commands on a busy key wait although the key could take more",
+        bounds="the most unexecuted batches that this replica may have on one contended key",
+        too_small="commands on a hot key wait although the key could take more",
         too_large="if a key gets commands faster than they execute, none of them executes before the load falls",
     )
     batch_commands: int = _limit(
@@ -101,12 +101,12 @@ class LimitsConfig:
         Range(4 << 10, 32 * _MIB, "bytes"),
         bounds="packed size of one batch; the largest command fits it",
         too_small="large values are refused, and batches are small",
-        too_large="one batch fills a slow link while everything behind it waits",
+        too_large="one batch fills a slow link and blocks later messages",
     )
     batch_inflight: int = _limit(
         4,
         Range(1, 1 << 16, "batches"),
-        bounds="own undecided batches above which commands gather until `batch_age_us`",
+        bounds="this replica's undecided batches; above it commands are batched for up to `batch_age_us`",
         too_small="commands wait although the link is idle: `batch_age_us` is added to most",
         too_large="small batches under load: more instances, fewer commands a second",
     )
@@ -120,42 +120,42 @@ class LimitsConfig:
     pending_commands: int = _limit(
         1 << 16,
         Range(1, 1 << 22, "commands"),
-        bounds="commands taken from clients and not yet in a batch; above it clients get BUSY",
+        bounds="commands accepted from clients and not yet in a batch; above it clients get BUSY",
         too_small="short bursts are refused",
         too_large="commands queue for longer than their clients wait",
     )
     pending_bytes: int = _limit(
         64 * _MIB,
         Range(64 << 10, 1 << 32, "bytes"),
-        bounds="the same in bytes",
+        bounds="the size of the commands that `pending_commands` counts",
         too_small="as `pending_commands`, for large values",
         too_large="memory for waiting commands",
     )
     lazy_us: int = _limit(
         50_000,
         Range(0, 1_000_000, "microseconds"),
-        bounds="how long a record that nothing waits for may wait for the sync of another one",
+        bounds="how long a record that is not urgent may wait to share another record's sync",
         too_small="a sync for each such record, which delays urgent ones",
         too_large="after a crash more decisions are fetched again from the other replicas",
     )
     patience_us: int = _limit(
         1_000,
         Range(0, 1_000_000, "microseconds"),
-        bounds="how long the news of a decision waits for another message to travel with",
-        too_small="each lone command wakes the other replicas once more",
-        too_large="conflicting commands of other replicas wait for the news",
+        bounds="how long a commit notification waits to piggyback on another message",
+        too_small="each single command wakes the other replicas once more",
+        too_large="conflicting commands of other replicas wait for the notification",
     )
     blocked_us: int = _limit(
         20_000,
         Range(1_000, 10_000_000, "microseconds"),
         bounds="how often the protocol is told which ids execution waits for",
         too_small="requests for decisions that are already in flight",
-        too_large="a lost decision is asked for late: conflicting commands stall for that long",
+        too_large="a lost decision is requested late: conflicting commands stall for that long",
     )
     retry_ms: int = _limit(
         100,
         Range(1, 60_000, "milliseconds"),
-        bounds="the round trip assumed for a peer not measured yet, and the shortest time before sending again",
+        bounds="the round trip assumed for an unmeasured peer, and the shortest retransmission timeout",
         too_small="everything is sent twice on links slower than this",
         too_large="a lost message costs this much",
     )
@@ -169,7 +169,7 @@ class LimitsConfig:
     link_queue_bytes: int = _limit(
         64 * _MIB,
         Range(_MIB, 1 << 32, "bytes"),
-        bounds="bytes waiting for one peer, above which new messages to that peer are dropped and sent again later; "
+        bounds="bytes waiting for one peer, above which new messages to that peer are dropped and retransmitted later; "
         "and bytes from all peers that wait for the engine, above which the links are not read",
         too_small="messages are dropped on a long link that works",
         too_large="memory, once for every peer that has stopped reading, and once for a replica that falls behind",
@@ -178,8 +178,8 @@ class LimitsConfig:
         4096,
         Range(16, 1 << 20, "messages"),
         bounds="messages from peers that wait for the engine; above it the links are not read",
-        too_small="links stand still while the engine has time",
-        too_large="memory, and a slow replica works on messages that have been sent again since",
+        too_small="links are blocked while the engine is idle",
+        too_large="memory, and a slow replica works on messages that have since been retransmitted",
     )
     request_timeout_ms: int = _limit(
         10_000,
@@ -191,16 +191,16 @@ class LimitsConfig:
     key_bytes: int = _limit(
         65_535,
         Range(1, 65_535, "bytes"),
-        bounds="one key",
+        bounds="the size of one key",
         too_small="commands with longer keys are refused",
         too_large="keys of this size are copied into every dependency check of their batch",
     )
     value_bytes: int = _limit(
         896 << 10,
         Range(1, 32 * _MIB, "bytes"),
-        bounds="one value; a key and a value together fit a batch",
+        bounds="the size of one value; a key and a value together fit a batch",
         too_small="commands with longer values are refused",
-        too_large="one value holds back every other command of its site while it crosses the slowest link",
+        too_large="one value blocks every other command of its site while it crosses the slowest link",
     )
     pipeline_commands: int = _limit(
         1024,
@@ -221,21 +221,21 @@ class LimitsConfig:
         Range(64 << 10, 1 << 36, "bytes"),
         bounds="replies waiting for one client, those of commands in flight included; above it the connection is "
         "closed, unless it waits for a single reply",
-        too_small="a client that pipelines reads of large values is cut off although it reads",
+        too_small="a client that pipelines reads of large values is disconnected although it reads",
         too_large="memory, for a client that pipelines reads of large values and never reads the replies",
     )
     client_output_total_bytes: int = _limit(
         1 << 30,
         Range(64 << 10, 1 << 40, "bytes"),
-        bounds="the same for all clients together; above it the connection with the most waiting bytes is closed",
-        too_small="a client that requests much is cut off although it reads, because others do not",
+        bounds="replies waiting for all clients together; above it the connection with the most is closed",
+        too_small="a client that requests much is disconnected although it reads, because others do not",
         too_large="memory, for many clients that pipeline reads of large values and never read the replies",
     )
     connections: int = _limit(
         1 << 14,
         Range(1, 1 << 20, "connections"),
         bounds="client connections at one replica; further ones get an error and are closed",
-        too_small="clients are turned away from an idle replica",
+        too_small="clients are refused by an idle replica",
         too_large="file descriptors: a replica raises its limit (`ulimit -n`) as far as it may, or takes fewer clients",
     )
     handshake_timeout_ms: int = _limit(
@@ -248,22 +248,22 @@ class LimitsConfig:
     reconnect_max_ms: int = _limit(
         1_000,
         Range(10, 600_000, "milliseconds"),
-        bounds="the longest pause between two attempts to reach a peer; pauses double up to it",
-        too_small="many attempts a second to reach an absent peer",
+        bounds="the longest backoff between two attempts to reach a peer; the backoff doubles up to it",
+        too_small="many attempts a second to reach a peer that is down",
         too_large="a peer that returns is reached this much later",
     )
     uncommitted_commands: int = _limit(
         10_000,
         Range(1, 1 << 22, "commands"),
         bounds="commands applied since the last commit of a state machine's own database; above it execution waits for "
-        "a sync of the log",
+        "a sync of the write-ahead log",
         too_small="a wait and a commit for every few commands",
-        too_large="under steady load the database falls behind, and a start applies this much again",
+        too_large="under steady load the database falls behind, and a restart replays this many commands",
     )
     sessions: int = _limit(
         10_000,
         Range(1, 1 << 20, "sessions"),
-        bounds="sessions of the cluster, all replicas together; a further one is refused until an idle one has ended",
+        bounds="sessions of the cluster, all replicas together; a further one is refused until an idle one expires",
         too_small="clients get BUSY when they open a session",
         too_large="memory at every replica for the results of clients that never come back",
     )
@@ -277,14 +277,14 @@ class LimitsConfig:
     map_bytes: int = _limit(
         1 << 36,
         Range(16 * _MIB, 1 << 46, "bytes"),
-        bounds="the most that the data directory may hold; its map in memory begins at 1 GiB and doubles as it fills",
-        too_small="writes are refused although there is room on the disk",
+        bounds="the maximum size of the data directory; its memory map begins at 1 GiB and doubles as it fills",
+        too_small="writes are refused although the disk has free space",
         too_large="the data may fill the disk, which other programs use too",
     )
     reserve_bytes: int = _limit(
         1 << 29,
         Range(_MIB, 1 << 40, "bytes"),
-        bounds="the room on the disk, and below map_bytes, that is kept for reads and the commands of other replicas; "
+        bounds="the free space, on the disk and below map_bytes, reserved for reads and the commands of other replicas; "
         "with less, writes of clients are refused. At most a quarter of the disk and of map_bytes",
         too_small="a burst of writes fills the disk before the replica notices, and reads wait as well",
         too_large="writes are refused while much of the disk is free",
@@ -294,38 +294,38 @@ class LimitsConfig:
         32 * _MIB,
         Range(64 << 10, 1 << 46, "bytes"),
         bounds="how much the log grows between two checkpoints; at least by the size of the last snapshot",
-        too_small="checkpoints are frequent, and commands that are under way at one take a round trip more",
-        too_large="more disk and memory, and longer starts: the commands behind the last snapshot are applied again",
+        too_small="checkpoints are frequent, and commands in flight during one take an extra round trip",
+        too_large="more disk and memory, and slower restarts: the commands after the last snapshot are replayed",
     )
     snapshot_step_bytes: int = _limit(
         16 << 10,
         Range(4 << 10, 64 * _MIB, "bytes"),
         bounds="how much of a snapshot is written at a time, between two turns of the replica",
-        too_small="snapshots take long, and nothing older is deleted until every replica has one",
+        too_small="snapshots take long, and the log is not compacted until a majority has one",
         too_large="every command waits for several milliseconds while a snapshot is written",
     )
     log_bytes: int = _limit(
         64 * _MIB,
         Range(0, 1 << 46, "bytes"),
-        bounds="how much of the log is kept for its consumers once the replicas need it no more",
+        bounds="how much of the log is retained for `replica.log()` consumers once the replicas no longer need it",
         too_small="a consumer that pauses finds that entries are gone",
-        too_large="they take room on the disk",
+        too_large="the retained entries use disk space",
     )
 
     away_bytes: int = _limit(
         1 << 30,
         Range(0, 1 << 46, "bytes"),
-        bounds="how much of the log is kept for a replica that is away; it gets a snapshot if it misses more",
-        too_small="a replica that was away for a moment has to fetch the whole state",
-        too_large="the log takes room on the disk while a replica is away",
+        bounds="how much of the log is retained for a replica that is down; it gets a snapshot if it misses more",
+        too_small="a replica that was down briefly has to fetch the whole state",
+        too_large="the log uses disk space while a replica is down",
     )
 
     freshness_ms: int = _limit(
         1_000,
         Range(1, 3_600_000, "milliseconds"),
-        bounds="the pause between two questions how fresh the state is, while clients use stale reads",
+        bounds="the interval between two freshness probes, while clients use stale reads",
         too_small="more messages between the replicas",
-        too_large="stale reads say that the state is older than it is",
+        too_large="stale reads overstate the age of the state",
     )
 
     def __post_init__(self) -> None:
@@ -351,7 +351,7 @@ class LimitsConfig:
         yield "link_queue_bytes", self.frame_bytes, "one full frame (frame_bytes)"
 
     def engine(self) -> Limits:
-        """Return the limits that the engine keeps."""
+        """Return the limits that the engine enforces."""
         return Limits(**{name: getattr(self, name) for name in Limits._fields})
 
     @property
