@@ -21,6 +21,8 @@ the others."""
 Vector = tuple[int, ...]
 """One slot for each lane, which stands for every conflicting instance of that lane up to it."""
 
+EPOCH: Final = 0
+"""The only epoch until membership can change."""
 
 MAX_SLOT: Final = (1 << 62) - 1
 """Slots are 1 … MAX_SLOT. In a vector 0 means nothing of that lane. As the end of a range MAX_SLOT leaves it open."""

@@ -9,7 +9,7 @@ import importlib.util
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from types import CodeType, ModuleType
-from typing import Final
+from typing import Any, Final
 
 MOVED: Final = {
     "epaxos.gateway": "epaxos.kv.server",
@@ -23,6 +23,12 @@ MOVED: Final = {
     "epaxos.testing.writing": "epaxos.testing.scenarios.writing",
 }
 """Released path -> the path today."""
+
+
+def resolve(path: str) -> Any:
+    """Import and return the object that `module:name` names."""
+    module, _, name = path.partition(":")
+    return getattr(importlib.import_module(module), name)
 
 
 def on_first_use(package: str, homes: Mapping[str, str]) -> Callable[[str], object]:

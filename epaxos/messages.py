@@ -1,12 +1,8 @@
-"""Every message between replicas: one class for each, and one table that lists them.
+"""How messages between replicas are declared and encoded, and the engine's own. A protocol's are in its folder.
 
 The body of a message is one CBOR array, `[code, field, field, …]`, followed by the raw bytes of its payload, if any.
-The classes below are the only description: the codec, the bounds, the reference page and the codec tests come from
-their fields. Sender, incarnation and cluster belong to the link (its handshake), so they are not repeated. The epoch is
-part of every id.
-
-Fields for later commit modes are here from version 1 with their neutral values (`kind` 0, `oq` empty, `process_at` and
-`sent_at` 0, `class_terms` empty, `late_by` 0), so a new mode does not change the format.
+Its class is the only description: the codec, the bounds, the reference page and the codec tests come from the fields.
+Sender, incarnation and cluster belong to the link (its handshake), so they are not repeated.
 """
 
 from __future__ import annotations
@@ -19,7 +15,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeVar, dataclass_transfor
 from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
 from epaxos.errors import ProtocolError
-from epaxos.ids import MAX_SLOT, Ballot, InstanceId, Lane, Vector
+from epaxos.ids import MAX_SLOT, InstanceId, Lane, Vector
 from epaxos.packing import check_batch
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.storage.identity import FIRST_VERSION
@@ -177,7 +173,8 @@ PAYLOAD = Kind("payload", "0 absent, 1 NOP, 2 the batch behind the array", _inte
 _ABSENT, _NOP, _BATCH = 0, 1, 2
 
 
-def _field(kind: Kind, **extra: Any) -> Any:
+def wire(kind: Kind, **extra: Any) -> Any:
+    """Declare a field of a message."""
     return field(metadata={"kind": kind}, **extra)
 
 
@@ -191,307 +188,66 @@ class Message:
 
 
 TABLE: dict[int, type[Message]] = {}
-"""Code -> message. The reference page and the codec tests are generated from it."""
+"""Code -> message, for the modules imported so far. `protocols.registry.all_messages` has those of every protocol."""
+_FIELDS: Final[dict[type[Message], tuple[tuple[str, Kind], ...]]] = {}
+_TAGS: Final = {"Batch": (), "Batch | None": (_ABSENT,), "Payload": (_NOP,), "Payload | None": (_ABSENT, _NOP)}
+"""The annotation of a payload -> what may stand in place of a batch."""
 
 _M = TypeVar("_M", bound=Message)
-
-
-@dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(_field,))
-def _message(code: int, since: int = FIRST_VERSION) -> Callable[[type[_M]], type[_M]]:
-    def register(cls: type[_M]) -> type[_M]:
-        made = value(cls)
-        assert code not in TABLE, f"code {code} is taken"
-        made.code, made.since = code, since
-        TABLE[code] = made
-        return made
-
-    return register
-
-
-# ------------------------------------------------------------------------------------- EPaxos, codes 1 … 31
-
-
-@_message(1)
-class PreAccept(Message):
-    """Coordinator to all: the command and its initial dependencies."""
-
-    id: InstanceId = _field(ID)
-    payload: Batch = _field(PAYLOAD)
-    init_dep: Vector = _field(VECTOR)
-    kind: int = _field(KIND, default=0)
-    oq: int = _field(QUORUM, default=0)
-    process_at: int = _field(TIME_US, default=0)
-    sent_at: int = _field(TIME_US, default=0)
-    class_terms: tuple[()] = _field(TERMS, default=())
-
-
-@_message(2)
-class PreAcceptOK(Message):
-    """Replica to coordinator: the initial dependencies, and those that this replica adds."""
-
-    id: InstanceId = _field(ID)
-    dep: Vector = _field(VECTOR)
-    late_by: int = _field(LATE_US, default=0)
-
-
-@_message(3)
-class Accept(Message):
-    """Owner of the ballot (the coordinator at ballot 0) to all: vote for this value."""
-
-    id: InstanceId = _field(ID)
-    ballot: Ballot = _field(BALLOT)
-    payload: Payload = _field(PAYLOAD)
-    dep: Vector = _field(VECTOR)
-
-
-@_message(4)
-class AcceptOK(Message):
-    """Replica to all: its durable vote at this ballot, in full, so that every replica can count it."""
-
-    id: InstanceId = _field(ID)
-    ballot: Ballot = _field(BALLOT)
-    nop: bool = _field(BOOL)
-    dep: Vector = _field(VECTOR)
-
-
-@_message(5)
-class Commit(Message):
-    """Any replica that knows a decision to any other. `payload` is absent if the receiver holds it."""
-
-    id: InstanceId = _field(ID)
-    payload: Payload | None = _field(PAYLOAD)
-    dep: Vector = _field(VECTOR)
-
-
-@_message(6)
-class Recover(Message):
-    """Owner of the ballot to all: join it for these slots, and answer with what is known of them."""
-
-    epoch: int = _field(EPOCH)
-    lane: Lane = _field(LANE)
-    first: int = _field(SLOT)
-    last: int = _field(SLOT)
-    ballot: Ballot = _field(BALLOT)
-
-    def __post_init__(self) -> None:
-        if not 1 <= self.first <= self.last:
-            raise ProtocolError(f"Recover.first: the range {self.first}..{self.last} is empty")
-
-
-@_message(7)
-class RecoverOK(Message):
-    """Replica to recoverer: its latest vote and its registration. The payload is that of the vote or the registered
-    one. `nop` marks a vote for NOP. `registered` says whether `init_dep` and the fields behind it count."""
-
-    id: InstanceId = _field(ID)
-    ballot: Ballot = _field(BALLOT)
-    abal: Ballot = _field(BALLOT)
-    phase: int = _field(PHASE)
-    nop: bool = _field(BOOL)
-    payload: Batch | None = _field(PAYLOAD)
-    dep: Vector = _field(VECTOR)
-    registered: bool = _field(BOOL)
-    init_dep: Vector = _field(VECTOR)
-    kind: int = _field(KIND, default=0)
-    oq: int = _field(QUORUM, default=0)
-    process_at: int = _field(TIME_US, default=0)
-    class_terms: tuple[()] = _field(TERMS, default=())
-
-
-@_message(8)
-class Validate(Message):
-    """Recoverer to its quorum: can this candidate still be decided? Registers the command (rule R4)."""
-
-    id: InstanceId = _field(ID)
-    ballot: Ballot = _field(BALLOT)
-    payload: Batch = _field(PAYLOAD)
-    init_dep: Vector = _field(VECTOR)
-    dep: Vector = _field(VECTOR)
-    kind: int = _field(KIND, default=0)
-    oq: int = _field(QUORUM, default=0)
-    process_at: int = _field(TIME_US, default=0)
-    class_terms: tuple[()] = _field(TERMS, default=())
-
-
-@_message(9)
-class ValidateOK(Message):
-    """Replica to recoverer: the competitors of the candidate that it knows."""
-
-    id: InstanceId = _field(ID)
-    ballot: Ballot = _field(BALLOT)
-    invalid: tuple[Invalidator, ...] = _field(INVALID)
-
-
-@_message(10)
-class Waiting(Message):
-    """Recoverer to all, repeated: k replicas other than the coordinator pre-accepted id with dep (rule V4)."""
-
-    id: InstanceId = _field(ID)
-    k: int = _field(COUNT)
-    dep: Vector = _field(VECTOR)
-
-
-@_message(11)
-class Nack(Message):
-    """Answer to a request whose ballot is too small: the ballot that this replica has joined."""
-
-    id: InstanceId = _field(ID)
-    ballot: Ballot = _field(BALLOT)
-
-
-@_message(12)
-class CommitQuery(Message):
-    """Any replica to any other: send the known decisions of these slots. Answered by Commit or not at all. `fresh`
-    marks the first query on a new link, so earlier answers to its sender may be lost."""
-
-    epoch: int = _field(EPOCH)
-    ranges: tuple[SlotRange, ...] = _field(RANGES)
-    fresh: bool = _field(BOOL, default=False)
-
-
-# codes 13, 14 and 15 are reserved for collection (two) and for the end of epochs
-
-
-@_message(16, since=2)
-class HighestSlots(Message):
-    """Any replica to all: which is the highest slot that you know in each lane? A replica that has executed all that a
-    quorum names is as fresh as this question."""
-
-    epoch: int = _field(EPOCH)
-    incarnation: int = _field(NUMBER)
-    number: int = _field(NUMBER)
-
-
-@_message(17, since=2)
-class HighestSlotsOK(Message):
-    """The answer to HighestSlots: these slots, whatever became of them."""
-
-    epoch: int = _field(EPOCH)
-    incarnation: int = _field(NUMBER)
-    number: int = _field(NUMBER)
-    slots: Vector = _field(VECTOR)
-
-
-# --------------------------------------------------------------------- Raft, codes 32 … 63; a slot is a log index
-
-
-@_message(32)
-class RequestVote(Message):
-    """Candidate to all: vote for it in `term`. `pre` only asks whether the receiver would, and changes nothing.
-    `transfer` says that the leader asked for this election."""
-
-    term: int = _field(TERM)
-    last_index: int = _field(SLOT)
-    last_term: int = _field(TERM)
-    pre: bool = _field(BOOL)
-    transfer: bool = _field(BOOL)
-
-
-@_message(33)
-class Vote(Message):
-    """Voter to candidate: its vote in `term`, or, if not granted, the term that it is in."""
-
-    term: int = _field(TERM)
-    granted: bool = _field(BOOL)
-    pre: bool = _field(BOOL)
-
-
-@_message(34)
-class AppendEntries(Message):
-    """Leader to follower: the entry behind the one named, and the commit index. Without a payload it is a heartbeat or
-    a new commit index. `round` 0 asks for no answer except a refusal."""
-
-    term: int = _field(TERM)
-    prev_index: int = _field(SLOT)
-    prev_term: int = _field(TERM)
-    entry_term: int = _field(TERM)
-    payload: Payload | None = _field(PAYLOAD)
-    commit: int = _field(SLOT)
-    round: int = _field(SLOT)
-
-
-@_message(35)
-class AppendOK(Message):
-    """Follower to leader: its log equals the leader's up to `index`. If not `ok`, it lacks that entry at `index`, and
-    the logs can agree up to `hint` at most."""
-
-    term: int = _field(TERM)
-    ok: bool = _field(BOOL)
-    index: int = _field(SLOT)
-    hint: int = _field(SLOT)
-    hint_term: int = _field(TERM)
-    round: int = _field(SLOT)
-
-
-@_message(36)
-class Forward(Message):
-    """Any replica to the leader: a batch of its clients, to be appended to the log."""
-
-    payload: Batch = _field(PAYLOAD)
-
-
-@_message(37)
-class ReadIndex(Message):
-    """Any replica to the leader: up to which index must it execute to answer this read?"""
-
-    incarnation: int = _field(NUMBER)
-    number: int = _field(NUMBER)
-
-
-@_message(38)
-class ReadIndexOK(Message):
-    """Leader to the replica that asked: the commit index when a majority still followed it."""
-
-    incarnation: int = _field(NUMBER)
-    number: int = _field(NUMBER)
-    index: int = _field(SLOT)
-
-
-@_message(39)
-class TimeoutNow(Message):
-    """Leader to the follower that is to lead: begin an election at once."""
-
-    term: int = _field(TERM)
-
-
-# ------------------------------------------------------ the engine's own, codes 192 … 223: earlier releases ignore them
-
-
-@_message(192, since=2)
-class Kept(Message):
-    """Any replica to all: the newest checkpoint whose state it has on its disk, the hash of that state, and the
-    checkpoint up to which it has deleted the log."""
-
-    number: int = _field(NUMBER)
-    digest: int = _field(NUMBER)
-    deleted: int = _field(NUMBER)
-
-
-@_message(193, since=2)
-class Fetch(Message):
-    """A replica that needs deleted records to one that has a snapshot: send this part. Number 0 asks for the newest
-    snapshot that enough replicas keep."""
-
-    number: int = _field(NUMBER)
-    part: int = _field(NUMBER)
-
-
-@_message(194, since=2)
-class Part(Message):
-    """The answer to Fetch: one of `parts` parts. The first is the head, the last ones are for the protocol."""
-
-    number: int = _field(NUMBER)
-    part: int = _field(NUMBER)
-    parts: int = _field(NUMBER)
-    data: bytes = _field(DATA)
-
-
-# ------------------------------------------------------------------------------------------------------ the codec
 
 
 def kinds(cls: type[Message]) -> tuple[tuple[str, Kind], ...]:
     """Return the fields of a message class and their kinds, in wire order."""
     return tuple((f.name, f.metadata["kind"]) for f in dataclasses.fields(cls))
+
+
+@dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(wire,))
+def message(code: int, since: int = FIRST_VERSION) -> Callable[[type[_M]], type[_M]]:
+    """Declare a message class with its code."""
+
+    def register(cls: type[_M]) -> type[_M]:
+        made = value(cls)
+        assert code not in TABLE, f"code {code} is taken"
+        made.code, made.since = code, since
+        TABLE[code], _FIELDS[made] = made, kinds(made)
+        return made
+
+    return register
+
+
+# ------------------------------------------------------ the engine's own, codes 192 … 223: earlier releases ignore them
+
+
+@message(192, since=2)
+class Kept(Message):
+    """Any replica to all: the newest checkpoint whose state it has on its disk, the hash of that state, and the
+    checkpoint up to which it has deleted the log."""
+
+    number: int = wire(NUMBER)
+    digest: int = wire(NUMBER)
+    deleted: int = wire(NUMBER)
+
+
+@message(193, since=2)
+class Fetch(Message):
+    """A replica that needs deleted records to one that has a snapshot: send this part. Number 0 asks for the newest
+    snapshot that enough replicas keep."""
+
+    number: int = wire(NUMBER)
+    part: int = wire(NUMBER)
+
+
+@message(194, since=2)
+class Part(Message):
+    """The answer to Fetch: one of `parts` parts. The first is the head, the last ones are for the protocol."""
+
+    number: int = wire(NUMBER)
+    part: int = wire(NUMBER)
+    parts: int = wire(NUMBER)
+    data: bytes = wire(DATA)
+
+
+# ------------------------------------------------------------------------------------------------------ the codec
 
 
 def encode(message: Message) -> tuple[bytes, bytes]:
@@ -549,18 +305,6 @@ def _payload(cls: type[Message], tag: int, raw: bytes) -> Payload | None:
     if tag == _BATCH:
         check_batch(raw)
         return Batch(raw)
-    allowed = _TAGS[cls]
-    if tag not in allowed:
+    if tag not in _TAGS[cls.__annotations__["payload"]]:
         raise ProtocolError(f"payload {('absent', 'NOP')[tag]} is not allowed here")
     return NOP if tag == _NOP else None
-
-
-_FIELDS: Final = {cls: kinds(cls) for cls in TABLE.values()}
-_TAGS: Final[dict[type[Message], frozenset[int]]] = {
-    cls: frozenset(
-        {_BATCH}
-        | ({_NOP} if cls in (Accept, Commit, AppendEntries) else set())
-        | ({_ABSENT} if cls in (Commit, RecoverOK, AppendEntries) else set())
-    )
-    for cls in TABLE.values()
-}

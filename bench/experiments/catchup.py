@@ -18,8 +18,9 @@ from epaxos.bench.harness.options import JSON, MATRIX
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.ids import Lane, ReplicaId, Vector
-from epaxos.messages import Commit, Message
+from epaxos.messages import Message
 from epaxos.protocols.epaxos.catchup import STEP_IDS, STEP_US
+from epaxos.protocols.epaxos.messages import Commit
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Life

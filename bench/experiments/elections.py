@@ -16,8 +16,9 @@ from epaxos.bench.load.tally import percentile
 from epaxos.command import Payload
 from epaxos.errors import ConfigError
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.messages import AppendEntries, Message
+from epaxos.messages import Message
 from epaxos.protocols.interface import Order
+from epaxos.protocols.raft.messages import AppendEntries
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Life
 from epaxos.topology import Matrix, load as load_matrix

@@ -19,7 +19,8 @@ from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.command import NOP, Payload
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.messages import Message, PreAccept
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Order
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, percent, render

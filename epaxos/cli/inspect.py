@@ -13,14 +13,13 @@ from typing import Final
 from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.core import Engine
-from epaxos.engine.executed import APPLIED, RESULTS
-from epaxos.engine.snapshots import HEADS
 from epaxos.errors import StorageError
 from epaxos.machines.interface import BatchMachine
 from epaxos.protocols.interface import LogView, Now, ProtocolConfig
-from epaxos.protocols.registry import VIEWS, build
+from epaxos.protocols.registry import PROTOCOLS, build
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.lives import KEY as LIVES, check_past
+from epaxos.storage.prefixes import PREFIXES
 from epaxos.storage.records import END_OF_KEYS, unframe
 from epaxos.storage.staged import StoredRecords
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
@@ -34,14 +33,8 @@ class _Contents:
     """The records of one directory, counted."""
 
     def __init__(self, identity: Identity) -> None:
-        self._view = VIEWS[identity.protocol]
-        self._kinds = {
-            APPLIED: "executed groups",
-            HEADS: "snapshots",
-            RESULTS: "results for sessions",
-            LIVES[:1]: "lives of the disk",
-            **self._view.kinds,
-        }
+        self._view = PROTOCOLS[identity.protocol].view()
+        self._kinds = {**PREFIXES, **PROTOCOLS[identity.protocol].prefixes}
         self._members = identity.members
         self.counts: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()

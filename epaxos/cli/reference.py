@@ -11,6 +11,7 @@ import click
 
 from epaxos.cli.app import cli
 from epaxos.config.keys import key_docs
+from epaxos.protocols.registry import PROTOCOLS, all_messages
 
 # ---------------------------------------------------------------------------------------------------------- the pages
 
@@ -98,7 +99,7 @@ def _option(option: click.Option) -> str:
 
 def messages_page() -> str:
     """`docs/reference/messages.md`."""
-    from epaxos.messages import FIRST_HINT, TABLE, WIRE_VERSION, kinds
+    from epaxos.messages import FIRST_HINT, WIRE_VERSION, kinds
 
     lines = [
         "# Messages between replicas\n",
@@ -108,7 +109,7 @@ def messages_page() -> str:
         "lower code is an error. 13 to 15 are reserved. Fields that this release does not use have their neutral",
         "value.\n",
     ]
-    for code, cls in sorted(TABLE.items()):
+    for code, cls in all_messages().items():
         lines += [
             f"## {code} {cls.__name__}\n",
             f"{' '.join((cls.__doc__ or '').split())}\n",
@@ -147,7 +148,6 @@ def redis_page() -> str:
 
 def scenarios_page() -> str:
     """`docs/reference/scenarios.md`."""
-    from epaxos.protocols.registry import VIEWS
     from epaxos.testing.scenarios.commands import ACTION, CLUSTER, VERBS
 
     lines = [
@@ -162,7 +162,9 @@ def scenarios_page() -> str:
     ]
     usages = (CLUSTER, *(verb.usage for verb in VERBS.values()), ACTION)
     lines += [f"| `{each.words}` | {each.about} |" for each in usages]
-    actions = (f"{name}: {' '.join(f'`{verb}`' for verb in view.actions) or 'none'}" for name, view in VIEWS.items())
+    actions = (
+        f"{name}: {' '.join(f'`{verb}`' for verb in spec.view().actions) or 'none'}" for name, spec in PROTOCOLS.items()
+    )
     return "\n".join([*lines, "", f"Actions, by protocol: {'; '.join(actions)}.", ""])
 
 

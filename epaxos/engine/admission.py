@@ -41,7 +41,6 @@ from epaxos.packing import (
 )
 from epaxos.protocols.interface import NEVER
 
-CLEAN: Final = 0
 ENTANGLED: Final = 1
 BARRIER: Final = 2
 READS: Final = 3

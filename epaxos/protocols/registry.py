@@ -1,39 +1,100 @@
-"""The list of protocols. `protocol` in `cluster.toml` selects one, and only this module names them."""
+"""The protocols, each declared by one `ProtocolSpec`. Other modules ask the spec and never branch on a name."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from epaxos.errors import ConfigError
-from epaxos.execution.graph import GraphExecutor
-from epaxos.execution.interface import Executor
-from epaxos.execution.total import TotalExecutor
-from epaxos.protocols.epaxos.protocol import EPaxos
-from epaxos.protocols.epaxos.view import EPaxosView
-from epaxos.protocols.interface import LogView, Protocol, ProtocolConfig, Random
-from epaxos.protocols.raft.protocol import Raft
-from epaxos.protocols.raft.view import RaftView
-from epaxos.protocols.view import View
+from epaxos.imports import resolve
+from epaxos.quorums import quorums
 
-Factory = Callable[[ProtocolConfig, Random, LogView], tuple[Protocol, Executor]]
+if TYPE_CHECKING:
+    from epaxos.execution.interface import Executor
+    from epaxos.messages import Message
+    from epaxos.protocols.interface import LogView, Protocol, ProtocolConfig, Random
+    from epaxos.protocols.view import View
 
-
-def _epaxos(config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:
-    return EPaxos(config, rng, log), GraphExecutor(config.n)
+Factory = Callable[["ProtocolConfig", "Random", "LogView"], tuple["Protocol", "Executor"]]
 
 
-def _raft(config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:
-    return Raft(config, rng, log), TotalExecutor(config.n)
+class ProtocolSpec(NamedTuple):
+    """One protocol. Its code is named as `module:name` and loaded on first use, so that clients start quickly."""
+
+    name: str
+    """The value of `protocol` in `cluster.toml`."""
+    protocol_class: str
+    executor_class: str
+    view_class: str
+    has_leader: bool
+    commit_quorum: Callable[[int], int]
+    """Cluster size -> the replicas that a commit without conflicts waits for, its coordinator or leader included."""
+    codes: Collection[int]
+    """The codes reserved for its messages. 36 to 39 are those of `protocols/leader`; the engine's begin at 192."""
+    prefixes: Mapping[bytes, str]
+    """The first letter of its record keys -> their contents. `storage.prefixes` has the letters that are taken."""
+    seeds: Mapping[int, int]
+    """Cluster size -> its share of the simulator's seeds."""
+    conflict_quorum: Callable[[int], int] = lambda n: 1
+    """The same as `commit_quorum` for the extra round after a conflict. 1 means that there is none."""
+
+    def build(self, config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:
+        """Return the protocol at one replica, and the executor for its orders."""
+        return resolve(self.protocol_class)(config, rng, log), resolve(self.executor_class)(config.n)
+
+    def view(self) -> View:
+        """Return the object that shows the protocol's state to people."""
+        view: View = resolve(self.view_class)()
+        return view
+
+    def messages(self) -> dict[int, type[Message]]:
+        """Return the messages between its replicas by code, the engine's included."""
+        from epaxos.messages import FIRST_HINT, TABLE
+
+        resolve(self.protocol_class)
+        return {code: TABLE[code] for code in sorted(TABLE) if code in self.codes or code >= FIRST_HINT}
 
 
-PROTOCOLS: Final[dict[str, Factory]] = {"epaxos": _epaxos, "raft": _raft}
-VIEWS: Final[dict[str, View]] = {"epaxos": EPaxosView(), "raft": RaftView()}
-"""How each protocol shows its state to people."""
+EPAXOS: Final = ProtocolSpec(
+    name="epaxos",
+    protocol_class="epaxos.protocols.epaxos.protocol:EPaxos",
+    executor_class="epaxos.execution.graph:GraphExecutor",
+    view_class="epaxos.protocols.epaxos.view:EPaxosView",
+    has_leader=False,
+    commit_quorum=lambda n: quorums(n).fast,
+    conflict_quorum=lambda n: quorums(n).slow,
+    codes=range(1, 32),
+    prefixes={b"i": "instances", b"c": "batches", b"f": "what was forgotten"},
+    seeds={5: 8, 3: 21, 7: 1},
+)
+RAFT: Final = ProtocolSpec(
+    name="raft",
+    protocol_class="epaxos.protocols.raft.protocol:Raft",
+    executor_class="epaxos.execution.total:TotalExecutor",
+    view_class="epaxos.protocols.raft.view:RaftView",
+    has_leader=True,
+    commit_quorum=lambda n: quorums(n).majority,
+    codes=range(32, 64),
+    prefixes={b"f": "begin of the log", b"l": "entries", b"t": "term and vote"},
+    seeds={5: 6, 3: 4},
+)
+
+PROTOCOLS: Final = {spec.name: spec for spec in (EPAXOS, RAFT)}
+DEFAULT_PROTOCOL: Final = EPAXOS.name
+
+
+def spec_of(name: str) -> ProtocolSpec:
+    """Return the protocol of that name. Raises ConfigError for an unknown one."""
+    if name not in PROTOCOLS:
+        raise ConfigError(f"protocol {name!r} is unknown; this release has {', '.join(sorted(PROTOCOLS))}")
+    return PROTOCOLS[name]
 
 
 def build(name: str, config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:
-    """Return the protocol of that name and the executor for its orders. Raises ConfigError for an unknown name."""
-    if name not in PROTOCOLS:
-        raise ConfigError(f"protocol {name!r} is unknown; this release has {', '.join(sorted(PROTOCOLS))}")
-    return PROTOCOLS[name](config, rng, log)
+    """Return the protocol of that name and its executor. Raises ConfigError for an unknown name."""
+    return spec_of(name).build(config, rng, log)
+
+
+def all_messages() -> dict[int, type[Message]]:
+    """Return the messages of all protocols and of the engine, in the order of their codes."""
+    return dict(sorted({each for spec in PROTOCOLS.values() for each in spec.messages().items()}))

@@ -66,10 +66,6 @@ class View(Interface):
     def lanes(self) -> bool:
         """True if an id names its coordinator and one payload for ever. Otherwise it is a place in one log."""
 
-    @property
-    def kinds(self) -> Mapping[bytes, str]:
-        """The kinds of records, by the first letter of their keys."""
-
     def place(self, key: bytes) -> InstanceId | None:
         """Return the id that the record under this key is about, or None."""
 

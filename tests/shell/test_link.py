@@ -17,7 +17,7 @@ from epaxos import cbor
 from epaxos.engine.submission import Clock
 from epaxos.engine.turn import Input
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.messages import Message, Nack
+from epaxos.messages import Message
 from epaxos.net import link, witness
 from epaxos.net.frames import PING, PONG, FrameReader, control, encode_control, encode_frame
 from epaxos.net.greeting import greet
@@ -27,6 +27,7 @@ from epaxos.net.link import LinkLimits, Links
 from epaxos.net.signal import Signal, now_us
 from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
+from epaxos.protocols.epaxos.messages import Nack
 from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import Acquaintance, Life, Past

@@ -12,9 +12,10 @@ import pytest
 from epaxos import cbor
 from epaxos.cli import run
 from epaxos.engine.checkpoints import Checkpoints
-from epaxos.messages import Message, PreAccept
+from epaxos.messages import Message
 from epaxos.protocols.epaxos import verdict
 from epaxos.protocols.epaxos.forget import Forgetting
+from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING
 from epaxos.testing.model import explore

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from epaxos.cli import run
-from epaxos.protocols.registry import VIEWS
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import KINDS, KINDS_MIN, draw
 from epaxos.testing.sim.forks import Forks
@@ -63,9 +63,9 @@ def test_the_number_of_a_seed_says_what_it_runs() -> None:
 
 
 def test_every_cell_that_was_visited_is_one_that_is_expected() -> None:
-    for protocol in VIEWS:
+    for protocol in PROTOCOLS:
         result = run_seed(11, protocol=protocol)
-        assert result.cells.keys() <= VIEWS[protocol].cells
+        assert result.cells.keys() <= PROTOCOLS[protocol].view().cells
         assert 100 < sum(result.cells.values()) <= result.messages
 
 

@@ -13,41 +13,29 @@ import pytest
 
 from epaxos.command import NOP, READ, WHOLE, Batch, Entry
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.messages import (
-    TABLE,
-    Accept,
-    AcceptOK,
-    AppendEntries,
-    AppendOK,
-    Commit,
-    CommitQuery,
-    Fetch,
-    Forward,
-    HighestSlots,
-    HighestSlotsOK,
-    Invalidator,
-    Kept,
-    Message,
-    Nack,
-    Part,
-    PreAccept,
-    PreAcceptOK,
-    ReadIndex,
-    ReadIndexOK,
-    Recover,
-    RecoverOK,
-    RequestVote,
-    SlotRange,
-    TimeoutNow,
-    Validate,
-    ValidateOK,
-    Vote,
-    Waiting,
-    decode,
-)
+from epaxos.messages import Fetch, Invalidator, Kept, Message, Part, SlotRange, decode
 from epaxos.net.frames import CLOCK, PING, PONG, FrameReader, control, encode_control, encode_frame
 from epaxos.net.handshake import PREFIX, Hello, decode_hello, encode_hello, encode_verdict, fingerprint
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import (
+    Accept,
+    AcceptOK,
+    Commit,
+    CommitQuery,
+    HighestSlots,
+    HighestSlotsOK,
+    Nack,
+    PreAccept,
+    PreAcceptOK,
+    Recover,
+    RecoverOK,
+    Validate,
+    ValidateOK,
+    Waiting,
+)
+from epaxos.protocols.leader.messages import Forward, ReadIndex, ReadIndexOK, TimeoutNow
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK, RequestVote, Vote
+from epaxos.protocols.registry import all_messages
 
 GOLDEN = Path(__file__).resolve().parent.parent / "golden" / "wire-1.txt"
 SECRET = bytes(range(16))
@@ -143,7 +131,7 @@ def golden() -> dict[str, bytes]:
 
 
 def test_every_message_has_its_bytes(golden: dict[str, bytes]) -> None:
-    assert {type(message) for message in MESSAGES} == set(TABLE.values())
+    assert {type(message) for message in MESSAGES} == set(all_messages().values())
     assert list(golden) == list(current())
 
 

@@ -19,25 +19,21 @@ from epaxos.messages import (
     MAX_PART_BYTES,
     MAX_RANGES,
     MAX_U64,
-    TABLE,
-    Commit,
     Invalidator,
     Kind,
     Message,
-    Nack,
-    PreAccept,
-    Recover,
     SlotRange,
-    ValidateOK,
     decode,
     encode,
     kinds,
 )
 from epaxos.net.frames import encode_frame
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import Commit, Nack, PreAccept, Recover, ValidateOK
+from epaxos.protocols.registry import all_messages
 
 N = 5
-CLASSES = sorted(TABLE.values(), key=lambda cls: cls.code)
+CLASSES = sorted(all_messages().values(), key=lambda cls: cls.code)
 
 slots = st.integers(1, MAX_SLOT)
 lanes = st.integers(0, N - 1)
@@ -281,11 +277,11 @@ def test_hostile_headers_are_protocol_errors(header: bytes) -> None:
 
 
 def test_an_unknown_code_is_an_error_and_an_unknown_hint_is_not() -> None:
-    unknown = min(set(range(FIRST_HINT)) - set(TABLE) - {0})
+    unknown = min(set(range(FIRST_HINT)) - set(all_messages()) - {0})
     for code in (unknown, FIRST_HINT - 1, -1, 0):
         with pytest.raises(ProtocolError, match=f"unknown message code {code}"):
             decode(cbor.dumps([code]), b"", N)
-    assert decode(cbor.dumps([max(TABLE) + 1, "whatever", {}]), b"more", N) is None
+    assert decode(cbor.dumps([max(all_messages()) + 1, "whatever", {}]), b"more", N) is None
 
 
 def test_the_payload_must_be_what_the_message_may_carry() -> None:

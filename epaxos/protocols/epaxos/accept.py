@@ -9,7 +9,7 @@ from typing import Final
 
 from epaxos.command import NOP
 from epaxos.ids import InstanceId, Lane, ReplicaId, Vector, ballot_owner, join
-from epaxos.messages import Commit, Nack, PreAccept, PreAcceptOK, Recover, RecoverOK
+from epaxos.protocols.epaxos.messages import Commit, Nack, PreAccept, PreAcceptOK, Recover, RecoverOK
 from epaxos.protocols.epaxos.state import Instance, Phase, State
 
 RECOVER_MAX: Final = 1024

@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from epaxos.ids import InstanceId, Lane, ReplicaId
+from epaxos.ids import EPOCH, InstanceId, Lane, ReplicaId
 from epaxos.messages import SlotRange
-from epaxos.protocols.epaxos.state import EPOCH, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 
 CATCH_UP: Final = "catch up"

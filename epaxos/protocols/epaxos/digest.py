@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import hashlib
 
-from epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.lead import Lead
+from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.recover import Recoverer
 from epaxos.protocols.epaxos.state import Instance, Leading, Phase, Recovery, Stage, State
 

@@ -20,9 +20,9 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import Batch
-from epaxos.ids import Frontier, InstanceId, Vector, join
-from epaxos.messages import CommitQuery, HighestSlots, HighestSlotsOK, Recover
-from epaxos.protocols.epaxos.state import EPOCH, Instance, Phase, State, record_key
+from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
+from epaxos.protocols.epaxos.messages import CommitQuery, HighestSlots, HighestSlotsOK, Recover
+from epaxos.protocols.epaxos.state import Instance, Phase, State, record_key
 from epaxos.protocols.interface import Save
 from epaxos.storage.damage import newer
 

@@ -15,9 +15,9 @@ from __future__ import annotations
 from functools import reduce
 from typing import Final
 
-from epaxos.ids import BatchNumber, ReplicaId, Vector, join
-from epaxos.messages import HighestSlots, HighestSlotsOK
-from epaxos.protocols.epaxos.state import EPOCH, State
+from epaxos.ids import EPOCH, BatchNumber, ReplicaId, Vector, join
+from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING, Serve
 
 OPEN_MAX: Final = 16

@@ -12,10 +12,10 @@ from typing import Final
 
 from epaxos.command import Batch
 from epaxos.errors import Rejected
-from epaxos.ids import BatchNumber, InstanceId, ReplicaId, join
-from epaxos.messages import PreAccept, PreAcceptOK
+from epaxos.ids import EPOCH, BatchNumber, InstanceId, ReplicaId, join
 from epaxos.protocols.epaxos import vote
-from epaxos.protocols.epaxos.state import EPOCH, Instance, Leading, Own, Phase, State
+from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK
+from epaxos.protocols.epaxos.state import Instance, Leading, Own, Phase, State
 from epaxos.protocols.interface import Credit, SetTimer, Settle
 
 HOLD_US: Final = 10_000_000

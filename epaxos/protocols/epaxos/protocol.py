@@ -6,15 +6,21 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from epaxos.command import Batch, Payload
-from epaxos.ids import Frontier, InstanceId, ReplicaId
-from epaxos.messages import (
+from epaxos.ids import EPOCH, Frontier, InstanceId, ReplicaId
+from epaxos.messages import Message
+from epaxos.protocols.epaxos import accept, vote
+from epaxos.protocols.epaxos.catchup import CATCH_UP
+from epaxos.protocols.epaxos.digest import digest
+from epaxos.protocols.epaxos.forget import Forgetting, without_deleted
+from epaxos.protocols.epaxos.freshness import Freshness
+from epaxos.protocols.epaxos.lead import Lead
+from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
     Commit,
     CommitQuery,
     HighestSlots,
     HighestSlotsOK,
-    Message,
     Nack,
     PreAccept,
     PreAcceptOK,
@@ -24,15 +30,9 @@ from epaxos.messages import (
     ValidateOK,
     Waiting,
 )
-from epaxos.protocols.epaxos import accept, vote
-from epaxos.protocols.epaxos.catchup import CATCH_UP
-from epaxos.protocols.epaxos.digest import digest
-from epaxos.protocols.epaxos.forget import Forgetting, without_deleted
-from epaxos.protocols.epaxos.freshness import Freshness
-from epaxos.protocols.epaxos.lead import Lead
 from epaxos.protocols.epaxos.query import Query
 from epaxos.protocols.epaxos.recover import Recoverer, on_waiting
-from epaxos.protocols.epaxos.state import EPOCH, Instance, Own, Phase, State
+from epaxos.protocols.epaxos.state import Instance, Own, Phase, State
 from epaxos.protocols.epaxos.trigger import TURN, Trigger
 from epaxos.protocols.epaxos.validate import on_validate
 from epaxos.protocols.interface import (

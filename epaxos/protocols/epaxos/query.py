@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from epaxos.ids import MAX_SLOT, InstanceId, Lane, ReplicaId
-from epaxos.messages import MAX_RANGES, CommitQuery, SlotRange
+from epaxos.ids import EPOCH, MAX_SLOT, InstanceId, Lane, ReplicaId
+from epaxos.messages import MAX_RANGES, SlotRange
 from epaxos.protocols.epaxos.catchup import ANSWER_BYTES_MAX, STEP_IDS, CatchUp, ranges
-from epaxos.protocols.epaxos.state import EPOCH, RESEND_DOUBLINGS_MAX, Instance, State
+from epaxos.protocols.epaxos.messages import CommitQuery
+from epaxos.protocols.epaxos.state import RESEND_DOUBLINGS_MAX, Instance, State
 from epaxos.protocols.interface import NOTHING
 
 ANSWERS_MAX: Final = STEP_IDS

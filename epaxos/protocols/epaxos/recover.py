@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.command import NOP, Payload
-from epaxos.ids import Ballot, InstanceId, Lane, ReplicaId, Vector, next_ballot
-from epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, Waiting
+from epaxos.ids import EPOCH, Ballot, InstanceId, Lane, ReplicaId, Vector, next_ballot
 from epaxos.protocols.epaxos import verdict, vote
 from epaxos.protocols.epaxos.accept import RECOVER_MAX, evidence
-from epaxos.protocols.epaxos.state import EPOCH, Instance, Own, Phase, Recovery, Stage, State
+from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, Waiting
+from epaxos.protocols.epaxos.state import Instance, Own, Phase, Recovery, Stage, State
 from epaxos.protocols.epaxos.validate import validate
 from epaxos.protocols.interface import SetTimer
 

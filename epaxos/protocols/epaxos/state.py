@@ -19,9 +19,10 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
-from epaxos.ids import MAX_SLOT, Ballot, Frontier, InstanceId, ReplicaId, Vector, Watermarks, zero
-from epaxos.messages import Commit, Message, RecoverOK, ValidateOK
+from epaxos.ids import EPOCH, MAX_SLOT, Ballot, Frontier, InstanceId, ReplicaId, Vector, Watermarks, zero
+from epaxos.messages import Message
 from epaxos.protocols.epaxos.deps import ConflictIndex
+from epaxos.protocols.epaxos.messages import Commit, RecoverOK, ValidateOK
 from epaxos.protocols.epaxos.peers import Peers
 from epaxos.protocols.interface import (
     NEWEST,
@@ -39,9 +40,6 @@ from epaxos.protocols.interface import (
 )
 from epaxos.quorums import quorums
 from epaxos.storage.damage import damaged, newer
-
-EPOCH: Final = 0
-"""The only epoch until membership can change."""
 
 RESEND_DOUBLINGS_MAX: Final = 3
 """The most doublings of the time between two copies of a message: at most eight round trips."""

@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from epaxos.ids import Ballot, InstanceId
+from epaxos.ids import EPOCH, Ballot, InstanceId
 from epaxos.protocols.epaxos.recover import Recoverer
-from epaxos.protocols.epaxos.state import EPOCH, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 
 TURN: Final = "turn"

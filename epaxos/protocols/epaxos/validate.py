@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from epaxos.command import HEADER, Batch
-from epaxos.ids import InstanceId, ReplicaId, Vector, ballot_owner, covers, join
-from epaxos.messages import MAX_INVALID, Invalidator, Nack, Validate, ValidateOK
+from epaxos.ids import EPOCH, InstanceId, ReplicaId, Vector, ballot_owner, covers, join
+from epaxos.messages import MAX_INVALID, Invalidator
 from epaxos.packing import conflicting
-from epaxos.protocols.epaxos.state import EPOCH, Instance, Phase, State
+from epaxos.protocols.epaxos.messages import Nack, Validate, ValidateOK
+from epaxos.protocols.epaxos.state import Instance, Phase, State
 
 
 def on_validate(state: State, peer: ReplicaId, message: Validate) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import InstanceId, ReplicaId, Vector, covers
-from epaxos.messages import RecoverOK
+from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.state import Phase, Recovery, State
 
 Verdict = tuple[Payload, Vector]

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from epaxos.command import Batch
 from epaxos.ids import InstanceId
-from epaxos.messages import CommitQuery, Message, Recover
-from epaxos.protocols.epaxos.forget import KEY
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import CommitQuery, Recover
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.epaxos.state import Instance, Phase, Recovery, Stage, decode_record, record_id
 from epaxos.protocols.interface import LogView, Protocol
@@ -71,7 +71,6 @@ class EPaxosView:
     """`epaxos.protocols.view.View` for EPaxos."""
 
     lanes: Final = True
-    kinds: Final[Mapping[bytes, str]] = {b"i": "instances", b"c": "batches", KEY: "what was forgotten"}
     actions: Final[Mapping[str, Action]] = {"recover": Action(begin=_recover, hurry=_out_of_patience)}
 
     def rows(self, protocol: Protocol, words: Words) -> list[Row]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import Ballot, ReplicaId, Vector, ballot_owner
-from epaxos.messages import Accept, AcceptOK, Nack
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK, Nack
 from epaxos.protocols.epaxos.state import Instance, Own, Phase, State
 
 

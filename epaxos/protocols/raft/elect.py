@@ -11,8 +11,9 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendEntries, RequestVote, TimeoutNow, Vote
 from epaxos.protocols.interface import SetTimer
+from epaxos.protocols.leader.messages import TimeoutNow
+from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
 from epaxos.protocols.raft.state import Role, State
 
 ELECTION: Final = "election"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.log import Entry
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.state import State
 
 

@@ -17,9 +17,9 @@ from typing import Final
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import BatchNumber, ReplicaId
-from epaxos.messages import AppendEntries, AppendOK
 from epaxos.protocols.interface import NOTHING, SetTimer
 from epaxos.protocols.raft.log import Entry
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.state import Role, State
 
 SPREAD: Final = "spread"

@@ -6,18 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from epaxos.command import Payload
-from epaxos.ids import Frontier, InstanceId, ReplicaId
-from epaxos.messages import (
-    AppendEntries,
-    AppendOK,
-    Forward,
-    Message,
-    ReadIndex,
-    ReadIndexOK,
-    RequestVote,
-    TimeoutNow,
-    Vote,
-)
+from epaxos.ids import EPOCH, Frontier, InstanceId, ReplicaId
+from epaxos.messages import Message
 from epaxos.protocols.interface import (
     Blocked,
     Checkpoint,
@@ -44,12 +34,14 @@ from epaxos.protocols.interface import (
     Start,
     Wake,
 )
+from epaxos.protocols.leader.messages import Forward, ReadIndex, ReadIndexOK, TimeoutNow
 from epaxos.protocols.raft import follow
 from epaxos.protocols.raft.base import Base, decode_base, encode_base
 from epaxos.protocols.raft.elect import ELECTION, Elect
 from epaxos.protocols.raft.lead import SPREAD, Lead
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK, RequestVote, Vote
 from epaxos.protocols.raft.reads import Reads
-from epaxos.protocols.raft.state import EPOCH, Role, State
+from epaxos.protocols.raft.state import Role, State
 from epaxos.protocols.raft.submit import Submit
 from epaxos.protocols.raft.transfer import Transfer
 from epaxos.storage.damage import damaged

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, ReplicaId
-from epaxos.messages import ReadIndex, ReadIndexOK
 from epaxos.protocols.interface import NOTHING, ClearTimer, Serve, SetTimer, Settle
+from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
 from epaxos.protocols.raft.lead import Lead
 from epaxos.protocols.raft.state import Role, State
 

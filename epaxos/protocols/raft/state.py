@@ -17,7 +17,7 @@ import struct
 from typing import Final
 
 from epaxos.command import NOP, Batch, Payload
-from epaxos.ids import InstanceId, ReplicaId
+from epaxos.ids import EPOCH, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import (
     NEWEST,
@@ -37,9 +37,6 @@ from epaxos.protocols.raft.log import Entry, Log, encode_entry, entry_key
 from epaxos.protocols.raft.once import Once
 from epaxos.quorums import quorums
 from epaxos.storage.damage import newer
-
-EPOCH: Final = 0
-"""The only epoch until membership can change."""
 
 TERM_KEY: Final = b"t"
 TERM_RECORD: Final = struct.Struct("<BQh")

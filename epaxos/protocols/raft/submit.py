@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from epaxos.command import Batch
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId
-from epaxos.messages import Forward
 from epaxos.protocols.interface import NOTHING, ClearTimer, Credit, SetTimer, Settle
+from epaxos.protocols.leader.messages import Forward
 from epaxos.protocols.raft.lead import Lead
 from epaxos.protocols.raft.state import Role, State
 

@@ -6,8 +6,8 @@ from collections import deque
 from typing import Final
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import TimeoutNow
 from epaxos.protocols.interface import NOTHING
+from epaxos.protocols.leader.messages import TimeoutNow
 from epaxos.protocols.raft.lead import Lead
 from epaxos.protocols.raft.state import State
 

@@ -31,7 +31,6 @@ class RaftView:
     """`epaxos.protocols.view.View` for Raft."""
 
     lanes: Final = False
-    kinds: Final[Mapping[bytes, str]] = {b"f": "begin of the log", b"l": "entries", b"t": "term and vote"}
     actions: Final[Mapping[str, Action]] = {}
     """None: a scenario begins an election with the timer of that name."""
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendEntries, AppendOK, Message
+from epaxos.messages import Message
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendEntries, Message, RequestVote, Vote
+from epaxos.messages import Message
+from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant

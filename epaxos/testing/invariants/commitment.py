@@ -6,8 +6,9 @@ from collections import defaultdict
 
 from epaxos.command import Payload
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.messages import AppendEntries, Message
+from epaxos.messages import Message
 from epaxos.protocols.interface import Order
+from epaxos.protocols.raft.messages import AppendEntries
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendEntries, Message
+from epaxos.messages import Message
+from epaxos.protocols.raft.messages import AppendEntries
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendOK, Message
+from epaxos.messages import Message
 from epaxos.protocols.raft.base import load_base
 from epaxos.protocols.raft.log import entry_key
+from epaxos.protocols.raft.messages import AppendOK
 from epaxos.testing.checkers.record import Life
 from epaxos.testing.invariants.base import Invariant
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import Message, RequestVote, Vote
+from epaxos.messages import Message
+from epaxos.protocols.raft.messages import RequestVote, Vote
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from epaxos.command import Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId
-from epaxos.messages import Message, ReadIndex, ReadIndexOK
+from epaxos.messages import Message
 from epaxos.protocols.interface import Order
+from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
 from epaxos.testing.checkers.record import Call, Life, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from epaxos.command import Payload
 from epaxos.ids import ReplicaId
-from epaxos.messages import AppendEntries, Message
+from epaxos.messages import Message
+from epaxos.protocols.raft.messages import AppendEntries
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

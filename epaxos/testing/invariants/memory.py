@@ -7,7 +7,8 @@ from operator import gt
 
 from epaxos.command import Batch
 from epaxos.ids import MAX_SLOT, InstanceId, ReplicaId, Vector
-from epaxos.messages import Message, PreAccept, PreAcceptOK, RecoverOK, Validate, ValidateOK
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, RecoverOK, Validate, ValidateOK
 from epaxos.protocols.epaxos.state import record_key
 from epaxos.protocols.interface import LogView
 from epaxos.quorums import MAX_REPLICAS

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.ids import Ballot, InstanceId, ReplicaId
-from epaxos.messages import AcceptOK, Message, RecoverOK
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import AcceptOK, RecoverOK
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

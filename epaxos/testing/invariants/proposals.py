@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from epaxos.command import Payload
 from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector
-from epaxos.messages import Accept, AcceptOK, Message
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId, Vector
-from epaxos.messages import Message, PreAccept, RecoverOK, Validate
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import PreAccept, RecoverOK, Validate
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -5,23 +5,22 @@ from __future__ import annotations
 from typing import Any
 
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.messages import (
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
-    AppendOK,
-    Message,
     PreAccept,
     PreAcceptOK,
     Recover,
     RecoverOK,
     Validate,
     ValidateOK,
-    Vote,
 )
 from epaxos.protocols.epaxos.state import Instance, Phase
 from epaxos.protocols.interface import LogView
 from epaxos.protocols.raft.base import load_base
 from epaxos.protocols.raft.log import entry_key
+from epaxos.protocols.raft.messages import AppendOK, Vote
 from epaxos.protocols.raft.state import load_term
 from epaxos.testing.checkers.record import Life
 from epaxos.testing.invariants.base import Invariant

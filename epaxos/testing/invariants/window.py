@@ -6,7 +6,8 @@ from collections import defaultdict
 
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, InstanceId, ReplicaId
-from epaxos.messages import Message, PreAccept
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 

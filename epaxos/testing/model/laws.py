@@ -13,7 +13,7 @@ from typing import Any, Final
 from epaxos.command import NOP, Batch, Payload
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import Ballot, InstanceId, Vector, covers
-from epaxos.messages import (
+from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
     PreAccept,

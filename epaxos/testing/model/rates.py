@@ -11,13 +11,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from epaxos.messages import (
+from epaxos.messages import Kept, Message, Part
+from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
     Commit,
-    Kept,
-    Message,
-    Part,
     PreAccept,
     PreAcceptOK,
     Recover,

@@ -12,9 +12,10 @@ from typing import Final, NamedTuple
 
 from epaxos.command import Batch, Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId, Vector
-from epaxos.messages import Commit, CommitQuery, Message, SlotRange, Waiting
+from epaxos.messages import Message, SlotRange
 from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.deps import PyConflictIndex
+from epaxos.protocols.epaxos.messages import Commit, CommitQuery, Waiting
 from epaxos.protocols.epaxos.protocol import TICK, EPaxos
 from epaxos.protocols.interface import (
     NEWEST,

@@ -12,8 +12,8 @@ from epaxos.errors import EpaxosError, ProtocolError
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
-from epaxos.messages import TABLE
 from epaxos.packing import check_run
+from epaxos.protocols.registry import all_messages
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import Flight
 from epaxos.testing.scenarios.names import ID, LETTERS, NAME
@@ -22,7 +22,7 @@ from epaxos.testing.scenarios.narrator import Narrator
 _UNITS_US: Final = {"us": 1, "ms": 1_000, "s": 1_000_000}
 _DURATION: Final = re.compile(r"([1-9][0-9]*)(us|ms|s)")
 _LINK: Final = re.compile(r"([A-Z,]+|\*)->([A-Z,]+|\*)")
-_MESSAGES: Final = {cls.__name__: cls for cls in TABLE.values()}
+_MESSAGES: Final = {cls.__name__: cls for cls in all_messages().values()}
 _DAY_US: Final = 86_400_000_000
 
 

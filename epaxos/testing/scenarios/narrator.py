@@ -14,7 +14,7 @@ from epaxos.errors import EpaxosError
 from epaxos.execution.interface import Group
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.packing import decode_run
-from epaxos.protocols.registry import VIEWS
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.protocols.view import Row
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import FOREVER_US, ByHand, Flight, Site, Waiter
@@ -114,7 +114,7 @@ class Narrator:
     def __init__(self, n: int, *, protocol: str = "epaxos", **settings: Any) -> None:
         """`settings` are those of `ByHand`. Raises ConfigError for a protocol that is not in the registry."""
         self.cluster = Mortal(n, protocol=protocol, **settings)
-        self.view = VIEWS[protocol]
+        self.view = PROTOCOLS[protocol].view()
         self.words = Namer(lanes=self.view.lanes)
         self.submissions: dict[str, Submission] = {}
         self.sessions: dict[str, tuple[SessionId, bool]] = {}

@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import fields
 from typing import Final
 
-from epaxos.messages import BOOL, TABLE, Message
+from epaxos.messages import BOOL, Message
+from epaxos.protocols.registry import all_messages
 from epaxos.testing.sim.forks import Forks, chance, log_between
 
 STRIKES_MAX: Final = 2
@@ -14,7 +15,8 @@ STRIKES_MAX: Final = 2
 
 
 _FLAGS: Final = {
-    kind: tuple(field.name for field in fields(kind) if field.metadata["kind"] is BOOL) for kind in TABLE.values()
+    kind: tuple(field.name for field in fields(kind) if field.metadata["kind"] is BOOL)
+    for kind in all_messages().values()
 }
 
 

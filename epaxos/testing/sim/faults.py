@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from epaxos.engine.submission import Limits
 from epaxos.ids import ReplicaId
-from epaxos.messages import TABLE
+from epaxos.protocols.registry import all_messages
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 
 LOSS: Final = "loss"
@@ -256,7 +256,7 @@ def _lates(forks: Forks, n: int, base: int) -> dict[tuple[str, ReplicaId, Replic
     """Draw late messages. One ballot may then be over before an older one has arrived, again and again."""
     rng = forks[f"faults.{LATE}"]
     share = pick(rng, (0.05, 0.15, 0.3))
-    ways = [(kind.__name__, a, b) for kind in TABLE.values() for a in range(n) for b in range(n) if a != b]
+    ways = [(kind.__name__, a, b) for kind in all_messages().values() for a in range(n) for b in range(n) if a != b]
     return {way: log_between(rng, base, 30 * base) for way in ways if chance(rng, share)}
 
 
@@ -274,7 +274,7 @@ def _interrupts(forks: Forks) -> dict[str, tuple[int, ...]]:
     """Draw interrupts. Each type of message is equally likely, however rare it is, and so is each order of
     magnitude."""
     interrupts = {}
-    for kind in TABLE.values():
+    for kind in all_messages().values():
         rng = forks[f"faults.interrupt.{kind.__name__}"]
         if chance(rng, 0.3):
             numbers = {log_between(rng, 1, 100) for _ in range(between(rng, 1, 3))}

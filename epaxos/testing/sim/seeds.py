@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from epaxos._version import VERSION
 from epaxos.command import NOP
-from epaxos.protocols.registry import PROTOCOLS, VIEWS, Factory
+from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.protocols.view import Cell
 from epaxos.testing.checkers.record import Outcome, Violation, as_violation
 from epaxos.testing.sim import faults
@@ -105,7 +105,9 @@ def run_seed(
     without = tuple(without)
     begun = time.process_time()
     trace = Trace(sink)
-    build, view = (PROTOCOLS[protocol], VIEWS[protocol]) if isinstance(protocol, str) else (protocol, None)
+    build, view = (
+        (PROTOCOLS[protocol].build, PROTOCOLS[protocol].view()) if isinstance(protocol, str) else (protocol, None)
+    )
     world = World(seed, build, n=n, play=play, without=frozenset(without), trace=trace, view=view, tape=tape)
     if commands is not None:
         world.clients.limit(commands)
@@ -169,14 +171,10 @@ class Setting(NamedTuple):
     n: int
 
 
-MIX: Final = (
-    *8 * (Setting("epaxos", 5),),
-    *21 * (Setting("epaxos", 3),),
-    Setting("epaxos", 7),
-    *6 * (Setting("raft", 5),),
-    *4 * (Setting("raft", 3),),
+MIX: Final = tuple(
+    Setting(name, n) for name, spec in PROTOCOLS.items() for n, share in spec.seeds.items() for _ in range(share)
 )
-"""What forty seeds in a row run, unless a caller decides otherwise. Most mutants die in as few seeds of three replicas
+"""What seeds in a row run, unless a caller decides otherwise. Most mutants die in as few seeds of three replicas
 as of five, and those cost half."""
 
 

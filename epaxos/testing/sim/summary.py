@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from epaxos.protocols.registry import VIEWS
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.protocols.view import Cell
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.seeds import SeedResult
@@ -62,14 +62,14 @@ class Summary:
         self.cpu_s += result.cpu_s
         self.settings[f"{result.protocol} n={result.n}"] += 1
         self.struck.update(result.struck)
-        if result.protocol in VIEWS:
+        if result.protocol in PROTOCOLS:
             self.cells.setdefault(result.protocol, Counter()).update(result.cells)
         self.violations += [(result.seed, what) for what in result.violations]
 
     def never_visited(self) -> dict[str, list[str]]:
         """Return, by protocol, the cells that a hostile run can reach and none of these runs did."""
         return {
-            protocol: sorted(map(str, VIEWS[protocol].cells - visited.keys()))
+            protocol: sorted(map(str, PROTOCOLS[protocol].view().cells - visited.keys()))
             for protocol, visited in sorted(self.cells.items())
         }
 
@@ -111,7 +111,7 @@ class Summary:
         return "\n".join(lines)
 
     def _covered(self, protocol: str) -> str:
-        known, never = VIEWS[protocol].cells, self.never_visited()[protocol]
+        known, never = PROTOCOLS[protocol].view().cells, self.never_visited()[protocol]
         text = f"{protocol}: {len(known) - len(never)} of {len(known)} (phase, message) visited"
         return text + (f"; never: {', '.join(never)}" if never else "")
 

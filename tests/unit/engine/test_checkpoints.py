@@ -14,8 +14,9 @@ from epaxos.errors import LogTruncated, MachineError, StorageError
 from epaxos.execution.interface import Executor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks
-from epaxos.messages import Part, PreAccept
+from epaxos.messages import Part
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Install, Now, Receive, Save
 from epaxos.sessions.stamps import Ended, SessionId, end_run
 from epaxos.storage.interface import WriteGroup

@@ -14,7 +14,7 @@ from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.execution.total import TotalExecutor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Database
-from epaxos.messages import Message, TimeoutNow
+from epaxos.messages import Message
 from epaxos.packing import barrier_run, decode_run, encode_run
 from epaxos.protocols.interface import (
     NOTHING,
@@ -42,6 +42,7 @@ from epaxos.protocols.interface import (
     Start,
     Wake,
 )
+from epaxos.protocols.leader.messages import TimeoutNow
 from epaxos.storage.interface import Room
 from epaxos.storage.memory import MemoryDisk
 

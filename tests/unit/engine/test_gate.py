@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from epaxos.engine.gate import Gate, Timers
 from epaxos.ids import InstanceId
-from epaxos.messages import TimeoutNow
 from epaxos.protocols.interface import NEVER, NOTHING, Save, Send
+from epaxos.protocols.leader.messages import TimeoutNow
 
 
 def save(mark: int, *, key: bytes = b"k", urgent: bool = True) -> Save:

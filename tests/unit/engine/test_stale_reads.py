@@ -7,8 +7,9 @@ import pytest
 from epaxos.engine.freshness import LATELY_US, OPEN_MAX
 from epaxos.engine.submission import Clock, StaleRead, Version
 from epaxos.ids import Vector
-from epaxos.messages import HighestSlots, HighestSlotsOK, Message
+from epaxos.messages import Message
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
 from epaxos.protocols.interface import Now
 from epaxos.testing.byhand import FOREVER_US, RETRY_US, SECRET, ByHand, Waiter, get, set_
 from tests.unit.kv.test_kv import command

@@ -10,9 +10,10 @@ from hypothesis import given, strategies as st
 from epaxos.command import Batch, Entry
 from epaxos.errors import ProtocolError
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.messages import Invalidator, Message, Nack, PreAccept, ValidateOK, decode, encode
+from epaxos.messages import Invalidator, Message, decode, encode
 from epaxos.net.frames import PING, PONG, PREFIX, Control, Frame, FrameReader, control, encode_control, encode_frame
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import Nack, PreAccept, ValidateOK
 
 ID = InstanceId(0, 9, 2)
 BATCH = Batch.of(BatchNumber(2, 1, 1), encode_run(bytes(16), [(Entry(1, 0, b"key", b"value" * 20),)]))

@@ -15,7 +15,7 @@ from epaxos.command import NOP, Batch, Payload
 from epaxos.engine.gate import Gate, Timers
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, Frontier, ReplicaId
-from epaxos.messages import Forward, Message
+from epaxos.messages import Message
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import (
     Checkpoint,
@@ -41,6 +41,7 @@ from epaxos.protocols.interface import (
     Start,
     Wake,
 )
+from epaxos.protocols.leader.messages import Forward
 from epaxos.protocols.raft.base import BASE_KEY
 from epaxos.protocols.raft.protocol import Raft
 from epaxos.protocols.raft.state import ERASED_MAX, index_id

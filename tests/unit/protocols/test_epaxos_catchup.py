@@ -8,9 +8,10 @@ import pytest
 
 from epaxos.errors import Rejected
 from epaxos.ids import MAX_SLOT, InstanceId, Lane, ReplicaId
-from epaxos.messages import Commit, CommitQuery, PreAccept, PreAcceptOK, SlotRange
+from epaxos.messages import SlotRange
 from epaxos.protocols.epaxos.catchup import ANSWER_BYTES_MAX, FLOWING_US, STEP_IDS, STEP_US, UNDER_WAY_MIN, Ask, CatchUp
 from epaxos.protocols.epaxos.lead import HOLD_US
+from epaxos.protocols.epaxos.messages import Commit, CommitQuery, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.epaxos.query import ANSWER_AGAIN_US, SWEEPS_TO_OPEN_END
 from epaxos.protocols.interface import Now, PeerDown, PeerUp, Receive

@@ -8,23 +8,22 @@ import pytest
 
 from epaxos.command import NOP
 from epaxos.ids import InstanceId
-from epaxos.messages import (
+from epaxos.messages import Invalidator, SlotRange
+from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
     Commit,
     CommitQuery,
-    Invalidator,
     Nack,
     PreAccept,
     PreAcceptOK,
     Recover,
-    SlotRange,
-    TimeoutNow,
     Validate,
     ValidateOK,
 )
 from epaxos.protocols.epaxos.state import Phase
 from epaxos.protocols.interface import Receive
+from epaxos.protocols.leader.messages import TimeoutNow
 from epaxos.testing.byhand import ByHand, append, get, mset, set_
 
 A1 = InstanceId(0, 1, 0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.command import NOP
 from epaxos.ids import InstanceId
-from epaxos.messages import PreAccept, PreAcceptOK, Recover
+from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, Recover
 from epaxos.protocols.interface import PeerDown, PeerUp
 from epaxos.testing.byhand import RETRY_US, ByHand, set_
 

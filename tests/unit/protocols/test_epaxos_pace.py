@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from epaxos.ids import InstanceId
-from epaxos.messages import CommitQuery, Nack, PreAccept, Recover, RecoverOK
+from epaxos.protocols.epaxos.messages import CommitQuery, Nack, PreAccept, Recover, RecoverOK
 from epaxos.protocols.epaxos.peers import RTT_SAMPLES
 from epaxos.protocols.epaxos.query import SWEEPS_TO_OPEN_END
 from epaxos.protocols.epaxos.state import RESEND_DOUBLINGS_MAX

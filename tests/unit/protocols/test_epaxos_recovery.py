@@ -7,7 +7,9 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.errors import Rejected, StorageError
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.messages import (
+from epaxos.messages import SlotRange
+from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
     Commit,
@@ -17,9 +19,7 @@ from epaxos.messages import (
     PreAcceptOK,
     Recover,
     RecoverOK,
-    SlotRange,
 )
-from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.query import ANSWERS_MAX
 from epaxos.protocols.interface import PeerUp, Receive
 from epaxos.testing.byhand import RETRY_US, SECRET, ByHand, append, set_

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from epaxos.command import NOP, Batch
 from epaxos.ids import InstanceId
-from epaxos.messages import (
+from epaxos.messages import Invalidator
+from epaxos.protocols.epaxos.messages import (
     Commit,
-    Invalidator,
     PreAccept,
     PreAcceptOK,
     Recover,

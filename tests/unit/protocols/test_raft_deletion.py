@@ -11,10 +11,10 @@ import pytest
 
 from epaxos import cbor
 from epaxos.errors import StorageError
-from epaxos.messages import AppendEntries, AppendOK
 from epaxos.protocols.interface import Delete, Event, Forget, Now
 from epaxos.protocols.raft.base import BASE_KEY, Base, encode_base
 from epaxos.protocols.raft.log import entry_key
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import TICK
 from epaxos.protocols.raft.state import ERASED_FOR_EACH, index_id
 from epaxos.storage.interface import WriteGroup

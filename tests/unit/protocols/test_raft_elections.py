@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.messages import AppendEntries, AppendOK, RequestVote, TimeoutNow, Vote
 from epaxos.protocols.interface import PeerDown
+from epaxos.protocols.leader.messages import TimeoutNow
 from epaxos.protocols.raft.elect import ELECTION
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK, RequestVote, Vote
 from epaxos.protocols.raft.protocol import TICK
 from epaxos.protocols.raft.state import Role
 from epaxos.testing.byhand import ByHand, get, set_

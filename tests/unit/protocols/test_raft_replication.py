@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.messages import AppendEntries, AppendOK, Forward
+from epaxos.protocols.leader.messages import Forward
 from epaxos.protocols.raft import lead as lead_module
 from epaxos.protocols.raft.elect import ELECTION
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import TICK
 from epaxos.protocols.raft.state import Role
 from epaxos.testing.byhand import append, set_

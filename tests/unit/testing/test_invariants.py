@@ -10,8 +10,9 @@ from epaxos.command import NOP, READ, Batch, Command, Entry, Payload
 from epaxos.ids import BatchNumber, Frontier, InstanceId, ReplicaId
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
-from epaxos.messages import Accept, AcceptOK, Message, PreAccept, RecoverOK
+from epaxos.messages import Message
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, RecoverOK
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Record, Violation

@@ -11,21 +11,12 @@ import pytest
 from epaxos.command import NOP, READ, Batch, Entry, Payload
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector
 from epaxos.kv.keyspace.codes import Op
-from epaxos.messages import (
-    Accept,
-    AcceptOK,
-    AppendEntries,
-    AppendOK,
-    Message,
-    PreAccept,
-    PreAcceptOK,
-    Recover,
-    ValidateOK,
-    Vote,
-)
+from epaxos.messages import Message
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, PreAcceptOK, Recover, ValidateOK
 from epaxos.protocols.epaxos.state import Instance, Phase, encode_record, record_key
 from epaxos.protocols.raft.log import Entry as LogEntry, encode_entry, entry_key
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK, Vote
 from epaxos.protocols.raft.state import RECORD_VERSION, TERM_KEY, TERM_RECORD
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk

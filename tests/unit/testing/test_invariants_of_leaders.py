@@ -8,7 +8,9 @@ import pytest
 
 from epaxos.command import NOP, Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId
-from epaxos.messages import AppendEntries, Message, ReadIndex, ReadIndexOK, RequestVote, Vote
+from epaxos.messages import Message
+from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
+from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Form, Life, Part, Record, Violation
 from epaxos.testing.invariants import Watch

@@ -9,8 +9,8 @@ import pytest
 from epaxos.cli import run
 from epaxos.command import NOP, Batch
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.messages import Commit, PreAccept, PreAcceptOK
 from epaxos.packing import encode_run
+from epaxos.protocols.epaxos.messages import Commit, PreAccept, PreAcceptOK
 from epaxos.protocols.interface import Receive
 from epaxos.testing import events
 from epaxos.testing.byhand import SECRET, append, set_

@@ -1,0 +1,197 @@
+"""The messages of EPaxos.
+
+Fields for later commit modes have their neutral values (`kind` 0, `oq` empty, `process_at` and `sent_at` 0,
+`class_terms` empty, `late_by` 0), so a new mode does not change the format.
+"""
+
+from __future__ import annotations
+
+from epaxos.command import Batch, Payload
+from epaxos.errors import ProtocolError
+from epaxos.ids import Ballot, InstanceId, Lane, Vector
+from epaxos.messages import (
+    BALLOT,
+    BOOL,
+    COUNT,
+    EPOCH,
+    ID,
+    INVALID,
+    KIND,
+    LANE,
+    LATE_US,
+    NUMBER,
+    PAYLOAD,
+    PHASE,
+    QUORUM,
+    RANGES,
+    SLOT,
+    TERMS,
+    TIME_US,
+    VECTOR,
+    Invalidator,
+    Message,
+    SlotRange,
+    message,
+    wire,
+)
+
+
+@message(1)
+class PreAccept(Message):
+    """Coordinator to all: the command and its initial dependencies."""
+
+    id: InstanceId = wire(ID)
+    payload: Batch = wire(PAYLOAD)
+    init_dep: Vector = wire(VECTOR)
+    kind: int = wire(KIND, default=0)
+    oq: int = wire(QUORUM, default=0)
+    process_at: int = wire(TIME_US, default=0)
+    sent_at: int = wire(TIME_US, default=0)
+    class_terms: tuple[()] = wire(TERMS, default=())
+
+
+@message(2)
+class PreAcceptOK(Message):
+    """Replica to coordinator: the initial dependencies, and those that this replica adds."""
+
+    id: InstanceId = wire(ID)
+    dep: Vector = wire(VECTOR)
+    late_by: int = wire(LATE_US, default=0)
+
+
+@message(3)
+class Accept(Message):
+    """Owner of the ballot (the coordinator at ballot 0) to all: vote for this value."""
+
+    id: InstanceId = wire(ID)
+    ballot: Ballot = wire(BALLOT)
+    payload: Payload = wire(PAYLOAD)
+    dep: Vector = wire(VECTOR)
+
+
+@message(4)
+class AcceptOK(Message):
+    """Replica to all: its durable vote at this ballot, in full, so that every replica can count it."""
+
+    id: InstanceId = wire(ID)
+    ballot: Ballot = wire(BALLOT)
+    nop: bool = wire(BOOL)
+    dep: Vector = wire(VECTOR)
+
+
+@message(5)
+class Commit(Message):
+    """Any replica that knows a decision to any other. `payload` is absent if the receiver holds it."""
+
+    id: InstanceId = wire(ID)
+    payload: Payload | None = wire(PAYLOAD)
+    dep: Vector = wire(VECTOR)
+
+
+@message(6)
+class Recover(Message):
+    """Owner of the ballot to all: join it for these slots, and answer with what is known of them."""
+
+    epoch: int = wire(EPOCH)
+    lane: Lane = wire(LANE)
+    first: int = wire(SLOT)
+    last: int = wire(SLOT)
+    ballot: Ballot = wire(BALLOT)
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.first <= self.last:
+            raise ProtocolError(f"Recover.first: the range {self.first}..{self.last} is empty")
+
+
+@message(7)
+class RecoverOK(Message):
+    """Replica to recoverer: its latest vote and its registration. The payload is that of the vote or the registered
+    one. `nop` marks a vote for NOP. `registered` says whether `init_dep` and the fields behind it count."""
+
+    id: InstanceId = wire(ID)
+    ballot: Ballot = wire(BALLOT)
+    abal: Ballot = wire(BALLOT)
+    phase: int = wire(PHASE)
+    nop: bool = wire(BOOL)
+    payload: Batch | None = wire(PAYLOAD)
+    dep: Vector = wire(VECTOR)
+    registered: bool = wire(BOOL)
+    init_dep: Vector = wire(VECTOR)
+    kind: int = wire(KIND, default=0)
+    oq: int = wire(QUORUM, default=0)
+    process_at: int = wire(TIME_US, default=0)
+    class_terms: tuple[()] = wire(TERMS, default=())
+
+
+@message(8)
+class Validate(Message):
+    """Recoverer to its quorum: can this candidate still be decided? Registers the command (rule R4)."""
+
+    id: InstanceId = wire(ID)
+    ballot: Ballot = wire(BALLOT)
+    payload: Batch = wire(PAYLOAD)
+    init_dep: Vector = wire(VECTOR)
+    dep: Vector = wire(VECTOR)
+    kind: int = wire(KIND, default=0)
+    oq: int = wire(QUORUM, default=0)
+    process_at: int = wire(TIME_US, default=0)
+    class_terms: tuple[()] = wire(TERMS, default=())
+
+
+@message(9)
+class ValidateOK(Message):
+    """Replica to recoverer: the competitors of the candidate that it knows."""
+
+    id: InstanceId = wire(ID)
+    ballot: Ballot = wire(BALLOT)
+    invalid: tuple[Invalidator, ...] = wire(INVALID)
+
+
+@message(10)
+class Waiting(Message):
+    """Recoverer to all, repeated: k replicas other than the coordinator pre-accepted id with dep (rule V4)."""
+
+    id: InstanceId = wire(ID)
+    k: int = wire(COUNT)
+    dep: Vector = wire(VECTOR)
+
+
+@message(11)
+class Nack(Message):
+    """Answer to a request whose ballot is too small: the ballot that this replica has joined."""
+
+    id: InstanceId = wire(ID)
+    ballot: Ballot = wire(BALLOT)
+
+
+@message(12)
+class CommitQuery(Message):
+    """Any replica to any other: send the known decisions of these slots. Answered by Commit or not at all. `fresh`
+    marks the first query on a new link, so earlier answers to its sender may be lost."""
+
+    epoch: int = wire(EPOCH)
+    ranges: tuple[SlotRange, ...] = wire(RANGES)
+    fresh: bool = wire(BOOL, default=False)
+
+
+# codes 13, 14 and 15 are reserved for collection (two) and for the end of epochs
+
+
+@message(16, since=2)
+class HighestSlots(Message):
+    """Any replica to all: which is the highest slot that you know in each lane? A replica that has executed all that a
+    quorum names is as fresh as this question."""
+
+    epoch: int = wire(EPOCH)
+    incarnation: int = wire(NUMBER)
+    number: int = wire(NUMBER)
+
+
+@message(17, since=2)
+class HighestSlotsOK(Message):
+    """The answer to HighestSlots: these slots, whatever became of them."""
+
+    epoch: int = wire(EPOCH)
+    incarnation: int = wire(NUMBER)
+    number: int = wire(NUMBER)
+    slots: Vector = wire(VECTOR)
