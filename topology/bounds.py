@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import spec_of
 from epaxos.quorums import MAX_REPLICAS, Quorums, quorums
 from epaxos.topology.matrix import Matrix
 
@@ -53,12 +54,8 @@ def raft_us(matrix: Matrix, site: str, leader: str) -> int:
 
 def leaders(matrix: Matrix) -> list[Placed]:
     """Return every site as the Raft leader, the best mean over all sites first."""
-    placed = [Placed(leader, mean_us(matrix, partial(_raft_led_from, matrix, leader))) for leader in matrix.sites]
+    placed = [Placed(leader, mean_us(matrix, partial(raft_us, matrix, leader=leader))) for leader in matrix.sites]
     return sorted(placed, key=lambda each: each.mean_us)
-
-
-def _raft_led_from(matrix: Matrix, leader: str, site: str) -> int:
-    return raft_us(matrix, site, leader)
 
 
 def best_leader(matrix: Matrix) -> Placed:
@@ -76,36 +73,25 @@ def mean_us(matrix: Matrix, bound: Callable[[str], int]) -> float:
     return sum(bound(site) for site in matrix.sites) / len(matrix.sites)
 
 
-PROTOCOLS: Final = ("epaxos", "raft")
-"""The protocols that have a bound."""
-
-
 def protocol_us(protocol: str, matrix: Matrix, site: str, leader: str | None = None) -> int:
-    """Return the bound of `protocol` at `site` without conflicts, for Raft under `leader` or the best-placed one.
+    """Return the bound of `protocol` at `site` without conflicts. Raises ConfigError for an unknown protocol.
 
-    Raises ConfigError for a protocol without a bound.
-    """
-    _known(protocol)
-    if protocol == "raft":
-        return raft_us(matrix, site, leader or best_leader(matrix).site)
-    return epaxos_fast_us(matrix, site)
+    A protocol with a leader is led from `leader`, or from the best-placed site."""
+    spec = spec_of(protocol)
+    us, other = waits_for(protocol, matrix, site, leader)
+    return us + quorum_edge(matrix, other, spec.commit_quorum(_sizes(matrix).n))[0] if spec.has_leader else us
 
 
 def waits_for(protocol: str, matrix: Matrix, site: str, leader: str | None = None) -> tuple[int, str]:
     """Return the site for whose answer a command at `site` waits, as (round trip in microseconds, name).
 
-    Without conflicts it is the farthest member of the fast quorum, or Raft's leader. `leader` and errors are as for
-    `protocol_us`."""
-    _known(protocol)
-    if protocol == "raft":
-        leader = leader or best_leader(matrix).site
-        return matrix.between_us(site, leader), leader
-    return quorum_edge(matrix, site, _sizes(matrix).fast)
-
-
-def _known(protocol: str) -> None:
-    if protocol not in PROTOCOLS:
-        raise ConfigError(f"there is no bound for protocol {protocol!r}; there is one for {' and '.join(PROTOCOLS)}")
+    It is the leader, or the farthest member of the nearest quorum. `leader` and errors are as for `protocol_us`."""
+    spec = spec_of(protocol)
+    if not spec.has_leader:
+        return quorum_edge(matrix, site, spec.commit_quorum(_sizes(matrix).n))
+    if leader is None:
+        leader = min(matrix.sites, key=lambda at: mean_us(matrix, partial(protocol_us, protocol, matrix, leader=at)))
+    return matrix.between_us(site, leader), leader
 
 
 def _sizes(matrix: Matrix) -> Quorums:

@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS, quorums
-from epaxos.topology.bounds import PROTOCOLS, quorum_edge
+from epaxos.topology.bounds import quorum_edge
 from epaxos.topology.matrix import Matrix
 
 PLACEMENTS_MAX: Final = 5_000
@@ -118,20 +119,21 @@ def _placements(matrix: Matrix, size: int, smaller: tuple[str, ...]) -> Iterator
 def _choices(
     protocol: str, matrix: Matrix, replicas: tuple[str, ...], weights: Mapping[str, float], conflict: float
 ) -> Iterator[Choice]:
-    """Yield one choice for EPaxos, and one for each leader of Raft."""
+    """Yield one choice for each possible leader, or a single one for a leaderless protocol."""
     placed = matrix.only(replicas)
-    size = quorums(len(replicas))
+    spec = PROTOCOLS[protocol]
+    first, second = spec.commit_quorum(len(replicas)), spec.conflict_quorum(len(replicas))
     sites = [site for site, weight in weights.items() if weight]
-    if protocol == "epaxos":
+    if not spec.has_leader:
         at = {
-            replica: quorum_edge(placed, replica, size.fast)[0] + conflict * quorum_edge(placed, replica, size.slow)[0]
+            replica: quorum_edge(placed, replica, first)[0] + conflict * quorum_edge(placed, replica, second)[0]
             for replica in replicas
         }
         seen = {site: min((matrix.between_us(site, replica), at[replica]) for replica in replicas) for site in sites}
         yield _choice(protocol, replicas, None, {site: sum(us) for site, us in seen.items()}, weights)
         return
     for leader in replicas:
-        commit_us = quorum_edge(placed, leader, size.majority)[0]
+        commit_us = quorum_edge(placed, leader, first)[0]
         ways: dict[str, float] = {site: _way_us(matrix, site, leader, replicas) + commit_us for site in sites}
         yield _choice(protocol, replicas, leader, ways, weights)
 

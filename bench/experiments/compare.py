@@ -24,6 +24,7 @@ from epaxos.bench.harness.cell import HOT_KEY, CellError, CellLoad, Progress
 from epaxos.bench.harness.comparison import Cell, Comparison, SiteFigures, as_table, percentiles, steps
 from epaxos.bench.harness.options import BACKEND, JSON, MATRIX, OUT
 from epaxos.bench.harness.provenance import provenance
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import percent
@@ -134,12 +135,12 @@ def _prefixed(progress: Progress, head: str, words: str) -> None:
 
 def _contenders(options: CompareOptions, matrix: Matrix) -> Iterator[tuple[str, str | None]]:
     """Yield each (protocol, leader) once."""
-    yield "epaxos", None
+    yield from ((name, None) for name, spec in PROTOCOLS.items() if not spec.has_leader)
     ranked = [placed.site for placed in bounds.leaders(matrix)]
     named = {"best": ranked[:1], "worst": ranked[-1:], "all": ranked, "none": []}
     for leader in dict.fromkeys(site for word in options.leaders for site in named.get(word, [word])):
         matrix.index(leader)  # refuses an unknown one before anything runs
-        yield "raft", leader
+        yield from ((name, leader) for name, spec in PROTOCOLS.items() if spec.has_leader)
 
 
 def _virtual(options: CompareOptions, matrix: Matrix, plan: Plan, progress: Progress) -> Cell:

@@ -25,8 +25,8 @@ from epaxos.bench.harness.options import BACKEND, JSON, MATRIX, OUT
 from epaxos.bench.harness.outage import Progress, Record, Script
 from epaxos.bench.harness.provenance import provenance, source_words
 from epaxos.bench.harness.timeline import KINDS, OTHER, SHARED, Bucket, Gap, Outage, buckets, gaps
-from epaxos.config import PROTOCOLS
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.terminal.amount import PERCENT, Amount
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render, sparks
@@ -106,7 +106,7 @@ class FailoverResult:
     @property
     def kept_answering(self) -> bool:
         """True if no gap of EPaxos on other keys was longer than one round trip at a surviving site."""
-        found = [gap for each in self.timelines if each.protocol == "epaxos" for gaps_ in each.gaps for gap in gaps_]
+        found = [gap for each in self.timelines if each.leader is None for gaps_ in each.gaps for gap in gaps_]
         return all(gap.within_rtt for gap in found if gap.kind == OTHER)
 
     def to_json(self) -> dict[str, Any]:
@@ -189,7 +189,7 @@ class _Runs:
         return self._on_cluster(protocol, lambda spec: outage.run(spec, self.matrix, script, progress))
 
     def _leader(self, protocol: str) -> str | None:
-        return self.leader if protocol == "raft" else None
+        return self.leader if spec_of(protocol).has_leader else None
 
     def _on_cluster(self, protocol: str, what: Callable[[ClusterSpec], Awaitable[_T]]) -> _T:
         with TemporaryDirectory(prefix="epaxos-failover-") as directory:
@@ -292,7 +292,7 @@ def _verdict(result: FailoverResult) -> str:
         f"{gap.site} {ms(max(gap.down_us, gap.back_us))}, before {ms(gap.before_us)},"
         f" none due for {ms(gap.spacing_us)}, RTT {ms(gap.rtt_us)}"
         for timeline in result.timelines
-        if timeline.protocol == "epaxos"
+        if timeline.leader is None
         for found in timeline.gaps
         for gap in found
         if gap.kind == OTHER and not gap.within_rtt
@@ -365,7 +365,7 @@ def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
 @click.option("--virtual", is_flag=True, help="Run many crashes of a leader in virtual time instead.")
 @click.option(
     "--protocol",
-    type=click.Choice(PROTOCOLS),
+    type=click.Choice(list(PROTOCOLS)),
     default="raft",
     show_default=True,
     help="With --virtual: a protocol with a leader.",

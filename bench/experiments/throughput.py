@@ -23,8 +23,8 @@ from epaxos.bench.harness.comparison import Percentiles, percentiles
 from epaxos.bench.harness.options import JSON, OUT
 from epaxos.bench.harness.provenance import provenance, source_words
 from epaxos.bench.load.closed_loop import Closed, ClosedLoad, run
-from epaxos.config import PROTOCOLS
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.terminal.amount import PERCENT, Amount
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
@@ -45,7 +45,7 @@ class ThroughputOptions:
     """Counted, a step."""
     conflict: float = 0.0
     """The share of the commands on the key that all clients share."""
-    protocols: tuple[str, ...] = PROTOCOLS
+    protocols: tuple[str, ...] = tuple(PROTOCOLS)
     seed: int = 1
 
     def __post_init__(self) -> None:
@@ -97,7 +97,7 @@ async def run_throughput(options: ThroughputOptions, progress: Progress = lambda
         result.curves.append(curve)
         with TemporaryDirectory(prefix="epaxos-throughput-") as directory:
             names = [f"r{number}" for number in range(1, options.replicas + 1)]
-            leader = names[0] if protocol == "raft" else None
+            leader = names[0] if spec_of(protocol).has_leader else None
             spec = ClusterSpec(names=names, directory=Path(directory), protocol=protocol, leader=leader)
             progress(f"{protocol}: starting {options.replicas} replicas")
             async with local_cluster(spec) as cluster:
@@ -179,7 +179,7 @@ def as_table(result: ThroughputResult) -> str:
 @click.option("--clients", default="1,8,64,256,1024", show_default=True, metavar="N,N,…", help="Numbers of clients.")
 @click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 600), help="Counted time for each step.")
 @click.option("--conflict", default=0.0, show_default=True, type=PERCENT, help="Percent on one key.")
-@click.option("--protocols", default="epaxos,raft", show_default=True, help="Protocols, with commas.")
+@click.option("--protocols", default=",".join(PROTOCOLS), show_default=True, help="Protocols, with commas.")
 @click.option("--seed", default=1, show_default=True, help="Seed of the keys.")
 @OUT
 @JSON

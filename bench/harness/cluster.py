@@ -230,7 +230,7 @@ class LocalCluster:
                 lines.append(f'{key} = "{host}:{port}"')
             lines.append("")
         if self.spec.leader is not None:
-            lines += [f"[{self.spec.protocol}]", f"preferred = {json.dumps(self.spec.leader)}", ""]
+            lines += ["[leader]", f"preferred = {json.dumps(self.spec.leader)}", ""]
         if self.spec.limits:
             lines += ["[limits]", *(f"{key} = {value}" for key, value in self.spec.limits.items()), ""]
         if self.spec.watched:

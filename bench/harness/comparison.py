@@ -182,7 +182,7 @@ def _cells(result: Comparison) -> str:
 
 
 def _best_raft_us(result: Comparison, workload: str) -> float | None:
-    cells = [cell for cell in result.cells if cell.protocol == "raft" and cell.workload == workload]
+    cells = [cell for cell in result.cells if cell.leader is not None and cell.workload == workload]
     return min((cell.mean_p50_us for cell in cells if cell.mean_p50_us is not None), default=None)
 
 

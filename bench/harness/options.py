@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from epaxos.config import PROTOCOLS
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
 
 BACKENDS: Final = ("auto", "netem", "tun", "none", "virtual")
 
@@ -16,7 +16,7 @@ OUT = click.option(
     "--out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the result to this file, as JSON."
 )
 PROTOCOL = click.option(
-    "--protocol", type=click.Choice(PROTOCOLS), default=PROTOCOLS[0], show_default=True, help="Protocol."
+    "--protocol", type=click.Choice(list(PROTOCOLS)), default=DEFAULT_PROTOCOL, show_default=True, help="Protocol."
 )
 MATRIX = click.option("--matrix", default="gryff5", show_default=True, help="A region matrix by name or path.")
 BACKEND = click.option(

@@ -16,7 +16,8 @@ import click
 from epaxos._version import VERSION
 from epaxos.cli import checks, words
 from epaxos.cli.options import config_option, json_option, set_option
-from epaxos.config import PROTOCOLS, Config, nearest
+from epaxos.config import Config, nearest
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
 from epaxos.terminal.amount import LIFETIME, NOT_NEGATIVE, PERCENT, POSITIVE
 from epaxos.terminal.console import EXIT_DONE, Console, run_line
 
@@ -107,7 +108,9 @@ def replica(
 
 @cli.command()
 @click.option("--matrix", default="gryff5", show_default=True, help="Round trips: a built-in matrix, or a file.")
-@click.option("--protocol", type=click.Choice(PROTOCOLS), default=PROTOCOLS[0], show_default=True, help="The protocol.")
+@click.option(
+    "--protocol", type=click.Choice(list(PROTOCOLS)), default=DEFAULT_PROTOCOL, show_default=True, help="The protocol."
+)
 @click.option("--seconds", type=POSITIVE, default=48.0, show_default=True, help="How long to measure.")
 @click.option(
     "--clients", type=click.IntRange(min=1), default=10, show_default=True, help="Open-loop clients at each site."

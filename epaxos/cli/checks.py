@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from epaxos.cli.options import json_option
-from epaxos.config import PROTOCOLS
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.terminal.console import Console
 
@@ -58,7 +58,7 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
 @click.option(
     "--commands", type=click.IntRange(min=1), metavar="N", help="With --seed: run at most N commands of clients."
 )
-@click.option("--protocol", type=click.Choice(PROTOCOLS), help="The protocol, instead of a mix.")
+@click.option("--protocol", type=click.Choice(list(PROTOCOLS)), help="The protocol, instead of a mix.")
 @click.option(
     "--replicas",
     type=click.IntRange(1, MAX_REPLICAS),
@@ -182,7 +182,7 @@ def model(
 @click.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--quick", is_flag=True, help="Only the mutants that every change is checked with.")
-@click.option("--protocol", type=click.Choice(PROTOCOLS), help="Only the mutants of this protocol.")
+@click.option("--protocol", type=click.Choice(list(PROTOCOLS)), help="Only the mutants of this protocol.")
 @click.option(
     "--times", type=click.IntRange(min=1), default=3, show_default=True, help="The number of hunts of each mutant."
 )

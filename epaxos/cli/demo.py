@@ -20,6 +20,7 @@ from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.harness.provenance import machine_words
 from epaxos.bench.harness.sites import SiteResult
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import spec_of
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED, Console
 from epaxos.topology import bounds, load as load_matrix
 
@@ -132,7 +133,7 @@ async def run_demo(options: DemoOptions, progress: Progress) -> DemoResult:
     matrix = load_matrix(options.matrix)
     if options.leader is not None:
         matrix.index(options.leader)
-        if options.protocol != "raft":
+        if not spec_of(options.protocol).has_leader:
             raise ConfigError(f"{options.protocol} has no leader, so {options.leader} cannot be it")
     with tempfile.TemporaryDirectory(prefix="epaxos-demo-") as directory:
         spec = ClusterSpec(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
-from epaxos.config.cluster import PROTOCOLS, Address, Config, ObserveConfig, RaftConfig, ReplicaConfig, nearest
+from epaxos.config.cluster import Address, Config, LeaderConfig, ObserveConfig, ReplicaConfig, nearest
 
-__all__ = ["PROTOCOLS", "Address", "Config", "ObserveConfig", "RaftConfig", "ReplicaConfig", "nearest"]
+RaftConfig = LeaderConfig
+
+__all__ = ["Address", "Config", "LeaderConfig", "ObserveConfig", "RaftConfig", "ReplicaConfig", "nearest"]

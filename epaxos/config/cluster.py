@@ -25,10 +25,8 @@ from epaxos.config.toml_lines import KeyPath, key_lines
 from epaxos.errors import ConfigError
 from epaxos.ids import ReplicaId
 from epaxos.packing import SECRET_BYTES
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
-
-PROTOCOLS: Final = ("epaxos", "raft")
-"""The protocols of this release."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _NAME_ALLOWED: Final = "1 to 64 letters, digits, '-' or '_'"
@@ -101,7 +99,7 @@ class ObserveConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RaftConfig:
+class LeaderConfig:
     """Settings for a protocol with a leader."""
 
     preferred: str | None = None
@@ -114,14 +112,16 @@ class Config:
 
     cluster: str
     replicas: tuple[ReplicaConfig, ...]
-    protocol: str = "epaxos"
+    protocol: str = DEFAULT_PROTOCOL
     secret: bytes = field(default=b"", repr=False)
     """The 16 bytes that key the hash of keys, the same at every replica. If empty, the cluster's name gives them."""
     password: bytes | None = field(default=None, repr=False)
     """The password that clients must give first, or None."""
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     observe: ObserveConfig = field(default_factory=ObserveConfig)
-    raft: RaftConfig = field(default_factory=RaftConfig)
+    leader: LeaderConfig = field(default_factory=LeaderConfig)
+    raft: LeaderConfig = field(default_factory=LeaderConfig)
+    """An alias of `leader`, which takes precedence."""
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.cluster):
@@ -133,9 +133,9 @@ class Config:
         if not 1 <= len(self.replicas) <= MAX_REPLICAS:
             raise ConfigError(f"{len(self.replicas)} [[replica]] tables: a cluster has 1 to {MAX_REPLICAS} replicas")
         _check_replicas(self.replicas)
-        preferred = self.raft.preferred
-        if preferred is not None and preferred not in self.names:
-            raise BadValue(("raft", "preferred"), preferred, f"the name of a replica{nearest(preferred, self.names)}")
+        for table, name in (("leader", self.leader.preferred), ("raft", self.raft.preferred)):
+            if name is not None and name not in self.names:
+                raise BadValue((table, "preferred"), name, f"the name of a replica{nearest(name, self.names)}")
         if not self.secret:
             object.__setattr__(self, "secret", derive_secret(self.cluster))
         if len(self.secret) != SECRET_BYTES:
@@ -187,7 +187,8 @@ class Config:
     @property
     def preferred(self) -> ReplicaId | None:
         """The replica that should lead, for a protocol that has a leader. None means any."""
-        return None if self.raft.preferred is None else self.id_of(self.raft.preferred)
+        name = self.leader.preferred or self.raft.preferred
+        return None if name is None else self.id_of(name)
 
     def id_of(self, name: str) -> ReplicaId:
         """Return the id of a replica. Raises ConfigError with the nearest match."""
@@ -201,7 +202,7 @@ class Config:
 
     def only(self, name: str) -> Config:
         """Return what a client needs that talks to this replica and no other. Raises ConfigError as `id_of`."""
-        return dataclasses.replace(self, replicas=(self.replica(name),), raft=RaftConfig())
+        return dataclasses.replace(self, replicas=(self.replica(name),), leader=LeaderConfig(), raft=LeaderConfig())
 
 
 def derive_secret(text: str) -> bytes:
@@ -258,8 +259,8 @@ class _Where:
         return self.source
 
 
-_TOP: Final = ("cluster", "protocol", "secret", "password", "replica", "limits", "observe", "raft")
-_TABLES: Final = ("limits", "observe", "raft")
+_TOP: Final = ("cluster", "protocol", "secret", "password", "replica", "limits", "observe", "leader", "raft")
+_TABLES: Final = ("limits", "observe", "leader", "raft")
 """The tables of single keys."""
 _REPLICA: Final = tuple(each.name for each in dataclasses.fields(ReplicaConfig))
 
@@ -287,8 +288,7 @@ def _build(document: Mapping[str, Any]) -> Config:
     values["replicas"] = tuple(_replica(table, ("replica", at), len(tables)) for at, table in enumerate(tables))
     values["limits"] = _limits(_table(document, "limits"))
     values["observe"] = _observe(_table(document, "observe"))
-    values["raft"] = _raft(_table(document, "raft"))
-    return Config(**values)
+    return Config(**values, leader=_leader(document, "leader"), raft=_leader(document, "raft"))
 
 
 def _replica(table: Any, path: KeyPath, n: int) -> ReplicaConfig:
@@ -316,10 +316,11 @@ def _observe(table: Mapping[str, Any]) -> ObserveConfig:
     return ObserveConfig(keys=tuple(keys))
 
 
-def _raft(table: Mapping[str, Any]) -> RaftConfig:
-    _known(table, ("raft",), [each.name for each in dataclasses.fields(RaftConfig)])
+def _leader(document: Mapping[str, Any], name: str) -> LeaderConfig:
+    table = _table(document, name)
+    _known(table, (name,), [each.name for each in dataclasses.fields(LeaderConfig)])
     preferred = table.get("preferred")
-    return RaftConfig(preferred=None if preferred is None else _string(preferred, ("raft", "preferred")))
+    return LeaderConfig(preferred=None if preferred is None else _string(preferred, (name, "preferred")))
 
 
 def _table(document: Mapping[str, Any], name: str) -> Mapping[str, Any]:

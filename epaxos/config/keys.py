@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from epaxos.config.limits import explain_limits
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
 
 
@@ -30,7 +31,10 @@ _KEYS: Final = (
         "the name of the cluster: replicas and data of another one are refused",
     ),
     KeyDoc(
-        "protocol", '"epaxos" or "raft"', '"epaxos"', "the replication protocol; data cannot move from one to another"
+        "protocol",
+        " or ".join(f'"{name}"' for name in PROTOCOLS),
+        '"epaxos"',
+        "the replication protocol; data cannot move from one to another",
     ),
     KeyDoc(
         "secret",
@@ -70,12 +74,13 @@ _KEYS: Final = (
     ),
     KeyDoc("replica.client_listen", "host:port or [v6]:port", "`replica.client`", "the same for clients"),
     KeyDoc(
-        "raft.preferred",
+        "leader.preferred",
         "the name of a replica",
         "none",
-        'the replica that should lead, with protocol = "raft"; another leader hands over to it once it has nearly all '
+        "the preferred leader, if the protocol has one; another leader hands over to it once it has nearly all "
         "entries; the best one has its nearest majority close to most clients (`python -m topology bounds`)",
     ),
+    KeyDoc("raft.preferred", "the name of a replica", "none", "an alias of `leader.preferred`, which takes precedence"),
     KeyDoc(
         "observe.keys",
         "an array of strings",

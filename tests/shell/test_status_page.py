@@ -11,7 +11,7 @@ from typing import Any, Final
 import pytest
 from trio.testing import MockClock
 
-from epaxos.config import PROTOCOLS
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
 from tests.shell.virtual import History, linked, set_world

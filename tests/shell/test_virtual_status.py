@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.config import PROTOCOLS
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
 from tests.shell.virtual import History, caught_up, linked, set_world

@@ -12,8 +12,6 @@ import pytest
 
 import epaxos
 from epaxos import testing
-from epaxos.config import PROTOCOLS
-from epaxos.protocols import registry
 
 NAMES = [
     "AsyncioClient",
@@ -98,10 +96,6 @@ def test_the_page_says_of_every_reason_what_to_do(repository: Path) -> None:
     table = page.partition("## Why a command was rejected")[2].partition("\n## ")[0]
     words = re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)
     assert sorted(words) == sorted(epaxos.Rejected.REASONS)
-
-
-def test_the_configuration_knows_the_protocols_there_are() -> None:
-    assert set(PROTOCOLS) == set(registry.PROTOCOLS)
 
 
 def test_importing_the_package_waits_for_no_network_stack() -> None:

@@ -14,6 +14,7 @@ from epaxos.command import READ, Command
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.packing import decode_run, encode_run
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.testing.byhand import SECRET
 from epaxos.testing.events import (
     Act,
@@ -74,7 +75,7 @@ def write_scenario(
 def _cluster_line(n: int, protocol: str, settings: Mapping[str, Any]) -> str:
     """Return the `cluster` line, without settings that have their default."""
     words = [f"cluster {n}"]
-    if protocol != "epaxos":
+    if protocol != DEFAULT_PROTOCOL:
         words.append(f"protocol={protocol}")
     for key, usual in USUAL.items():
         value = settings.get(key, usual)
