@@ -107,14 +107,10 @@ async def _look(cluster: LocalCluster) -> Look:
     statuses = [await cluster.status(name) for name in cluster.spec.names]
     return Look(
         executed=min(status["executed"] for status in statuses),
-        disk_bytes=max(_disk_bytes(cluster.spec.directory / name) for name in cluster.spec.names),
+        disk_bytes=max(cluster.disk_bytes(name) for name in cluster.spec.names),
         memory_bytes=max(cluster.memory_bytes(name) for name in cluster.spec.names),
         checkpoints=min(status["checkpoints"]["kept"] for status in statuses),
     )
-
-
-def _disk_bytes(directory: Path) -> int:
-    return sum(512 * path.stat().st_blocks for path in directory.rglob("*") if path.is_file())
 
 
 def as_table(result: GrowthResult) -> str:

@@ -13,7 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -24,8 +24,9 @@ from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.errors import EpaxosError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 
+    from epaxos.bench.harness.wan import Wan
     from epaxos.topology.lab import Lab
 
 STOP_WITHIN_S: Final = 5.0
@@ -66,6 +67,8 @@ class ClusterSpec:
     """The keys whose commands the replicas count separately."""
     lab: Lab | None = None
     """A lab whose regions have the names of the replicas."""
+    wan: Wan | None = None
+    """Links on the loopback, between sites that have the names of the replicas."""
     leader: str | None = None
     """The preferred leader, for a protocol that has one."""
     limits: Mapping[str, int] = field(default_factory=dict)
@@ -85,14 +88,20 @@ class LocalCluster:
     async def start(self) -> None:
         """Write `cluster.toml` and start every process. Does not wait until they serve."""
         config = self.spec.directory / "cluster.toml"
-        config.write_text(self._config_text(), encoding="utf-8")
+        config.write_text(await self._config_text(), encoding="utf-8")
         for name in self.spec.names:
+            if self.spec.wan is not None:
+                self.config_at(name).write_text(await self._config_text(name), encoding="utf-8")
             await self.launch(name)
+
+    def config_at(self, site: str) -> Path:
+        """Return the configuration file for the replica and the clients of a site. Its addresses lead over `wan`."""
+        return self.spec.directory / ("cluster.toml" if self.spec.wan is None else f"cluster.{site}.toml")
 
     async def launch(self, name: str) -> None:
         """Start the process of one replica on its data directory as it is."""
         words = [*self.spec.program, "replica", name]
-        words += ["--config", str(self.spec.directory / "cluster.toml")]
+        words += ["--config", str(self.config_at(name))]
         words += ["--data", str(self.spec.directory / name), "--exit-with-parent"]
         if self.spec.emulate is not None:
             words += ["--emulate", self.spec.emulate]
@@ -108,6 +117,16 @@ class LocalCluster:
         process = self._processes.pop(name)
         _signal(process, signal.SIGKILL)
         await process.wait()
+
+    @contextmanager
+    def frozen(self, name: str) -> Iterator[None]:
+        """Suspend a replica with SIGSTOP while the block lasts."""
+        process = self._processes[name]
+        _signal(process, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            _signal(process, signal.SIGCONT)
 
     async def wait_ready(self, *, within_s: float) -> None:
         """Wait until every replica answers and sees all its peers. Raises ClusterError if one ends, or at the limit."""
@@ -208,6 +227,14 @@ class LocalCluster:
         _, resident, of_files, *_ = Path(f"/proc/{self.pid(name)}/statm").read_text(encoding="ascii").split()
         return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
 
+    def disk_bytes(self, name: str) -> int:
+        """Return the disk space that the data directory of a replica takes."""
+        blocks = 0
+        for path in (self.spec.directory / name).rglob("*"):
+            with suppress(FileNotFoundError):  # the replica has just deleted it
+                blocks += path.stat().st_blocks
+        return 512 * blocks
+
     async def stop(self, *names: str) -> None:
         """Stop these replicas, or all, and kill those that do not end in time. `check` then expects them to be gone
         until `launch`."""
@@ -222,12 +249,15 @@ class LocalCluster:
                 _signal(process, signal.SIGKILL)
                 await process.wait()
 
-    def _config_text(self) -> str:
+    async def _config_text(self, site: str | None = None) -> str:
+        """Return the configuration with the addresses that `site` uses, or with the direct ones."""
+        wan = self.spec.wan
         lines = ['cluster = "local"', f"protocol = {json.dumps(self.spec.protocol)}", ""]
         for name in self.spec.names:
             lines += ["[[replica]]", f"name = {json.dumps(name)}"]
             for key, (host, port) in (("peer", self._peer[name]), ("client", self._client[name])):
-                lines.append(f'{key} = "{host}:{port}"')
+                routed = await wan.route(site, name, port) if wan and site and site != name else port
+                lines.append(f'{key} = "{host}:{routed}"')
             lines.append("")
         if self.spec.leader is not None:
             lines += ["[leader]", f"preferred = {json.dumps(self.spec.leader)}", ""]
