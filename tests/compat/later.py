@@ -1,4 +1,4 @@
-"""The command `epaxos` of a later release: it has one more operation, SHOUT, which came with cluster version 2."""
+"""The command `epaxos` of a later release, with one more operation, SHOUT, which came with the newest version."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from epaxos.kv import replies
 from epaxos.kv.commands.operations import Call, Operation
 from epaxos.kv.machine import OPERATIONS
 from epaxos.kv.parse.table import TABLE, Shape, Spec
+from epaxos.storage.identity import NEWEST_VERSION
 
 SHOUT = 0x7E
 
@@ -19,6 +20,6 @@ def shout(call: Call) -> bytes:
 
 
 if __name__ == "__main__":
-    OPERATIONS[SHOUT] = Operation(shout, since=2)
+    OPERATIONS[SHOUT] = Operation(shout, since=NEWEST_VERSION)
     TABLE[b"shout"] = Spec("shout", 2, ("write",), (1, 1, 1), "string", "2", "Shout", Shape.WORDS, SHOUT)
     main()

@@ -8,9 +8,11 @@ The release that wrote the directories runs both. Every later version runs `read
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import os
+import re
 import signal
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -41,7 +43,11 @@ WITHIN_S: Final = 300.0
 """The program gives up after this."""
 SHOWN_BYTES: Final = 1_000
 """A longer value is shown by its length and checksum."""
-COMMANDS: Final = Path(__file__).parent / "commands.txt"
+HERE: Final = Path(__file__).parent
+COMPACTING: Final = {"checkpoint_bytes": 65_536, "log_bytes": 0}
+"""Limits with which a few commands lead to a snapshot, and to the deletion of the log before it."""
+FILLER_BYTES: Final = 200_000
+"""A command of this size makes a checkpoint due."""
 
 
 class Call(NamedTuple):
@@ -69,10 +75,13 @@ class StoreUsers:
     """Users of the key-value store, who ask by its Redis front end."""
 
     machine: Final = Kv
+    filler: Final = f"SET filler {'x' * FILLER_BYTES}"
     ending: Final = "GETDEL s:long"
     """The last command of a session; its result is too long to be kept."""
 
-    def __init__(self, replicas: Sequence[epaxos.Replica]) -> None:
+    def __init__(self, config: epaxos.Config, replicas: Sequence[epaxos.Replica] = ()) -> None:
+        """`replicas` are those that run in this process."""
+        self._config = config
         self._replicas = replicas
 
     @asynccontextmanager
@@ -89,18 +98,16 @@ class StoreUsers:
 
     def lines(self) -> list[str]:
         """What the replicas are given."""
-        lines = COMMANDS.read_text(encoding="utf-8").splitlines()
-        return [line for line in lines if line and not line.startswith("#")]
+        return _lines("commands.txt")
 
     async def say(self, at: int, line: str) -> list[Any]:
         """The replies to the commands of a line, on one connection to one replica."""
-        replica = self._replicas[at]
-        address = replica.config.replica(replica.name).client
+        address = self._config.replica(NAMES[at]).client
         replies = []
         async with RespConnection(await trio.open_tcp_stream(address.host, address.port)) as connection:
             for command in line.split(" ; "):
                 try:
-                    replies.append(shown(await connection.call(*map(_word, command.split(" ")))))
+                    replies.append(shown(await connection.call(*map(_word, re.findall("`[^`]*`|[^ ]+", command)))))
                 except ErrorReply as error:
                     replies.append(f"error {str(error).partition(' ')[0]}")
         return replies
@@ -134,11 +141,44 @@ class StoreUsers:
         return list(replies[-1])
 
 
-READERS: Final = {"string": "GET {}", "hash": "HGETALL {}", "set": "SMEMBERS {}", "list": "LRANGE {} 0 -1"}
+class TypesUsers(StoreUsers):
+    """Users of the store at cluster version 2: expiry, sorted sets, streams and scripts."""
+
+    def later_lines(self, prefix: str) -> list[str]:
+        """Commands that may be given several times, each time with another prefix."""
+        return [line.replace("@", prefix) for line in _lines("commands-2.txt")]
+
+    async def everything(self, at: int) -> dict[str, Any]:
+        """Every key, with its expiry time, type and value; consumer groups; the loaded script."""
+        values = await super().everything(at)
+        times = await self._at_once(at, [f"PEXPIRETIME {key.encode('unicode_escape').decode()}" for key in values])
+        found = {key: [time_ms, *value] for (key, value), time_ms in zip(values.items(), times, strict=True)}
+        for key in (key for key, (kind, _) in values.items() if kind == "stream"):
+            found[f"groups of {key}"] = await self.say(at, f"XINFO GROUPS {key} ; XPENDING {key} g")
+        source = next(line for line in self.later_lines("") if line.startswith("SCRIPT LOAD")).split("`")[1]
+        found["scripts"] = await self.say(at, f"SCRIPT EXISTS {hashlib.sha1(source.encode()).hexdigest()}")
+        return found
+
+
+READERS: Final = {
+    "string": "GET {}",
+    "hash": "HGETALL {}",
+    "set": "SMEMBERS {}",
+    "list": "LRANGE {} 0 -1",
+    "zset": "ZRANGE {} 0 -1 WITHSCORES",
+    "stream": "XRANGE {} - +",
+}
 """The type of a value -> the command that reads all of it."""
 
 
+def _lines(name: str) -> list[str]:
+    lines = (HERE / name).read_text(encoding="utf-8").splitlines()
+    return [line for line in lines if line and not line.startswith("#")]
+
+
 def _word(text: str) -> bytes:
+    if text.startswith("`"):
+        return text.strip("`").encode()
     return b"" if text == "~" else text.encode("latin-1").decode("unicode_escape").encode("latin-1")
 
 
@@ -169,10 +209,11 @@ class NotesUsers:
     """Users of a program that embeds a replica with a state machine of its own."""
 
     machine: Final = Notes
+    filler: Final = f"-{'x' * FILLER_BYTES}"
     ending: Final = "-d"
     """The last command of a session."""
 
-    def __init__(self, replicas: Sequence[epaxos.Replica]) -> None:
+    def __init__(self, config: epaxos.Config, replicas: Sequence[epaxos.Replica]) -> None:
         self._replicas = replicas
 
     @asynccontextmanager
@@ -183,6 +224,10 @@ class NotesUsers:
     def lines(self) -> list[str]:
         """What the replicas are given. A deletion names no key, so it conflicts with everything."""
         return ["a+1", "b+2", "a+\u00e9\u2600", "c+gone", "-c", "d+" + "long " * 400, "b+3", "a", "-none", "e+", "a+4"]
+
+    def later_lines(self, prefix: str) -> list[str]:
+        """As `TypesUsers.later_lines`."""
+        return [f"{prefix}+1", f"a+{prefix}"]
 
     async def say(self, at: int, line: str) -> list[Any]:
         """The reply to one command."""
@@ -226,7 +271,7 @@ def _writes(line: str) -> list[bytes]:
 
 
 Users = StoreUsers | NotesUsers
-USERS: Final = {"store": StoreUsers, "notes": NotesUsers}
+USERS: Final = {"store": StoreUsers, "types": TypesUsers, "notes": NotesUsers}
 
 
 def cluster(protocol: str) -> str:
@@ -241,9 +286,12 @@ def cluster(protocol: str) -> str:
 
 
 @asynccontextmanager
-async def users(folder: Path, protocol: str, machine: str) -> AsyncIterator[tuple[Users, list[epaxos.Replica]]]:
+async def users(
+    folder: Path, protocol: str, machine: str, **limits: int
+) -> AsyncIterator[tuple[Users, list[epaxos.Replica]]]:
     """Three replicas on the directories of `folder` that serve, and their users."""
-    config, kind = epaxos.Config.parse(cluster(protocol)), USERS[machine]
+    overrides = [f"limits.{name}={value}" for name, value in limits.items()]
+    config, kind = epaxos.Config.parse(cluster(protocol), overrides=overrides), USERS[machine]
     with trio.fail_after(WITHIN_S):
         async with AsyncExitStack() as stack:
             opened = [
@@ -252,7 +300,7 @@ async def users(folder: Path, protocol: str, machine: str) -> AsyncIterator[tupl
             ]
             for replica in opened:
                 await replica.barrier()
-            found = kind(opened)
+            found = kind(config, opened)
             await stack.enter_async_context(found.served())
             yield found, opened
 
@@ -261,21 +309,48 @@ async def users(folder: Path, protocol: str, machine: str) -> AsyncIterator[tupl
 
 
 async def write(folder: Path, protocol: str, machine: str, note: Path) -> None:
-    """Fill the directories, write down in `note` what the users know, and die in the middle of a load."""
-    async with users(folder, protocol, machine) as (asked, replicas), trio.open_nursery() as nursery:
-        logs: dict[str, list[Any]] = {replica.name: [] for replica in replicas}
-        for replica in replicas:
-            nursery.start_soon(_follow, replica, logs[replica.name])
-        for at, line in enumerate(asked.lines()):
-            await asked.say(at % len(NAMES), line)
+    """Fill the directories, write down in `note` what the users know, and die in the middle of a load.
+
+    A release that takes snapshots gets its commands twice: before a snapshot, and in the log after it.
+    """
+    limits = COMPACTING if hasattr(epaxos, "LogTruncated") else {}
+    async with users(folder, protocol, machine, **limits) as (asked, replicas), trio.open_nursery() as nursery:
+        await say_all(asked, asked.lines())
         calls = await _calls(asked)
-        load = _Load(asked, lambda last, unsure: _die(note, {"calls": [*calls, *last], "unsure": unsure, "logs": logs}))
+        cuts = dict.fromkeys(NAMES, 0)
+        if limits:
+            await say_all(asked, [*asked.later_lines("saved:"), asked.filler])
+            await _compacted(replicas[0])
+            await say_all(asked, asked.later_lines("logged:"))
+            calls += await _calls(asked)
+            cuts = {replica.name: await _compacted(replica) for replica in replicas}
+        logs: dict[str, list[Any]] = {name: [] for name in NAMES}
+        for replica in replicas:
+            nursery.start_soon(_follow, replica, cuts[replica.name], logs[replica.name])
+        known = {"logs": logs, "cuts": cuts}
+        load = _Load(asked, lambda last, unsure: _die(note, {"calls": [*calls, *last], "unsure": unsure, **known}))
         for client in range(CLIENTS):
             nursery.start_soon(load.client, client)
 
 
-async def _follow(replica: epaxos.Replica, entries: list[Any]) -> None:
-    async for entry in replica.log():
+async def say_all(asked: Users, lines: Iterable[str], first: int = 0) -> list[Any]:
+    """Give each line to the next replica, and return the replies."""
+    return [await asked.say(at % len(NAMES), line) for at, line in enumerate(lines, first)]
+
+
+async def _compacted(replica: epaxos.Replica) -> int:
+    """Wait until a snapshot has replaced the log. Return the cursor after which the log goes on."""
+    while True:
+        await replica.barrier()
+        await trio.sleep(1)  # several replicas may have proposed a checkpoint
+        try:
+            await anext(replica.log())
+        except epaxos.LogTruncated as error:
+            return error.first
+
+
+async def _follow(replica: epaxos.Replica, after: int, entries: list[Any]) -> None:
+    async for entry in replica.log(after):
         entries.append(_entry(entry))  # noqa: PERF401  # the log has no end
 
 
@@ -342,15 +417,15 @@ async def read(folder: Path, protocol: str, machine: str, known: dict[str, Any])
         for key, (answered, sent) in known["unsure"].items():
             assert answered <= len(values.pop(key)[-1]) <= sent, f"{key} has another value than its client gave it"
         for replica in replicas:
-            await _check_log(replica, known["logs"][replica.name])
+            await _check_log(replica, known["logs"][replica.name], known.get("cuts", {}).get(replica.name, 0))
         return {"outcomes": outcomes, "values": values}
 
 
-async def _check_log(replica: epaxos.Replica, entries: list[Any]) -> None:
-    """The log still begins with these, and goes on behind each of their cursors."""
+async def _check_log(replica: epaxos.Replica, entries: list[Any], cut: int) -> None:
+    """The log still has these after the cursor `cut`, and goes on behind each of their cursors."""
     for begin in (0, len(entries) // 2):
         rest = iter(entries[begin:])
-        async for entry in replica.log(after=entries[begin - 1][0] if begin else 0):
+        async for entry in replica.log(after=entries[begin - 1][0] if begin else cut):
             expected = next(rest, None)
             if expected is None:
                 break

@@ -81,9 +81,23 @@ EXITS: Final = (
 """Command lines that are run for their exit codes, where no replica listens."""
 
 FOR_THE_FRONT_END: Final = frozenset(
-    {"ask", "ask_run", "cancel", "new_session", "new_stream", "now_us", "running", "secret", "submit"}
+    {
+        "ask",
+        "ask_run",
+        "cancel",
+        "carry",
+        "read_here",
+        "channels",
+        "news",
+        "new_session",
+        "new_stream",
+        "now_us",
+        "running",
+        "secret",
+        "submit",
+    }
 )
-"""Methods of a replica that no page shows."""
+"""Members of a replica that no page shows."""
 
 ANY_NUMBER: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 WORDS_MAX: Final = 7
@@ -147,10 +161,14 @@ def _value(path: str, value: Any) -> Iterator[Fact]:
             if name in ("EpaxosError", "Exception", "tuple"):
                 yield path, f"derives from {name}"
         yield from _members(path, value)
-        if "Made by" in (value.__doc__ or "") or issubclass(value, Exception):
+        if "made by" in (value.__doc__ or "").lower() or issubclass(value, Exception):
             return
     if callable(value):
         yield from _call(path, value, skipped=0)
+
+
+def _is_public(name: str) -> bool:
+    return not name.startswith("_") and name not in FOR_THE_FRONT_END
 
 
 def _members(path: str, owner: type) -> Iterator[Fact]:
@@ -158,7 +176,7 @@ def _members(path: str, owner: type) -> Iterator[Fact]:
     for base in owner.__mro__:
         if base.__module__ == "builtins":
             continue
-        for name in (name for name in vars(base) if not name.startswith("_") and name not in FOR_THE_FRONT_END):
+        for name in (name for name in vars(base) if _is_public(name)):
             value = getattr(owner, name)
             yield f"{path}.{name}", "exists"
             if inspect.isroutine(value):
@@ -277,7 +295,7 @@ async def _served() -> list[Fact]:
                 facts += (("redis info", field) for field in re.findall(r"^(\w+):", information, re.MULTILINE))
                 async with replicas[0].session() as session:
                     for name, value in (("epaxos.Replica", replicas[0]), ("epaxos.Replica.session()", session)):
-                        facts += ((f"{name}.{each}", "exists") for each in vars(value) if not each.startswith("_"))
+                        facts += ((f"{name}.{each}", "exists") for each in vars(value) if _is_public(each))
                         facts += _members(name, type(value))
     return facts
 

@@ -12,11 +12,10 @@ import pytest
 from tests.compat import program
 from tests.compat.releases import HERE, RELEASES, extract
 
-pytestmark = pytest.mark.quick
-
 ARCHIVES = sorted((HERE / "data").glob("*.tar.xz"))
 
 
+@pytest.mark.quick
 def test_every_release_has_directories() -> None:
     versions = {archive.name.partition("-")[0] for archive in ARCHIVES}
     assert versions == {release.version for release in RELEASES}
@@ -32,7 +31,10 @@ class Written(NamedTuple):
     """What the release said of it."""
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
+@pytest.fixture(
+    params=[pytest.param(path, marks=pytest.mark.quick if "epaxos" in path.name else ()) for path in ARCHIVES],
+    ids=lambda path: path.name.removesuffix(".tar.xz"),
+)
 def written(request: pytest.FixtureRequest, tmp_path: Path) -> Written:
     """The directories of three replicas that were killed in the middle of a load."""
     with tarfile.open(request.param) as archive:

@@ -10,14 +10,15 @@ import pytest
 
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import PyKv
-from epaxos.messages import TABLE, WIRE_VERSION
+from epaxos.messages import WIRE_VERSION
+from epaxos.protocols.registry import all_messages
 from epaxos.storage.directory import SCHEMA_VERSION
 from tests.compat.releases import RELEASES, ROOT, Release
 
 
 def test_the_page_for_contributors_has_the_list(repository: Path) -> None:
     page = (repository / "docs" / "contributing.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| ([\d.]+) \| (\w+) \| (\d+) \| (\d+) \|$", page, re.MULTILINE)
+    rows = re.findall(r"^\| (\d[\w.+]+) \| (\w+) \| (\d+) \| (\d+) \|$", page, re.MULTILINE)
     assert rows == [(each.version, each.commit[:7], str(each.wire), str(each.schema)) for each in RELEASES]
 
 
@@ -38,9 +39,11 @@ def test_no_replica_meets_an_operation_or_message_that_its_release_does_not_know
     """0.1.0 executes an unknown operation as an error without effect, and breaks the link at an unknown message."""
     if not release.in_history:
         pytest.skip(f"the history here does not reach back to {release.version}")
-    known = codes(release, "machines/kv.py", r"    [A-Z]+ = (0x[0-9A-F]{2})$")
+    known = codes(
+        release, "machines/kv.py" if release.schema == 1 else "machines/codes.py", r"    [A-Z_]+ = (0x[0-9A-F]{2})$"
+    )
     assert known and known <= set(Op)
     assert all(op in known or PyKv().since().get(op, 1) > release.schema for op in Op)
-    known = codes(release, "messages.py", r"@_message\((\d+)\)$")
-    assert known and known <= set(TABLE)
-    assert all(code in known or message.since > release.schema for code, message in TABLE.items())
+    known = codes(release, "messages.py", r"@_message\((\d+)[,)]")
+    assert known and known <= set(all_messages())
+    assert all(code in known or message.since > release.schema for code, message in all_messages().items())

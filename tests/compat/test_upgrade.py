@@ -15,6 +15,9 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.load.resp import ErrorReply
+from epaxos.config import Config
+from epaxos.storage.identity import NEWEST_VERSION
+from tests.compat.program import COMPACTING, TypesUsers, say_all
 from tests.compat.releases import RELEASES, ROOT, Release
 from tests.conftest import WITHIN_S
 from tests.field.crowd import Crowd
@@ -26,12 +29,19 @@ ANSWERS = 100
 """Commands that are answered in each state of the cluster."""
 LATER = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.compat.later")
 """The command line of a release with a new operation."""
+SINCE = {"SHOUT hello": NEWEST_VERSION, "SET lease CA EX 1000": 2, "EXPIRE lease 1000": 2}
+"""Commands, and the cluster versions that they need."""
 
 
 @pytest.fixture(params=RELEASES, ids=lambda release: release.version)
-def released(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, ...]:
+def release(request: pytest.FixtureRequest) -> Release:
+    """Each released version."""
+    return request.param
+
+
+@pytest.fixture
+def released(release: Release, tmp_path: Path) -> tuple[str, ...]:
     """The command line `epaxos` of a release."""
-    release: Release = request.param
     if not release.in_history:
         pytest.skip(f"the history here does not reach back to {release.version}: `git fetch --unshallow` gets it")
     if release.version == "0.1.0" and not hasattr(os, "pidfd_open"):
@@ -86,8 +96,57 @@ async def test_replicas_are_upgraded_one_by_one_under_load(
     assert not judgement.undecided
 
 
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda release: release.version)
+async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol: str, tmp_path: Path) -> None:
+    """Each release coordinates the commands whose results a later version changes, and fetches the other's snapshot."""
+    limits = {**COMPACTING, "away_bytes": 0, "request_timeout_ms": int(WITHIN_S * 1000)}
+    spec = ClusterSpec(names=NAMES, directory=tmp_path, protocol=protocol, program=released, limits=limits)
+    with trio.fail_after(2 * WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            users = TypesUsers(Config.of(tmp_path / "cluster.toml"))
+
+            async def checkpoint(*names: str) -> None:
+                """Have these replicas take a snapshot. They compare its hash."""
+                before = max([(await cluster.status(name))["checkpoints"]["executed"] for name in names])
+                for name in names:
+                    while (await cluster.status(name))["checkpoints"]["kept"] <= before:
+                        await cluster.ask(name, "SETNX", "first:n", "x" * COMPACTING["checkpoint_bytes"])
+
+            async def compare(prefix: str, first: int) -> None:
+                await cluster.wait_ready(within_s=WITHIN_S)
+                assert "REJECTED" not in str(await say_all(users, users.later_lines(prefix), first))
+                await checkpoint(*NAMES)
+                assert await users.everything(0) == await users.everything(1) == await users.everything(2)
+
+            def has_fetched(name: str, _: dict[str, Any]) -> bool:
+                return "serving" in (tmp_path / f"{name}.log").read_text().partition("state_fetched")[2]
+
+            async def restart(name: str, program: Sequence[str], *, fetching: bool = False) -> None:
+                await cluster.kill(name)
+                for _ in range(4 * fetching):
+                    await checkpoint(*(other for other in NAMES if other != name))
+                cluster.spec = replace(spec, program=program)
+                await cluster.launch(name)
+                if fetching:
+                    await cluster.wait_until(name, has_fetched, within_s=WITHIN_S, what="fetch a snapshot")
+
+            await compare("first:", 0)
+            await restart("CA", ClusterSpec.program, fetching=True)
+            await compare("one:", 1)
+            await restart("VA", ClusterSpec.program)
+            await compare("two:", 0)
+            await restart("IR", released, fetching=True)
+            await compare("fetched:", 2)
+            await restart("IR", ClusterSpec.program)
+            await cluster.wait_ready(within_s=WITHIN_S)
+            assert await finish_upgrade(cluster) == (0, f"cluster version {NEWEST_VERSION}")
+            await compare("finished:", 0)
+            cluster.check()
+
+
 async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
-    released: tuple[str, ...], tmp_path: Path
+    release: Release, released: tuple[str, ...], tmp_path: Path
 ) -> None:
     spec = ClusterSpec(names=NAMES, directory=tmp_path, program=released)
     with trio.fail_after(2 * WITHIN_S):
@@ -104,7 +163,7 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 await cluster.wait_ready(within_s=WITHIN_S)
 
             def refuses(name: str, _: dict[str, Any]) -> bool:
-                reason = "CA had agreed to cluster version 3, which its release does not know"
+                reason = f"CA had agreed to cluster version {NEWEST_VERSION}, which its release does not know"
                 return reason in (tmp_path / f"{name}.log").read_text()
 
             async with trio.open_nursery() as nursery:
@@ -113,23 +172,24 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 await crowd.answered(ANSWERS)
                 await restart("CA", LATER)
                 await restart("VA", LATER)
-                for newer in (("SHOUT", "hello"), ("SET", "lease", "CA", "EX", "1000"), ("EXPIRE", "lease", "1000")):
+                for newer, since in (each for each in SINCE.items() if each[1] > release.schema):
                     with pytest.raises(
-                        ErrorReply, match=r"^REJECTED too_new: it needs cluster version 2: run `epaxos finish-"
+                        ErrorReply, match=f"^REJECTED too_new: it needs cluster version {since}: run `epaxos finish-"
                     ):
-                        await cluster.ask("CA", *newer)
+                        await cluster.ask("CA", *newer.split())
                 assert await finish_upgrade(cluster) == (
                     1,
-                    "epaxos: ERR not every replica has shown that it knows cluster version 3: upgrade IR first",
+                    f"epaxos: ERR not every replica has shown that it knows cluster version {NEWEST_VERSION}: "
+                    "upgrade IR first",
                 )
                 await restart("IR", LATER)
-                assert await versions(cluster) == {1}
+                assert await versions(cluster) == {release.schema}
                 await restart("CA", released)
                 await cluster.stop("CA")
                 shutil.copytree(tmp_path / "CA", tmp_path / "copy")
                 await restart("CA", LATER)
-                assert await finish_upgrade(cluster) == (0, "cluster version 3")
-                assert await versions(cluster) == {3}
+                assert await finish_upgrade(cluster) == (0, f"cluster version {NEWEST_VERSION}")
+                assert await versions(cluster) == {NEWEST_VERSION}
                 assert [await cluster.ask(name, "SHOUT", "hello") for name in NAMES] == [b"!", b"!!", b"!!!"]
                 assert await cluster.ask("CA", "SET", "lease", "CA", "EX", "1000") == b"OK"
                 assert 0 < int(await cluster.ask("IR", "TTL", "lease")) <= 1000
@@ -137,7 +197,8 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 await cluster.stop("CA")
                 cluster.spec = replace(spec, program=released)
                 await cluster.launch("CA")
-                with pytest.raises(ClusterError, match="written with schema 3, and this release reads up to 1"):
+                refusal = f"written with schema {NEWEST_VERSION}, and this release reads up to {release.schema}"
+                with pytest.raises(ClusterError, match=refusal):
                     await cluster.wait_until("CA", serves, within_s=WITHIN_S, what="serve clients")
                 await cluster.stop("CA")
                 (tmp_path / "CA").rename(tmp_path / "latest")

@@ -13,6 +13,7 @@ import json
 import signal
 import sys
 import tarfile
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -22,7 +23,8 @@ from tests.compat import program
 from tests.compat.releases import HERE, release, run_released
 
 DATA = HERE / "data"
-KINDS = [(protocol, machine) for protocol in ("epaxos", "raft") for machine in program.USERS]
+MACHINES = {1: ("store", "notes"), 2: ("types", "notes")}
+"""Schema -> the keys of `program.USERS` that write its directories."""
 
 
 def write(version: str, source: Path, protocol: str, machine: str) -> None:
@@ -73,7 +75,7 @@ def main(words: list[str]) -> None:
     (version,) = words
     with TemporaryDirectory() as name:
         source = release(version).unpack(Path(name))
-        for protocol, machine in KINDS:
+        for protocol, machine in product(("epaxos", "raft"), MACHINES[release(version).schema]):
             write(version, source, protocol, machine)
 
 

@@ -25,18 +25,8 @@ pytestmark = pytest.mark.field
 @pytest.fixture(params=examples(), ids=lambda path: path.name)
 def folder(request: pytest.FixtureRequest, tmp_path: Path, cluster_text: ClusterText) -> Path:
     """A copy of `examples/`, of this version or a released one, whose ports are free."""
-    return copied(request.param, tmp_path, cluster_text)
-
-
-@pytest.fixture
-def today(repository: Path, tmp_path: Path, cluster_text: ClusterText) -> Path:
-    """As `folder`, of this version only."""
-    return copied(repository / "examples", tmp_path, cluster_text)
-
-
-def copied(examples: Path, tmp_path: Path, cluster_text: ClusterText) -> Path:
     folder = tmp_path / "examples"
-    shutil.copytree(examples, folder, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(request.param, folder, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)))
     return folder
 
@@ -111,19 +101,21 @@ async def test_a_ledger_goes_on_after_everybody_was_killed(folder: Path) -> None
 
 
 @pytest.mark.trio
-async def test_a_stock_counts_each_amount_once_though_its_replicas_are_killed(today: Path) -> None:
-    async with running(today, "stock.py", "VA", "apples", "1") as va:
-        async with running(today, "stock.py", "CA", "apples", "1") as ca:
+async def test_a_stock_counts_each_amount_once_though_its_replicas_are_killed(folder: Path) -> None:
+    if not (folder / "stock.py").exists():
+        pytest.skip("that release has no such example")
+    async with running(folder, "stock.py", "VA", "apples", "1") as va:
+        async with running(folder, "stock.py", "CA", "apples", "1") as ca:
             assert {(await each.lines(1))[0] for each in (ca, va)} <= {"1 apples", "2 apples"}
         for total in range(3, 8):
-            async with running(today, "stock.py", "CA", "apples", "1") as ca:
+            async with running(folder, "stock.py", "CA", "apples", "1") as ca:
                 assert await ca.lines(1) == [f"{total} apples"]
-    with closing(sqlite3.connect(today / "CA.db")) as database:
+    with closing(sqlite3.connect(folder / "CA.db")) as database:
         (kept,) = database.execute("SELECT amount FROM stock").fetchone()
         assert 1 < kept <= 7, "the database has what was applied"
     async with (
-        running(today, "stock.py", "VA", "apples", "-7") as va,
-        running(today, "stock.py", "CA", "pears", "2") as ca,
+        running(folder, "stock.py", "VA", "apples", "-7") as va,
+        running(folder, "stock.py", "CA", "pears", "2") as ca,
     ):
         assert [await each.lines(1) for each in (va, ca)] == [["0 apples"], ["2 pears"]]
 
