@@ -25,6 +25,8 @@ _SEPARATORS: Final = ("\t", ";", r"\|", ",", " +")
 
 _BLANK: Final = re.compile(r"[-–—:]*|x|n/a|nan|null", re.IGNORECASE)
 _TIME: Final = re.compile(r"([0-9.,'’ \u00a0\u202f]*[0-9](?:e[+-]?[0-9]+)?)\s*([a-zµμ]*)", re.IGNORECASE)
+_ADDRESS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{1,3}){3}")
+_MARKUP: Final = re.compile(r"(\*{1,3}|__|`)(?P<emphasized>.+)\1|\[(?P<linked>.+)\]\(\S*\)")
 _DIGITS: Final = {
     ".": re.compile(r"([0-9]*|[1-9][0-9]{0,2}(?:[,'’ \u00a0\u202f][0-9]{3})+)(?:\.([0-9]+))?(e.+)?", re.IGNORECASE),
     ",": re.compile(r"([0-9]*|[1-9][0-9]{0,2}(?:[.'’ \u00a0\u202f][0-9]{3})+)(?:,([0-9]+))?(e.+)?", re.IGNORECASE),
@@ -40,7 +42,7 @@ class Row(NamedTuple):
 
 
 def read_rows(text: str) -> list[Row]:
-    """Return the rows that have a cell. Lines that start with # are remarks. Raises ConfigError for an open quote."""
+    """Return the rows that have a cell. Lines that start with # are comments. Raises ConfigError for an open quote."""
     lines = ["" if line.startswith("#") else line.rstrip().strip("|") for line in dedent(text).split("\n")]
     unquoted = [re.sub(r'"[^"]*"', "", line) for line in lines if line]
     for separator in _SEPARATORS:
@@ -52,7 +54,7 @@ def read_rows(text: str) -> list[Row]:
     rows = []
     try:
         for cells in reader:
-            cells = [cell.strip() for cell in cells]
+            cells = [_without_markup(cell.strip()) for cell in cells]
             while cells and not cells[-1]:
                 cells.pop()
             if cells:
@@ -62,6 +64,11 @@ def read_rows(text: str) -> list[Row]:
     return rows
 
 
+def _without_markup(cell: str) -> str:
+    found = _MARKUP.fullmatch(cell)
+    return found["emphasized"] or found["linked"] if found else cell
+
+
 def is_blank(cell: str) -> bool:
     """True if the cell says that there is no value."""
     return _BLANK.fullmatch(cell) is not None
@@ -69,7 +76,7 @@ def is_blank(cell: str) -> bool:
 
 def is_time(cell: str) -> bool:
     """True if the cell is a number, with or without a unit of time."""
-    found = _TIME.fullmatch(cell)
+    found = None if _ADDRESS.fullmatch(cell) else _TIME.fullmatch(cell)
     return found is not None and (not found[2] or found[2].lower() in UNITS_US)
 
 

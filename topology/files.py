@@ -98,7 +98,7 @@ def _check_scale(matrix: Matrix, has_unit: bool) -> list[str]:
     short = f"no round trip is longer than {longest_us / 1000:g} ms"
     if has_unit:
         return [f"{short}: if the file has seconds, multiply them by 1000"]
-    raise ConfigError(f"{short}: write the unit behind each number, '0.072 s' for seconds or '0.072 ms'")
+    raise ConfigError(f"{short}: write the unit after each number, '0.072 s' for seconds or '0.072 ms'")
 
 
 def _from_toml(text: str, name: str) -> Matrix:
@@ -132,14 +132,14 @@ def _text(table: dict[str, object], key: str) -> str:
 
 def _strings(value: object) -> list[str]:
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-        raise ConfigError("sites: a list of names is wanted")
+        raise ConfigError("sites: expected a list of names")
     return value
 
 
 def _rows_us(sites: Sequence[str], value: object) -> list[list[int]]:
     """Rows of milliseconds as written, checked to be numbers in range and rounded to microseconds."""
     if not isinstance(value, list) or not all(isinstance(row, list) for row in value):
-        raise ConfigError("rtt_ms: a list of rows is wanted, one row a site")
+        raise ConfigError("rtt_ms: expected a list of rows, one row a site")
     return [[_us(place(sites, i, j), item) for j, item in enumerate(row)] for i, row in enumerate(value)]
 
 

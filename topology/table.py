@@ -10,12 +10,25 @@ from itertools import combinations
 from typing import Final, NamedTuple
 
 from epaxos.errors import ConfigError
-from epaxos.topology.cells import Row, decimal_mark, has_unit, is_blank, is_time, read_rows, stated_unit, time_us
+from epaxos.topology.cells import (
+    UNITS_US,
+    Row,
+    decimal_mark,
+    has_unit,
+    is_blank,
+    is_time,
+    read_rows,
+    stated_unit,
+    time_us,
+)
 from epaxos.topology.matrix import MAX_SITES
 
-_SPREAD: Final = 0.25
-_SPREAD_US: Final = 1_000
-"""The two directions of a link may differ by a quarter and a millisecond. Otherwise one of them is a mistake."""
+_SUMMARY: Final = re.compile(r"(?:avg|average|mean|median|minimum|maximum|total)s?(?:[ .:].*)?", re.IGNORECASE)
+_SHORT_SUMMARY: Final = re.compile(r"min|max|sum", re.IGNORECASE)
+"""These could also be codes of sites, and are if they name both a row and a column."""
+
+_TIME_TITLES: Final = ({"p50", "median"}, {"avg", "average", "mean"}, {"rtt", "latency", "ping"}, set(UNITS_US))
+"""Words that mark the column of round trips among several columns of numbers, the best first."""
 
 
 class Table(NamedTuple):
@@ -58,16 +71,18 @@ def read_table(text: str) -> Table:
     above = rows[: rows.index(timed[0])]
     head = next((row for row in reversed(above) if len([cell for cell in row.cells if not is_blank(cell)]) > 1), None)
     if _are_pairs(timed):
-        title, entries = head.cells[-1] if head else "", _pairs(timed)
-        names = dict.fromkeys(name for entry in entries for name in (entry.a, entry.b))
+        title, entries, notes = _pairs(head, timed)
+        names = list(dict.fromkeys(name for entry in entries for name in (entry.a, entry.b)))
     else:
         title, columns, body = _headed(head, timed if head else rows)
-        entries = _square(columns, body)
-        names = dict.fromkeys([*columns, *(row.cells[0] for row in body)])
+        names, notes = _sites_of_square(columns, [row.cells[0] for row in body])
+        kept = set(names)
+        entries = [entry for entry in _square(columns, body) if {entry.a, entry.b} <= kept]
     unit_us = stated_unit(title)
     cells = [entry.cell for entry in entries]
     links = _links(entries, _mark(entries), unit_us or 1_000)
-    rtt_us, notes = _both_ways(list(names), links)
+    rtt_us, averaged = _both_ways(names, links)
+    notes += averaged
     sites = {name: _site(name) for name in names}
     renamed = [f"{name!r} is {site}" for name, site in sites.items() if name != site]
     if renamed:
@@ -81,13 +96,45 @@ def _are_pairs(rows: Sequence[Row]) -> bool:
     return named and not all(is_blank(row.cells[1]) for row in rows)
 
 
-def _pairs(rows: Sequence[Row]) -> list[_Entry]:
-    entries = []
+def _pairs(head: Row | None, rows: Sequence[Row]) -> tuple[str, list[_Entry], list[str]]:
+    """Return the title of the column of round trips, its entries, and a note if other columns are ignored."""
+    titles = head.cells if head else ("",)
     for line, cells in rows:
-        if len(cells) != 3:
-            raise ConfigError(f"line {line}: {len(cells)} cells, but a pair has three: from, to, round trip")
-        entries.append(_Entry(cells[0], cells[1], cells[2], line))
-    return entries
+        if len(cells) > max(3, len(titles)):  # a decimal comma may have split a number
+            raise ConfigError(
+                f"line {line}: {len(cells)} cells, but a pair has three: from, to, round trip. "
+                "Further columns need titles in the first line"
+            )
+    at, title, notes = 2, titles[-1], []
+    if len(titles) > 3 and any(len(row.cells) > 3 for row in rows):
+        at = _time_column(titles, rows)
+        title, notes = titles[at], [f"the round trips are those of column {titles[at]!r}"]
+    return title, [_Entry(cells[0], cells[1], "".join(cells[at : at + 1]), line) for line, cells in rows], notes
+
+
+def _time_column(titles: Sequence[str], rows: Sequence[Row]) -> int:
+    """Return the position of the round trips. Raises ConfigError if several columns could hold them."""
+    found = sorted({at for row in rows for at, cell in enumerate(row.cells) if is_time(cell)})
+    for words in _TIME_TITLES:
+        found = [at for at in found if words & set(re.split(r"[\W_]+", titles[at].lower()))] or found
+    if len(found) > 1:
+        listed = ", ".join(repr(titles[at]) for at in found)
+        raise ConfigError(f"the round trips could be in the columns {listed}: keep one of them")
+    return found[0]
+
+
+def _sites_of_square(columns: Sequence[str], rows: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the names that are sites and not statistics, and notes about the doubtful ones."""
+    both = set(columns) & set(rows)
+    sites, notes = [], []
+    for name in dict.fromkeys([*columns, *rows]):
+        if _SUMMARY.fullmatch(name) or (_SHORT_SUMMARY.fullmatch(name) and name not in both):
+            notes.append(f"{name!r} is ignored: it looks like a statistic, not a site")
+            continue
+        sites.append(name)
+        if name not in both and len(both) == len(columns):
+            notes.append(f"{name!r} has a row but no column: delete the row if it is not a site")
+    return sites, notes
 
 
 def _headed(head: Row | None, body: Sequence[Row]) -> tuple[str, list[str], list[Row]]:
@@ -99,6 +146,8 @@ def _headed(head: Row | None, body: Sequence[Row]) -> tuple[str, list[str], list
         return "", list(head.cells), named
     names = [row.cells[0] for row in body]
     columns = list(head.cells) if head else names[:]
+    unmatched = {name.casefold(): name for name in sorted(set(names) - set(columns))}
+    columns = [unmatched.get(column.casefold(), column) for column in columns]
     corner = columns.pop(0) if columns[0] not in names else ""
     for name, times in [*Counter(columns).items(), *Counter(names).items()]:
         if times > 1:
@@ -175,9 +224,14 @@ def _measured(a: str, b: str, links: _Links) -> list[int]:
     if not measured:
         raise ConfigError(f"there is no round trip between {a} and {b}")
     low, high = min(measured), max(measured)
-    if high.us - low.us > max(_SPREAD * high.us, _SPREAD_US):
+    if high.us - low.us > _tolerance_us(high.us):
         raise ConfigError(f"{_ms(low)}, but {_ms(high)}: correct one")
     return [each.us for each in measured]
+
+
+def _tolerance_us(rtt_us: int) -> float:
+    """Return how much shorter the other direction may be. A different route changes a short link by a larger share."""
+    return max(rtt_us / 4, min(rtt_us / 2, 10_000), 1_000)
 
 
 def _ms(measured: _Measured) -> str:

@@ -77,6 +77,9 @@ def refused(text: str) -> str:
         pytest.param("CA VA 72.5\nCA IR 151\nVA IR 88\n", id="pairs between spaces"),
         pytest.param("from;to;rtt_us\nCA;VA;72500\nCA;IR;151000\nVA;IR;88000\n", id="pairs in microseconds"),
         pytest.param("| | CA | VA | IR |\n|---|--:|--:|--:|\n|CA|0|72.5|151|\n|VA|||88|\n", id="markdown"),
+        pytest.param(re.sub(r"(?m)^\w+", r"**\g<0>**", SQUARE), id="bold names"),
+        pytest.param(SQUARE.replace("\nCA", "\n[CA](ca.html)").replace("88", "`88`"), id="links and code"),
+        pytest.param(SQUARE.replace(",CA,VA,IR", "site,ca,Va,ir"), id="titles in another case"),
     ],
 )
 def test_a_table_is_read_as_people_have_it(text: str) -> None:
@@ -86,6 +89,35 @@ def test_a_table_is_read_as_people_have_it(text: str) -> None:
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_table_is_read_as_spreadsheets_save_it(encoding: str) -> None:
     assert read(SQUARE.replace("\n", "\r\n").encode(encoding)) == WANTED
+
+
+@pytest.mark.parametrize(
+    ("text", "note"),
+    [
+        (SQUARE + "Average,74,53,80\n", "'Average' is ignored"),
+        (",CA,VA,IR,max\nCA,0,72.5,151,151\nVA,72.5,0,88,88\nIR,151,88,0,151\n", "'max' is ignored"),
+        ("from,to,ms,date\nCA,VA,72.5,May\nCA,IR,151,May\nVA,IR,88\n", "column 'ms'"),
+        ("a,b,n,min_us,avg_us\nCA,VA,9,1,72500\nCA,IR,9,1,151000\nVA,IR,9,1,88000\n", "column 'avg_us'"),
+    ],
+)
+def test_statistics_and_further_columns_are_ignored_with_a_note(text: str, note: str) -> None:
+    matrix, (said,) = read_with_notes(text)
+    assert matrix == WANTED
+    assert note in said
+
+
+def test_doubtful_names_stay_sites() -> None:
+    assert read(SQUARE.replace("IR", "MIN")).sites == ("CA", "VA", "MIN")
+    assert read("ms" + SQUARE.replace("IR", "MS")).sites == ("CA", "VA", "MS")
+    assert "'Mittel' has a row but no column" in read_with_notes(SQUARE + "Mittel,74,53,80\n")[1][0]
+
+
+def test_addresses_are_names() -> None:
+    assert read_with_notes("10.0.0.1 10.0.0.2 22ms\n")[0].between_us("10-0-0-1", "10-0-0-2") == 22_000
+
+
+def test_the_directions_of_a_short_link_may_differ_by_more_than_a_quarter() -> None:
+    assert read_with_notes("A,B,27\nB,A,19\n")[0].between_us("A", "B") == 23_000
 
 
 def test_the_tables_in_the_reference_are_one_matrix() -> None:
@@ -162,9 +194,11 @@ def test_thousands_are_told_from_decimals_by_the_other_cells(cells: list[str], r
         ('A;B;"1,234"\n', "line 1, A to B: '1,234' may be 1234 or 1.234: write it without the comma"),
         ('A,B,"72\nA,C,80\n', "up to line 3: unexpected end of data: is a quote missing?"),
         ("CA,VA,IR\n0,1,2\n", "rows without names need a first line that has a name for each of them"),
-        ("A,B,0.072\n", "no round trip is longer than 0.072 ms: write the unit behind each number, '0.072 s' for"),
+        ("A,B,0.072\n", "no round trip is longer than 0.072 ms: write the unit after each number, '0.072 s' for"),
         ("0,72\n72,0\n", "rows without names need a first line that has a name for each of them"),
         ("".join(f"A,S{at},72\n" for at in range(64)), "65 sites: at most 64 are allowed"),
+        ("from,to,May,June\nA,B,70,72\n", "the round trips could be in the columns 'May', 'June': keep one"),
+        ("A,B,9\nB,A,0.9\n", "0.9 ms in line 2, B to A, but 9 ms"),
         ("hello\n", "no round trips: expected a table of names and numbers"),
         ("", "no round trips: expected a table of names and numbers"),
         ("PK\3\4\0", "a workbook or an archive: save the table as CSV"),

@@ -88,7 +88,7 @@ def test_a_missing_file_and_an_unknown_name_say_what_there_is(tmp_path) -> None:
     [
         ('["A", "A"]', "[[0, 1], [1, 0]]", "sites: 'A' is there twice"),
         ('["A", "B c"]', "[[0, 1], [1, 0]]", "sites: 'B c' is not a name: 1 to 64 letters, digits, '-' or '_'"),
-        ('["A", 2]', "[[0, 1], [1, 0]]", "sites: a list of names is wanted"),
+        ('["A", 2]', "[[0, 1], [1, 0]]", "sites: expected a list of names"),
         ("[]", "[]", "sites: 1 to 64 are wanted, not 0"),
         ('["A", "B"]', "[[0, 1]]", "rtt_ms: 1 rows for 2 sites"),
         ('["A", "B"]', "[[0, 1], [1]]", "rtt_ms: row B has 1 values for 2 sites"),
@@ -100,7 +100,7 @@ def test_a_missing_file_and_an_unknown_name_say_what_there_is(tmp_path) -> None:
         ('["A", "B"]', '[[0, "1"], [1, 0]]', "rtt_ms: row A, column B: '1' is not a number of milliseconds"),
         ('["A", "B"]', "[[0, true], [1, 0]]", "rtt_ms: row A, column B: True is not a number of milliseconds"),
         ('["A", "B"]', "[[0, 72000], [1, 0]]", "rtt_ms: row A, column B: 72000 ms is more than the 10000 ms allowed"),
-        ('["A", "B"]', "7", "rtt_ms: a list of rows is wanted, one row a site"),
+        ('["A", "B"]', "7", "rtt_ms: expected a list of rows, one row a site"),
     ],
 )
 def test_a_wrong_matrix_is_refused_in_words_that_point_at_it(sites: str, rows: str, message: str) -> None:
