@@ -3,25 +3,27 @@
 Each site has clients with a weight, and some sites have replicas. An EPaxos client uses the nearest replica and waits
 for its fast quorum, and for one more round if its command conflicts. A Raft client's command reaches the leader
 directly or through the nearest replica, whichever is faster, and waits for a majority there. Processing time is left
-out, so a plan compares placements and does not predict figures.
+out, so a plan compares placements and does not predict measurements.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS, quorums
-from epaxos.topology.bounds import quorum_edge
 from epaxos.topology.matrix import Matrix
 
 PLACEMENTS_MAX: Final = 5_000
-"""The most placements to try for a number of replicas. Beyond it, a site is added to the best smaller placement."""
+"""Up to this many placements of one size, all are tried. Beyond it, a local search finds a good one."""
+
+SEARCH_STARTS: Final = 3
+"""The number of compact placements from which the local search starts."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +37,8 @@ class Choice:
     """site -> the latency of its clients, without queueing and processing."""
     mean_us: float
     """The mean latency of the clients, by their weights."""
+    exhaustive: bool = True
+    """Whether every placement of this size was tried. If not, a better one may exist."""
 
     @property
     def worst_us(self) -> float:
@@ -54,20 +58,10 @@ def plan(matrix: Matrix, weights: Mapping[str, float], *, sizes: Sequence[int], 
     ConfigError for impossible sites, weights or sizes.
     """
     _check(matrix, weights, sizes, conflict)
-    found = []
-    for protocol in PROTOCOLS:
-        smaller: tuple[str, ...] = ()
-        for size in sorted(set(sizes)):
-            best = min(
-                (
-                    choice
-                    for replicas in _placements(matrix, size, smaller)
-                    for choice in _choices(protocol, matrix, replicas, weights, conflict)
-                ),
-                key=lambda choice: (choice.mean_us, choice.worst_us),
-            )
-            smaller = best.replicas
-            found.append(best)
+    clients = {site: weight for site, weight in weights.items() if weight}
+    found = [
+        _Search(protocol, matrix, clients, conflict).best(size) for protocol in PROTOCOLS for size in sorted(set(sizes))
+    ]
     return sorted(found, key=lambda choice: (choice.mean_us, len(choice.replicas)))
 
 
@@ -75,7 +69,7 @@ def advice(choices: Sequence[Choice]) -> str:
     """Return the recommendation in a sentence or two. `choices` are those of `plan`."""
     best = choices[0]
     rival = next((each for each in choices if each.protocol != best.protocol), None)
-    words = f"Take {describe(best)}: {best.mean_us / 1000:.1f} ms on the mean, and {best.survives} may be down."
+    words = f"Take {describe(best)}: {best.mean_us / 1000:.1f} ms on average, and {best.survives} may be down."
     if rival is not None:
         beside = f"{rival.mean_us / best.mean_us:.2f} times that" if best.mean_us else f"{rival.mean_us / 1000:.1f} ms"
         words += f" The best of {rival.protocol} is {describe(rival)}, {beside}."
@@ -106,46 +100,65 @@ def _check(matrix: Matrix, weights: Mapping[str, float], sizes: Sequence[int], c
         raise ConfigError(f"a share of conflicts lies between 0 and 1, not at {conflict}")
 
 
-def _placements(matrix: Matrix, size: int, smaller: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    if math.comb(len(matrix.sites), size) <= PLACEMENTS_MAX:
-        yield from itertools.combinations(matrix.sites, size)
-        return
-    free = [site for site in matrix.sites if site not in smaller]
-    for more in itertools.islice(itertools.combinations(free, size - len(smaller)), PLACEMENTS_MAX):
-        chosen = {*smaller, *more}
-        yield tuple(site for site in matrix.sites if site in chosen)
+def _rank(choice: Choice) -> tuple[float, float, list[str], str]:
+    """Return the sort key of a choice. Names break ties, so that the order of a matrix's rows does not matter."""
+    return choice.mean_us, choice.worst_us, sorted(choice.replicas), choice.leader or ""
 
 
-def _choices(
-    protocol: str, matrix: Matrix, replicas: tuple[str, ...], weights: Mapping[str, float], conflict: float
-) -> Iterator[Choice]:
-    """Yield one choice for each possible leader, or a single one for a leaderless protocol."""
-    placed = matrix.only(replicas)
-    spec = PROTOCOLS[protocol]
-    first, second = spec.commit_quorum(len(replicas)), spec.conflict_quorum(len(replicas))
-    sites = [site for site, weight in weights.items() if weight]
-    if not spec.has_leader:
-        at = {
-            replica: quorum_edge(placed, replica, first)[0] + conflict * quorum_edge(placed, replica, second)[0]
-            for replica in replicas
-        }
-        seen = {site: min((matrix.between_us(site, replica), at[replica]) for replica in replicas) for site in sites}
-        yield _choice(protocol, replicas, None, {site: sum(us) for site, us in seen.items()}, weights)
-        return
-    for leader in replicas:
-        commit_us = quorum_edge(placed, leader, first)[0]
-        ways: dict[str, float] = {site: _way_us(matrix, site, leader, replicas) + commit_us for site in sites}
-        yield _choice(protocol, replicas, leader, ways, weights)
+class _Search:
+    """Finds the placements of one protocol for given clients."""
 
+    def __init__(self, protocol: str, matrix: Matrix, weights: Mapping[str, float], conflict: float) -> None:
+        self._spec = PROTOCOLS[protocol]
+        self._matrix = matrix
+        self._sites = sorted(matrix.sites)
+        self._rtt_us = {a: {b: matrix.between_us(a, b) for b in self._sites} for a in self._sites}
+        self._weights = weights
+        self._conflict = conflict
 
-def _way_us(matrix: Matrix, site: str, leader: str, replicas: tuple[str, ...]) -> int:
-    nearest_us, nearest = min((matrix.between_us(site, replica), replica) for replica in replicas)
-    return min(matrix.between_us(site, leader), nearest_us + matrix.between_us(nearest, leader))
+    def best(self, size: int) -> Choice:
+        """Return the best placement of `size` replicas, or the best one found if there are too many to try."""
+        if math.comb(len(self._sites), size) <= PLACEMENTS_MAX:
+            return self._best_of(itertools.combinations(self._sites, size))
+        compact = {frozenset(sorted(row, key=row.__getitem__)[:size]) for row in self._rtt_us.values()}
+        starts = sorted((self._best_of([each]) for each in compact), key=_rank)[:SEARCH_STARTS]
+        return replace(min(map(self._improved, [*starts, self._grown(size)]), key=_rank), exhaustive=False)
 
+    def _grown(self, size: int) -> Choice:
+        """Return the placement that adding the best further site, `size` times, leads to."""
+        placed = self._grown(size - 1).replicas if size > 1 else ()
+        return self._best_of((*placed, site) for site in self._sites if site not in placed)
 
-def _choice(
-    protocol: str, replicas: tuple[str, ...], leader: str | None, seen: dict[str, float], weights: Mapping[str, float]
-) -> Choice:
-    total = sum(weights[site] for site in seen)
-    mean_us = sum(us * weights[site] for site, us in seen.items()) / total
-    return Choice(protocol=protocol, replicas=replicas, leader=leader, clients_us=seen, mean_us=mean_us)
+    def _improved(self, choice: Choice) -> Choice:
+        """Move one replica at a time to its best site, until no move helps."""
+        while True:
+            before = choice
+            for moved in sorted(before.replicas):
+                others = set(choice.replicas) - {moved}
+                choice = self._best_of({*others, site} for site in self._sites if site not in others)
+            if choice == before:
+                return choice
+
+    def _best_of(self, placements: Iterable[Iterable[str]]) -> Choice:
+        ordered = (tuple(sorted(each, key=self._matrix.index)) for each in placements)
+        return min((choice for replicas in ordered for choice in self._choices(replicas)), key=_rank)
+
+    def _choices(self, replicas: tuple[str, ...]) -> Iterator[Choice]:
+        """Yield one choice for each possible leader, or a single one for a leaderless protocol."""
+        rtt_us, spec = self._rtt_us, self._spec
+        first, second = spec.commit_quorum(len(replicas)), spec.conflict_quorum(len(replicas))
+        peers_us = {a: sorted(rtt_us[a][b] for b in replicas) for a in replicas}
+        if not spec.has_leader:
+            at = {each: us[first - 1] + self._conflict * us[second - 1] for each, us in peers_us.items()}
+            seen = {site: sum(min((rtt_us[site][each], at[each]) for each in replicas)) for site in self._weights}
+            yield self._choice(replicas, None, seen)
+            return
+        nearest = {site: min((rtt_us[site][each], each) for each in replicas) for site in self._weights}
+        for leader in replicas:
+            to_leader, commit_us = rtt_us[leader], peers_us[leader][first - 1]
+            seen = {site: min(to_leader[site], us + to_leader[via]) + commit_us for site, (us, via) in nearest.items()}
+            yield self._choice(replicas, leader, seen)
+
+    def _choice(self, replicas: tuple[str, ...], leader: str | None, seen: dict[str, float]) -> Choice:
+        mean_us = math.fsum(us * self._weights[site] for site, us in seen.items()) / math.fsum(self._weights.values())
+        return Choice(protocol=self._spec.name, replicas=replicas, leader=leader, clients_us=seen, mean_us=mean_us)

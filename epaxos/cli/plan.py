@@ -31,7 +31,7 @@ def run(matrix_name: str, clients: str, sizes: str, *, conflict_percent: float, 
         "choices": [asdict(choice) | {"worst_us": choice.worst_us, "survives": choice.survives} for choice in choices],
         "advice": words,
     }
-    console.result(value, f"{_table(choices)}\n\n{_legend(conflict_percent)}\n\n{words}")
+    console.result(value, f"{_table(choices)}\n\n{_legend(conflict_percent)}{_caveat(choices)}\n\n{words}")
 
 
 def _weights(matrix: Matrix, clients: str) -> dict[str, float]:
@@ -84,4 +84,14 @@ def _legend(conflict_percent: float) -> str:
         f"Milliseconds, computed; {conflict_percent:g} % of the commands conflict. Each row is the best placement of\n"
         "its protocol and number of replicas. Processing and queueing are left out: compare rows, and measure the one\n"
         "you take."
+    )
+
+
+def _caveat(choices: Sequence[Choice]) -> str:
+    sizes = sorted({len(choice.replicas) for choice in choices if not choice.exhaustive})
+    if not sizes:
+        return ""
+    return (
+        f"\n\nThere are too many placements of {', '.join(map(str, sizes))} replicas to try all. Those rows are the\n"
+        "best that a local search found, and a better placement may exist."
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -53,10 +54,28 @@ def test_it_says_raft_where_raft_wins() -> None:
     assert advice(choices).startswith("Take raft led from IA")
 
 
-def test_many_sites_are_planned_by_growing() -> None:
-    matrix = load("gcp13")
-    for choice in plan(matrix, {"JP": 1.0, "DE": 1.0}, sizes=[3, 5]):
-        assert set(choice.replicas) <= set(matrix.sites) and choice.mean_us > 0
+def test_the_order_of_many_sites_does_not_matter(tmp_path: Path) -> None:
+    near, far = [f"near{at}" for at in range(5)], [f"far{at}" for at in range(15)]
+    path, placements = tmp_path / "matrix.csv", []
+    line = ["plan", str(path), "--replicas", "7", "--clients", ",".join(near)]
+    for sites in (near + far, far + near):
+        pairs = itertools.combinations(sites, 2)
+        path.write_text("".join(f"{a},{b},{10 if a in near and b in near else 150}\n" for a, b in pairs))
+        choices = json.loads(CliRunner().invoke(cli, [*line, "--json"]).output)["choices"]
+        assert choices[0]["mean_us"] == 10_200
+        placements.append([(sorted(each["replicas"]), each["leader"]) for each in choices])
+    assert placements[0] == placements[1]
+    assert "a better placement may exist" in CliRunner().invoke(cli, line).output
+
+
+@pytest.mark.parametrize("size", [3, 5, 9])
+def test_the_local_search_comes_close_to_trying_all(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    matrix, weights = load("gcp13"), {"JP": 2.0, "DE": 1.0, "BR": 1.0, "OR": 3.0}
+    best = {choice.protocol: choice for choice in plan(matrix, weights, sizes=[size])}
+    monkeypatch.setattr("epaxos.topology.planner.PLACEMENTS_MAX", 0)
+    for choice in plan(matrix, weights, sizes=[size]):
+        assert best[choice.protocol].exhaustive and not choice.exhaustive
+        assert 1 <= choice.mean_us / best[choice.protocol].mean_us <= 1.02
 
 
 @pytest.mark.parametrize(
