@@ -151,13 +151,13 @@ class Metrics:
         yield from _family(
             "epaxos_executed_groups_total",
             "counter",
-            "groups of batches that executed as one",
+            "strongly connected components executed",
             [({}, self.groups.count)],
         )
         yield from _family(
             "epaxos_largest_group_batches",
             "gauge",
-            "batches in the largest group that executed as one",
+            "batches in the largest strongly connected component",
             [({}, self.groups.high)],
         )
         yield from _family(
@@ -185,9 +185,9 @@ class Metrics:
 
 _CHECKPOINTS: Final = (
     ("epaxos_checkpoint", "gauge", "number of the last checkpoint that executed here", "executed", 1),
-    ("epaxos_checkpoint_everywhere", "gauge", "the last one that every replica keeps", "kept_everywhere", 1),
-    ("epaxos_snapshot_bytes", "gauge", "size of the state on the disk", "snapshot_bytes", 1),
-    ("epaxos_snapshot_pause_max_seconds", "gauge", "the longest wait for a copy of the state", "pause_us_max", 1e-6),
+    ("epaxos_checkpoint_everywhere", "gauge", "the last checkpoint that all replicas hold", "kept_everywhere", 1),
+    ("epaxos_snapshot_bytes", "gauge", "size of the snapshot on disk", "snapshot_bytes", 1),
+    ("epaxos_snapshot_pause_max_seconds", "gauge", "the longest pause for a snapshot", "pause_us_max", 1e-6),
 )
 """Name, type, help, key in the status of the checkpoints, and the unit in seconds."""
 
@@ -207,7 +207,7 @@ _DISK: Final = (
     ("epaxos_disk_sync_max_seconds", "gauge", "the longest sync", "sync_us_max", 1e-6),
     ("epaxos_disk_used_bytes", "gauge", "size of the records", "used_bytes", 1),
     ("epaxos_disk_max_bytes", "gauge", "limits.map_bytes", "max_bytes", 1),
-    ("epaxos_disk_left_bytes", "gauge", "room on the disk, or below limits.map_bytes if that is less", "left_bytes", 1),
+    ("epaxos_disk_left_bytes", "gauge", "free space on disk, or below limits.map_bytes if less", "left_bytes", 1),
     ("epaxos_disk_shortage", "gauge", "1 if the disk is nearly full, 2 if writes are refused", "shortage", 1),
 )
 """The same for the disk."""
@@ -235,7 +235,7 @@ def _histogram(name: str, about: str, histogram: Histogram) -> Iterator[str]:
     for bound_us in BUCKETS_US:
         yield f'{name}_bucket{{le="{bound_us / 1e6:g}"}} {histogram.at_most(bound_us)}'
     yield f'{name}_bucket{{le="+Inf"}} {histogram.count}'
-    yield f"{name}_sum {histogram.total / 1e6:g}"
+    yield f"{name}_sum {histogram.total / 1e6:.6f}"
     yield f"{name}_count {histogram.count}"
 
 

@@ -101,6 +101,12 @@ def test_latencies_are_counted_once_a_command() -> None:
     assert found["execute_us"] == {"count": 2, "p50": 110, "p99": 110}
 
 
+def test_a_large_sum_keeps_its_microseconds() -> None:
+    metrics = Metrics(SECRET)
+    metrics.observe(Turn(commits=[(100_000, 10**9), (7, 1)]))
+    assert samples(metrics.prometheus(status()))["epaxos_commit_seconds_sum"] == 100_000_000.000007
+
+
 def test_reset_begins_anew() -> None:
     metrics = Metrics(SECRET, ("hot",))
     before = metrics.status()
