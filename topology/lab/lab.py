@@ -1,4 +1,4 @@
-"""The life of a lab: set up, change, measure, take down."""
+"""The lifecycle of a lab: set up, change, measure, take down."""
 
 from __future__ import annotations
 
@@ -43,10 +43,21 @@ class Lab:
 
     def change(self, way: str, words: dict[str, str]) -> None:
         """Set properties of `A-B` (both directions) or `A>B` (one). Raises ConfigError."""
-        both = "-" in way
-        a, _, b = way.partition("-" if both else ">")
-        pairs = [(self._site(a), self._site(b)), *([(self._site(b), self._site(a))] if both else [])]
-        self._set({pair: self.state.links[pair].changed(words) for pair in pairs if a != b})
+        self._set({pair: self.state.links[pair].changed(words) for pair in self.directions(way)})
+
+    def directions(self, way: str) -> list[tuple[str, str]]:
+        """Return the (from, to) pairs that `A-B` or `A>B` names. Names may contain hyphens. Raises ConfigError."""
+        mark = ">" if ">" in way else "-"
+        found = [(a, b) for a, b in self.state.links if f"{a}{mark}{b}" == way]
+        if len(found) > 1:
+            raise ConfigError(f"{way!r} names several links: set each direction, as in '{'>'.join(found[0])}'")
+        if not found:
+            if way.count(mark) == 1:
+                for site in way.split(mark):
+                    self._site(site)
+            raise ConfigError(f"{way!r} is not a link: write A-B or A>B, with two of {', '.join(self.sites)}")
+        a, b = found[0]
+        return [(a, b)] if mark == ">" else [(a, b), (b, a)]
 
     def partition(self, groups: Sequence[Iterable[str]]) -> None:
         """Cut all links between groups of sites. The remaining sites are one more group."""
@@ -103,7 +114,7 @@ def bring_up(matrix: Matrix, *, name: str = "lab", backend: str = "auto") -> Lab
     if os.geteuid() != 0:
         raise LabError("a lab needs root: it makes network namespaces")
     if lab_state.read(name) is not None or namespaces.existing(lab_state.namespace_prefix(name)):
-        raise LabError(f"there is a lab {name} already: python -m topology down --name {name}")
+        raise LabError(f"there is a lab {name} already: epaxos topology down --name {name}")
     state = State(
         name=name,
         backend=choose(backend),
