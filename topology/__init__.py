@@ -1,7 +1,7 @@
 """Region matrices, and the lowest latency of each protocol on them.
 
 `load("gryff5")` or `load("mine.csv")` returns a `Matrix` of round trips. `topology.bounds` computes from it the
-latencies that no implementation of a protocol can beat. `python -m topology` prints both.
+latencies that no implementation of a protocol can beat. `epaxos topology` prints both.
 """
 
 from __future__ import annotations

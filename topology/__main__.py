@@ -1,4 +1,4 @@
-"""`python -m topology`: matrices, their bounds, and labs that emulate their regions."""
+"""`epaxos topology`: matrices, their bounds, and labs that emulate their regions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from epaxos.terminal.console import run_line
+from epaxos.terminal.console import echo, run_line
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import bounds, builtin_names, load
 from epaxos.topology.lab.cli import COMMANDS
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def topology() -> None:
-    """Region matrices, the latencies they allow, and labs: the regions of a matrix on this machine.
+    """Show latency matrices and their bounds, and emulate their regions on this machine.
 
     A MATRIX is the name of a built-in one (see list) or the path of a file.
 
-    Example: python -m topology bounds gryff5 --sites CA,VA,IR
+    Example: epaxos topology bounds gryff5 --sites CA,VA,IR
     """
 
 
@@ -35,14 +35,14 @@ def topology() -> None:
 def list_(as_json: bool) -> None:
     """List the matrices that come with the package.
 
-    Example: python -m topology list
+    Example: epaxos topology list
     """
     matrices = [load(name) for name in builtin_names()]
     if as_json:
-        click.echo(json.dumps([_head_json(matrix) for matrix in matrices], indent=2))
+        echo(json.dumps([_head_json(matrix) for matrix in matrices], indent=2))
         return
     rows = [[matrix.name, str(len(matrix.sites)), matrix.description] for matrix in matrices]
-    click.echo(render([Column("matrix", right=False), Column("sites"), Column("what", right=False)], rows))
+    echo(render([Column("matrix", right=False), Column("sites"), Column("what", right=False)], rows))
 
 
 @topology.command()
@@ -52,15 +52,15 @@ def list_(as_json: bool) -> None:
 def show(matrix: str, sites: str, as_json: bool) -> None:
     """Show the round trips of a MATRIX, in milliseconds.
 
-    Example: python -m topology show ./mine.toml
+    Example: epaxos topology show ./mine.toml
     """
     chosen = choose(matrix, sites)
     if as_json:
-        click.echo(json.dumps(_head_json(chosen) | {"rtt_us": [list(row) for row in chosen.rtt_us]}, indent=2))
+        echo(json.dumps(_head_json(chosen) | {"rtt_us": [list(row) for row in chosen.rtt_us]}, indent=2))
         return
     _headline(chosen, "round trips, ms")
     rows = [[site, *map(ms, row)] for site, row in zip(chosen.sites, chosen.rtt_us, strict=True)]
-    click.echo(render([Column("", right=False), *map(Column, chosen.sites)], rows))
+    echo(render([Column("", right=False), *map(Column, chosen.sites)], rows))
 
 
 @topology.command("bounds")
@@ -70,22 +70,22 @@ def show(matrix: str, sites: str, as_json: bool) -> None:
 def bounds_(matrix: str, sites: str, as_json: bool) -> None:
     """Show the lowest latency of each protocol on a MATRIX, for each site, in milliseconds.
 
-    Example: python -m topology bounds gryff5
+    Example: epaxos topology bounds gryff5
     """
     chosen = choose(matrix, sites)
     computed = _bounds(chosen)
     if as_json:
         placed = [{"leader": each.site, "mean_us": each.mean_us} for each in bounds.leaders(chosen)]
         columns = {title: _column_json(chosen, bound) for title, bound in computed.items()}
-        click.echo(json.dumps(_head_json(chosen) | {"bounds": columns, "raft_leaders": placed}, indent=2))
+        echo(json.dumps(_head_json(chosen) | {"bounds": columns, "raft_leaders": placed}, indent=2))
         return
     _headline(chosen, "computed bounds, ms: client beside its replica, no processing")
     rows = [[site, *(ms(bound(site)) for bound in computed.values())] for site in chosen.sites]
     mean = ["mean", *(ms(bounds.mean_us(chosen, bound)) for bound in computed.values())]
     columns_ = [Column("site", right=False), *(Column(title.replace(" ", "\n")) for title in computed)]
-    click.echo(render(columns_, rows, foot=[mean]))
+    echo(render(columns_, rows, foot=[mean]))
     placed_ = ", ".join(f"{each.site} {ms(each.mean_us)}" for each in bounds.leaders(chosen))
-    click.echo(f"\nRaft by leader, mean over sites: {placed_}")
+    echo(f"\nRaft by leader, mean over sites: {placed_}")
 
 
 def _bounds(matrix: Matrix) -> dict[str, Callable[[str], int]]:
@@ -118,10 +118,10 @@ def _head_json(matrix: Matrix) -> dict[str, Any]:
 
 
 def _headline(matrix: Matrix, what: str) -> None:
-    click.echo(f"{matrix.name}: {what}")
+    echo(f"{matrix.name}: {what}")
     if matrix.description:
-        click.echo(f"{matrix.description} ({matrix.source})" if matrix.source else matrix.description)
-    click.echo()
+        echo(f"{matrix.description} ({matrix.source})" if matrix.source else matrix.description)
+    echo("")
 
 
 for _command in COMMANDS:

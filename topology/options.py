@@ -1,4 +1,4 @@
-"""Options that several commands of `python -m topology` share."""
+"""Options that several commands of `epaxos topology` share."""
 
 from __future__ import annotations
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -22,8 +21,6 @@ ANSWER_WITHIN_S: Final = 2.0
 WATCH_EVERY_S: Final = 1.0
 WAIT_EVERY_S: Final = 0.2
 
-_CLEAR: Final = "\x1b[H\x1b[2J"
-
 _CLOCK_OFF_US: Final = 1_000_000
 """From this error on, the clock of a replica is reported."""
 _NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it is linked to more peers"
@@ -39,8 +36,9 @@ async def show(config: Config, console: Console, *, at: str | None, watch: bool)
     """
     while True:
         found = await gather(config, at)
-        clear = _CLEAR if watch and not console.as_json and sys.stdout.isatty() else ""
-        console.result(found, clear + table(found, config.names))
+        if watch:
+            console.clear()
+        console.result(found, table(found, config.names))
         if not watch:
             return EXIT_DONE if any(_has_quorum(each) for each in found) else EXIT_FAILED
         await trio.sleep(WATCH_EVERY_S)

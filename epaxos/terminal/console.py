@@ -1,12 +1,12 @@
 """Output of commands: results on stdout, as a table or as JSON, and everything else on stderr if stdout is JSON.
 
-`exit_code` alone defines what an outcome means to a shell script. `run_line` runs every command line: `epaxos`, `python
--m bench`, `python -m topology`.
+`exit_code` alone defines what an outcome means to a shell script. `run_line` runs every command line.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -26,6 +26,21 @@ EXIT_UNKNOWN: Final = 3
 """It may or may not have been applied."""
 EXIT_INTERRUPTED: Final = 130
 
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""The characters that a terminal takes as commands: all control characters but tab and newline."""
+
+
+def echo(text: str, *, err: bool = False) -> None:
+    """Print a line that may contain stored data. A terminal gets control characters escaped, a pipe unchanged."""
+    stream = sys.stderr if err else sys.stdout
+    # without `color`, click would strip escape sequences from piped values
+    click.echo(_escaped(text) if stream is not None and stream.isatty() else text, err=err, color=True)
+
+
+def _escaped(text: str) -> str:
+    """Return the text with control characters in JSON's notation, so that JSON output stays valid."""
+    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
 
 class Console:
     """The output of one command."""
@@ -38,20 +53,25 @@ class Console:
 
     def say(self, text: str) -> None:
         """Print text for people, on stderr if stdout is JSON."""
-        click.echo(text, err=self.as_json)
+        echo(text, err=self.as_json)
 
     def result(self, value: object, text: str) -> None:
         """Print the result: `value` as JSON, or `text`."""
-        click.echo(json.dumps(value, ensure_ascii=False, default=str) if self.as_json else text)
+        echo(json.dumps(value, ensure_ascii=False, default=str) if self.as_json else text)
 
     def warn(self, text: str) -> None:
         """Print a warning on one line."""
-        click.echo(f"epaxos: {text}", err=True)
+        echo(f"epaxos: {text}", err=True)
+
+    def clear(self) -> None:
+        """Clear the screen, if results go to a terminal as text."""
+        if not self.as_json:
+            click.clear()
 
     def progress(self, text: str) -> None:
         """Print a line that the next one overwrites, if stderr is a terminal."""
         if self.progress_shown:
-            click.echo(f"\r\x1b[2K{text}", nl=False, err=True)
+            click.echo(f"\r\x1b[2K{_escaped(text)}", nl=False, err=True)
 
     @contextmanager
     def until_interrupted(self) -> Iterator[None]:
@@ -105,9 +125,9 @@ def report(error: BaseException, as_json: bool) -> None:
         return
     else:
         text = str(error) or type(error).__name__
-        click.echo(f"epaxos: {text}", err=True)
+        echo(f"epaxos: {text}", err=True)
     if as_json:
-        click.echo(json.dumps({"error": text, "kind": type(error).__name__, "exit": exit_code(error)}))
+        echo(json.dumps({"error": text, "kind": type(error).__name__, "exit": exit_code(error)}))
 
 
 def run_line(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> int:
@@ -132,7 +152,9 @@ def _plain_warnings() -> Iterator[None]:
     python = warnings.formatwarning
 
     def format_(message: Warning | str, category: type[Warning], *place: Any, **more: Any) -> str:
-        return f"epaxos: {message}\n" if category is ConfigWarning else python(message, category, *place, **more)
+        if category is ConfigWarning:
+            return _escaped(f"epaxos: {message}\n")
+        return python(message, category, *place, **more)
 
     warnings.formatwarning = format_
     try:

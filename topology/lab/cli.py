@@ -1,4 +1,4 @@
-"""`python -m topology up`, `exec`, `status`, `measure`, `set`, `partition`, `heal` and `down`."""
+"""`epaxos topology up`, `exec`, `status`, `measure`, `set`, `partition`, `heal` and `down`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from epaxos.errors import ConfigError
+from epaxos.terminal.console import echo
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology.lab import lab as labs, machine, state as lab_state, tun
 from epaxos.topology.lab.lab import Lab
@@ -34,16 +35,16 @@ def up(matrix: str, name: str, sites: str, backend: str, as_json: bool) -> None:
     """Set up a region for each site of a MATRIX, with its round trips. Needs root.
 
     \b
-    Example: python -m topology up gryff5
-             python -m topology exec CA -- ping 10.77.0.2
+    Example: epaxos topology up gryff5
+             epaxos topology exec CA -- ping -c 3 10.77.0.2
     """
     chosen = choose(matrix, sites)
     lab = labs.bring_up(chosen, name=name, backend=backend)
     if as_json:
-        click.echo(json.dumps(_described(lab)))
+        echo(json.dumps(_described(lab)))
         return
-    click.echo(f"lab {name} is up by {lab.state.backend}: {len(lab.sites)} regions of {chosen.name}")
-    click.echo(_regions(lab))
+    echo(f"lab {name} is up by {lab.state.backend}: {len(lab.sites)} regions of {chosen.name}")
+    echo(_regions(lab))
 
 
 @click.command("exec", context_settings={"ignore_unknown_options": True})
@@ -53,7 +54,7 @@ def up(matrix: str, name: str, sites: str, backend: str, as_json: bool) -> None:
 def exec_(region: str, command: tuple[str, ...], name: str) -> None:
     """Run a COMMAND inside a REGION.
 
-    Example: python -m topology exec CA -- epaxos replica CA --config lab.toml --data ./ca
+    Example: epaxos topology exec CA -- epaxos replica CA --config cluster.toml --data ./ca
     """
     words = labs.find(name).command_in(region, command)
     os.execvp(words[0], words)
@@ -65,20 +66,20 @@ def exec_(region: str, command: tuple[str, ...], name: str) -> None:
 def status(name: str, as_json: bool) -> None:
     """Show the regions of a lab, their processes, and the links that differ from the matrix.
 
-    Example: python -m topology status
+    Example: epaxos topology status
     """
     lab = labs.find(name)
     if as_json:
-        click.echo(json.dumps(_described(lab)))
+        echo(json.dumps(_described(lab)))
         return
     state = lab.state
     router = (
         "" if state.backend == "netem" else f", router {tun.router_pid(state) or 'GONE: take it down and up again'}"
     )
-    click.echo(f"lab {name} by {state.backend}{router}, matrix {state.matrix}")
-    click.echo(_regions(lab))
+    echo(f"lab {name} by {state.backend}{router}, matrix {state.matrix}")
+    echo(_regions(lab))
     changed = _changed(lab)
-    click.echo("\n".join(changed) if changed else "every link has the delay of the matrix")
+    echo("\n".join(changed) if changed else "every link has the delay of the matrix")
 
 
 @click.command()
@@ -87,22 +88,22 @@ def status(name: str, as_json: bool) -> None:
 def measure(name: str, as_json: bool) -> None:
     """Measure the round trips of all pairs. Exit with 1 if one differs by more than 5 % and 0.5 ms.
 
-    Example: python -m topology measure
+    Example: epaxos topology measure
     """
     lab = labs.find(name)
     measured = lab.measure()
     off = lab.off(measured)
     if as_json:
         pairs = [{"a": a, "b": b, "rtt_us": rtt_us} for (a, b), rtt_us in measured.items()]
-        click.echo(json.dumps({"pairs": pairs, "off": off}))
+        echo(json.dumps({"pairs": pairs, "off": off}))
     else:
         links = lab.state.links
         rows = [
             [f"{a}-{b}", ms(links[a, b].delay_us + links[b, a].delay_us), ms(rtt_us)]
             for (a, b), rtt_us in measured.items()
         ]
-        click.echo(render([Column("link", right=False), Column("set, ms"), Column("measured, ms")], rows))
-        click.echo("\n".join(off) if off else "every round trip is right")
+        echo(render([Column("link", right=False), Column("set, ms"), Column("measured, ms")], rows))
+        echo("\n".join(off) if off else "every round trip is right")
     raise SystemExit(bool(off))
 
 
@@ -114,8 +115,8 @@ def set_(way: str, words: tuple[str, ...], name: str) -> None:
     """Change a link while it is in use: delay (one way), jitter, loss, reorder, rate. A-B is both directions.
 
     \b
-    Example: python -m topology set CA-JP delay=300ms loss=2%
-             python -m topology set "CA>VA" rate=10mbit
+    Example: epaxos topology set CA-JP delay=300ms loss=2%
+             epaxos topology set "CA>VA" rate=10mbit
     """
     values = dict(_pair(word) for word in words)
     labs.find(name).change(way, values)
@@ -127,7 +128,7 @@ def set_(way: str, words: tuple[str, ...], name: str) -> None:
 def partition(groups: tuple[str, ...], name: str) -> None:
     """Cut all links between groups of sites. The remaining sites are one more group.
 
-    Example: python -m topology partition CA,VA
+    Example: epaxos topology partition CA,VA
     """
     labs.find(name).partition([group.split(",") for group in groups])
 
@@ -137,7 +138,7 @@ def partition(groups: tuple[str, ...], name: str) -> None:
 def heal(name: str) -> None:
     """Reset every link to the matrix.
 
-    Example: python -m topology heal
+    Example: epaxos topology heal
     """
     labs.find(name).heal()
 
@@ -146,12 +147,12 @@ def heal(name: str) -> None:
 @_name
 @click.option("--all", "everything", is_flag=True, help="All labs.")
 def down(name: str, everything: bool) -> None:
-    """Take a lab down and end all processes in it. This also removes a lab whose set-up was killed.
+    """Take a lab down and kill all processes in it. This also removes a lab whose set-up was killed.
 
-    Example: python -m topology down
+    Example: epaxos topology down
     """
     for each in lab_state.names() if everything else [name]:
-        click.echo(f"lab {each}: {labs.tear_down(each)} regions taken down")
+        echo(f"lab {each}: {labs.tear_down(each)} regions taken down")
 
 
 @click.command("machine", context_settings={"ignore_unknown_options": True})
@@ -159,10 +160,10 @@ def down(name: str, everything: bool) -> None:
 def machine_(command: tuple[str, ...]) -> None:
     """Run a COMMAND in a user-mode Linux, whose kernel has netem. Its exit code is the command's. Needs root.
 
-    It has the files of this machine, and one slow processor. Use it to measure latency, not throughput.
+    It has the files of this machine, and one slow core. Use it to measure latency, not throughput.
 
     \b
-    Example: python -m topology machine -- sh -c "python -m topology up gryff5; python -m topology measure"
+    Example: epaxos topology machine -- sh -c "epaxos topology up gryff5; epaxos topology measure"
     """
     raise SystemExit(machine.run(command))
 
