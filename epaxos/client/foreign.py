@@ -25,6 +25,7 @@ from epaxos.client.portal import Portal
 from epaxos.client.watch import Change
 from epaxos.config import Config
 from epaxos.errors import Unknown
+from epaxos.net.bridge import until
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,7 +60,7 @@ class AsyncioClient(Commands):
         holding = self._portal.hold(name, ttl, holder)
         try:
             held = await asyncio.wrap_future(holding.taken)
-            async with _until(holding.ended):
+            async with until(holding.ended):
                 yield held
         finally:
             holding.finish()
@@ -117,29 +118,6 @@ class _Changes(AsyncIterator[Change], Iterator[Change]):
         change = self._coming().result()
         self._next = None
         return change
-
-
-@asynccontextmanager
-async def _until(ended: Future[None]) -> AsyncIterator[None]:
-    """Cancel the block when `ended` fails, and raise its error instead."""
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
-    assert task is not None
-    before, is_inside = task.cancelling(), True
-
-    def cancel() -> None:
-        if is_inside:
-            task.cancel()
-
-    ended.add_done_callback(lambda _: loop.call_soon_threadsafe(cancel))
-    try:
-        yield
-    except asyncio.CancelledError:
-        failure = ended.exception() if ended.done() else None
-        if failure is None or task.uncancel() > before:
-            raise
-        raise failure from None
-    finally:
-        is_inside = False
 
 
 class _Waiting(Commands):
