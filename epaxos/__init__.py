@@ -19,6 +19,11 @@ if TYPE_CHECKING:
     from epaxos.client import Change, Client, ResponseError, Stale
     from epaxos.client.foreign import AsyncioClient, SyncClient
     from epaxos.config import Config
+    from epaxos.embedding.foreign import SyncReplica
+    from epaxos.embedding.machine import Call, calls_of, state_of
+    from epaxos.embedding.opening import open_replica
+    from epaxos.embedding.proxy import replica_of, replicate
+    from epaxos.embedding.replicated import Replicated, reads, writes
     from epaxos.engine.executed import LogEntry
     from epaxos.errors import (
         ConfigError,
@@ -27,16 +32,19 @@ if TYPE_CHECKING:
         LogTruncated,
         MachineError,
         ProtocolError,
+        Refused,
         Rejected,
         StateFetched,
         StorageError,
         Unknown,
     )
     from epaxos.machines.interface import DurableStateMachine, StateMachine
-    from epaxos.replica import Replica, open_replica
+    from epaxos.replica import Replica
+    from epaxos.shell.consumer import Snapshot
 
 __all__ = [
     "AsyncioClient",
+    "Call",
     "Change",
     "Client",
     "Config",
@@ -48,23 +56,34 @@ __all__ = [
     "LogTruncated",
     "MachineError",
     "ProtocolError",
+    "Refused",
     "Rejected",
     "Replica",
+    "Replicated",
     "ResponseError",
+    "Snapshot",
     "Stale",
-    "StateMachine",
     "StateFetched",
+    "StateMachine",
     "StorageError",
     "SyncClient",
+    "SyncReplica",
     "Unknown",
     "__version__",
+    "calls_of",
     "open_replica",
+    "reads",
+    "replica_of",
+    "replicate",
+    "state_of",
+    "writes",
 ]
 
 __version__: Final = VERSION
 
 _HOMES: Final = {
     "AsyncioClient": "epaxos.client.foreign",
+    "Call": "epaxos.embedding.machine",
     "Change": "epaxos.client",
     "Client": "epaxos.client",
     "Config": "epaxos.config",
@@ -76,16 +95,26 @@ _HOMES: Final = {
     "LogTruncated": "epaxos.errors",
     "MachineError": "epaxos.errors",
     "ProtocolError": "epaxos.errors",
+    "Refused": "epaxos.errors",
     "Rejected": "epaxos.errors",
     "Replica": "epaxos.replica",
+    "Replicated": "epaxos.embedding.replicated",
     "ResponseError": "epaxos.client",
+    "Snapshot": "epaxos.shell.consumer",
     "Stale": "epaxos.client",
-    "StateMachine": "epaxos.machines.interface",
     "StateFetched": "epaxos.errors",
+    "StateMachine": "epaxos.machines.interface",
     "StorageError": "epaxos.errors",
     "SyncClient": "epaxos.client.foreign",
+    "SyncReplica": "epaxos.embedding.foreign",
     "Unknown": "epaxos.errors",
-    "open_replica": "epaxos.replica",
+    "calls_of": "epaxos.embedding.machine",
+    "open_replica": "epaxos.embedding.opening",
+    "reads": "epaxos.embedding.replicated",
+    "replica_of": "epaxos.embedding.proxy",
+    "replicate": "epaxos.embedding.proxy",
+    "state_of": "epaxos.embedding.machine",
+    "writes": "epaxos.embedding.replicated",
 }
 
 sys.meta_path.append(ReleasedPaths())

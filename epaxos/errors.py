@@ -37,6 +37,10 @@ class Unknown(EpaxosError):
     """The command may or may not have been applied, now or later. It will not be sent again."""
 
 
+class Refused(EpaxosError):
+    """The state machine has failed one command: `apply` raised this, or a query raised anything. Replicas go on."""
+
+
 class ConfigError(EpaxosError):
     """The configuration or the command line is wrong; the message says where and what is allowed."""
 

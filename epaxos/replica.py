@@ -1,110 +1,60 @@
-"""The public handle of a running replica, and `open_replica`, which starts one. `shell/` does the work."""
+"""The public handle of a running replica. `shell/` does the work."""
 
 from __future__ import annotations
 
 import itertools
 import math
-import random
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, nullcontext
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import trio
 
 from epaxos.command import Command
-from epaxos.config import Config
 from epaxos.engine.executed import LogEntry
 from epaxos.engine.submission import StaleRead, Submit, Waiter
 from epaxos.errors import Rejected, Unknown
-from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import BatchMachine, StateMachine
-from epaxos.machines.opaque import opaque_command, opaque_query
+from epaxos.machines.opaque import opaque_command, opaque_query, result_of
 from epaxos.net.endpoint import Endpoint
-from epaxos.net.handshake import fingerprint
-from epaxos.net.tcp import Network, TcpNetwork
-from epaxos.observe.log import Log
 from epaxos.packing import barrier_run, encode_run
 from epaxos.sessions.session import Session, open_session
 from epaxos.sessions.stamps import SessionId
+from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot
 from epaxos.shell.driver import Driver
 from epaxos.shell.status import status_of
-from epaxos.storage.identity import Owner
-from epaxos.storage.interface import Volume
-from epaxos.storage.volume import DirectoryVolume
-
-
-@asynccontextmanager
-async def open_replica(
-    config: Config | str | Path,
-    name: str,
-    machine: StateMachine | BatchMachine,
-    *,
-    data: str | Path | Volume,
-    delays_us: Mapping[str, int] | None = None,
-    log: Log | None = None,
-    network: Network | None = None,
-    rng: random.Random | None = None,
-) -> AsyncIterator[Replica]:
-    """Run the replica `name` while the block lasts. The block is entered when the replica can serve.
-
-    `config` is the cluster or the path of its file. `data` is the directory of the replica's log, or a volume.
-    `machine` is a new machine: the replica applies the log to it first. A `DurableStateMachine` gets only what its
-    database lacks. `delays_us` maps peers to the delay of every frame to them, to emulate longer links. `log` is stderr
-    by default, `network` is TCP, and `rng` is seeded by the system.
-
-    When the block ends, every waiting call has its outcome, acknowledged commands are on disk, and no task or thread is
-    left.
-
-    Raises TypeError if `machine` is none, ConfigError for an unknown name, peer or address, and StorageError if the
-    directory cannot be used. The block raises StorageError or MachineError if the replica had to stop, and StateFetched
-    if it has to start again after a long absence.
-    """
-    _check_machine(machine)
-    with closing_database(machine):
-        config = Config.of(config)
-        me = config.id_of(name)
-        delays = {config.id_of(peer): us for peer, us in (delays_us or {}).items()}
-        volume = DirectoryVolume(Path(data)) if isinstance(data, str | Path) else data
-        owner = Owner(
-            cluster=config.cluster,
-            replica=name,
-            members=config.names,
-            protocol=config.protocol,
-            secret=fingerprint(config.secret).hex(),
-            machine=_machine_name(machine),
-        )
-        with (
-            closing(Log(name, config.names)) if log is None else nullcontext(log) as events,
-            volume.open(owner, map_bytes=config.limits.map_bytes) as mounted,
-        ):
-            driver = Driver(
-                config=config,
-                name=name,
-                machine=machine,
-                mounted=mounted,
-                network=network or TcpNetwork(config, me, events),
-                delays_us=delays,
-                log=events,
-                rng=rng or random.Random(),
-            )
-            async with driver.running():
-                yield Replica(driver, machine)
 
 
 class Replica:
     """A running replica, made by `open_replica`."""
 
-    def __init__(self, driver: Driver, machine: StateMachine | BatchMachine) -> None:
+    def __init__(self, driver: Driver) -> None:
         self.name = driver.name
         self.config = driver.config
-        self.incarnation = driver.incarnation
-        self.machine = machine
-        """The state machine that the replica applies commands to."""
-        self._opaque = isinstance(machine, StateMachine)
-        self._driver = driver
+        self._opaque = isinstance(driver.machine, StateMachine)
+        self._attached: Driver | None = driver
+        """None between two incarnations."""
         self._streams = itertools.count(1)
+
+    @property
+    def _driver(self) -> Driver:
+        if self._attached is None:
+            raise Rejected("busy", "the replica is loading a snapshot")
+        return self._attached
+
+    async def _running(self) -> Driver | None:
+        """See `consumer.Running`."""
+        return None if self._attached is None or self._attached.is_closed else self._attached
+
+    @property
+    def incarnation(self) -> int:
+        """The number of starts of the data directory."""
+        return self._driver.incarnation
+
+    @property
+    def machine(self) -> StateMachine | BatchMachine:
+        """The state machine of this incarnation."""
+        return self._driver.machine
 
     # ---------------------------------------------------------------------------------------------------- for clients
 
@@ -155,12 +105,22 @@ class Replica:
         `reads` and `writes` are the keys that the command touches. Without any it conflicts with every other command.
         Raises Rejected if the command was not applied and never will be, and Unknown if that is not known. The outcome
         of a cancelled call is unknown too. The call ends at the deadline of its cancel scopes, and after
-        `limits.request_timeout_ms`.
+        `limits.request_timeout_ms`. Raises Refused if `apply` does.
         """
         return await self.ask(opaque_command(command, reads=reads, writes=writes))
 
+    async def append(self, payload: bytes, *, key: bytes | None = None) -> None:
+        """Add an entry to a plain log. Raises as `propose`.
+
+        Entries with the same key have one order everywhere. One without a key is ordered against all.
+        """
+        await self.propose(payload, writes=() if key is None else (key,))
+
     async def read(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
-        """Return what `StateMachine.apply` returns for `query`, which must change nothing. The read is linearizable."""
+        """Return what `StateMachine.apply` returns for `query`, which must change nothing. The read is linearizable.
+
+        Raises Refused if `apply` raises any exception, and otherwise as `propose`.
+        """
         return await self.ask(opaque_query(query, reads=reads))
 
     async def barrier(self) -> None:
@@ -185,10 +145,10 @@ class Replica:
         """Have an opaque command applied, as `propose` does."""
         if not self._opaque:
             raise TypeError("opaque commands are for a StateMachine, and this replica runs a machine of batches")
-        return await self.ask_run(encode_run(self.secret, (command,)))
+        return result_of(await self.ask_run(encode_run(self.secret, (command,))))
 
     async def ask_run(self, run: bytes) -> bytes:
-        """Submit a run of one command, and wait for what comes of it."""
+        """Submit one packed command, and wait for its outcome."""
         waiter = _Proposal()
         timeout_s = trio.current_time() + self.config.limits.request_timeout_ms / 1e3
         deadline_s = max(min(trio.current_effective_deadline(), timeout_s), 0)
@@ -196,23 +156,32 @@ class Replica:
         try:
             return await waiter.outcome()
         except trio.Cancelled:
-            self.cancel(waiter)
+            if self._attached is not None:
+                self.cancel(waiter)
             raise
         except (Rejected, Unknown):
             # When the engine and the caller's own cancel scope give up at the same moment, the scope has the word.
             await trio.lowlevel.checkpoint()
             raise
 
-    def log(self, after: int = 0) -> AsyncIterator[LogEntry]:
-        """Iterate over the commands that this replica executed after the cursor `after`, oldest first.
+    def log(self, after: int = 0, *, checkpoint: int | None = None) -> AsyncIterator[LogEntry]:
+        """Iterate over the commands that this replica executed after the cursor `after`, or after a `checkpoint`.
 
-        Only durable entries are given. The iterator waits for more, and ends when the replica does. Resume it with the
-        cursor of an entry. Raises ValueError for an impossible cursor, and LogTruncated if entries behind it are no
-        longer kept (`limits.log_bytes`).
+        Only durable entries are given, and no queries. The iterator waits for more, and ends when the replica does. A
+        cursor is valid at one replica, a checkpoint at all. Raises ValueError for an impossible cursor, and
+        LogTruncated if later entries have been compacted (`limits.log_bytes`).
         """
         if not 0 <= after < 1 << 63:
             raise ValueError(f"a cursor is that of an entry, or 0 for all of them, not {after}")
-        return _LogReader(self._driver, after)
+        return LogReader(self._running, after, checkpoint)
+
+    async def snapshot(self) -> Snapshot:
+        """Return the newest snapshot of this replica, from which a consumer of the log can start."""
+        return await read_snapshot(self._running)
+
+    async def serve_forever(self) -> None:
+        """Wait while the replica serves its peers. The block raises the error that stops it."""
+        await trio.sleep_forever()
 
     # ------------------------------------------------------------------------------------------------- for operators
 
@@ -234,22 +203,6 @@ class Replica:
     def prometheus(self) -> str:
         """Return all figures in Prometheus's text format."""
         return self._driver.metrics.prometheus(self.status())
-
-
-def _check_machine(machine: object) -> None:
-    """Raises TypeError for what is none."""
-    if isinstance(machine, type):
-        raise TypeError(f"machine is an instance, {machine.__name__}(), not the class")
-    if not isinstance(machine, StateMachine | BatchMachine):
-        raise TypeError(f"machine is a StateMachine, not {type(machine).__name__}")
-
-
-def _machine_name(machine: StateMachine | BatchMachine) -> str:
-    """Its name in the data directory. Raises TypeError for what is none."""
-    name: object = getattr(machine, "machine_name", BatchMachine.machine_name)  # the compiled twin inherits nothing
-    if not (isinstance(name, str) and name and name.isprintable()):
-        raise TypeError(f"machine_name is a short text, such as 'ledger', not {name!r}")
-    return name
 
 
 class _Proposal:
@@ -276,25 +229,3 @@ class _Proposal:
         if self._error is not None:
             raise self._error
         return self._reply
-
-
-class _LogReader:
-    """An iterator rather than a generator: a loop over it may be left without anything to close."""
-
-    def __init__(self, driver: Driver, after: int) -> None:
-        self._driver = driver
-        self._after = after
-        self._ready: deque[LogEntry] = deque()
-
-    def __aiter__(self) -> _LogReader:
-        return self
-
-    async def __anext__(self) -> LogEntry:
-        await trio.lowlevel.checkpoint()
-        if not self._ready:
-            self._ready.extend(await self._driver.entries(self._after))
-        if not self._ready:
-            raise StopAsyncIteration
-        entry = self._ready.popleft()
-        self._after = entry.cursor
-        return entry

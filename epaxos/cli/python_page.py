@@ -18,7 +18,7 @@ from epaxos.sessions.session import Session
 _FOR_FRONT_ENDS: Final = frozenset(
     {
         *("ask", "ask_run", "cancel", "carry", "new_session", "new_stream", "now_us", "read_here"),
-        *("running", "secret", "submit"),
+        *("incarnation", "machine", "secret", "submit"),
     }
 )
 """Methods of `Replica` that front ends call, and programs do not."""
@@ -26,6 +26,9 @@ _FOR_FRONT_ENDS: Final = frozenset(
 _RETURNED: Final = (
     epaxos.LogEntry,
     epaxos.Replica,
+    epaxos.SyncReplica,
+    epaxos.Snapshot,
+    epaxos.Call,
     epaxos.Stale,
     Session,
     testing.MachineReport,

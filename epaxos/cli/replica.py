@@ -16,13 +16,13 @@ from typing import Final
 import trio
 
 from epaxos.config import Config
+from epaxos.embedding.opening import open_replica
 from epaxos.errors import ConfigError, StateFetched
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.link import MAX_STRANGERS
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
-from epaxos.replica import open_replica
 from epaxos.terminal.pidfd import pidfd_open
 from epaxos.topology import load
 

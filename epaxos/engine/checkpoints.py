@@ -65,7 +65,7 @@ class Checkpoints:
         self._keepers = Keepers(me, n)
         self.snapshots = Snapshots(log, limits.snapshot_step_bytes)
         self.fetching = Fetching()
-        self._marks: deque[Mark] = deque()
+        self.marks: deque[Mark] = deque()
         """Those that have executed here and whose records are not deleted, and always the newest one."""
         self._proposed_bytes = 0
         """The size of the log when one was last proposed here, or 0 if one has executed since."""
@@ -85,7 +85,7 @@ class Checkpoints:
         head = self.snapshots.head
         if head is None:
             return False
-        self._marks.extend(head.marks)
+        self.marks.extend(head.marks)
         self._applier.load(self.snapshots.load(), head.commands, head.marks[-1])
         self._executor.resume(head.executed)
         self._keepers.take(self._me, head.number, head.digest)
@@ -96,12 +96,12 @@ class Checkpoints:
     @property
     def number(self) -> int:
         """That of the newest one that has executed here, or 0 before the first."""
-        return self._marks[-1].number if self._marks else 0
+        return self.marks[-1].number if self.marks else 0
 
     @property
     def floor(self) -> Order | None:
         """The floor of the newest one that has executed here, or None before the first."""
-        return self._marks[-1].floor if self._marks else None
+        return self.marks[-1].floor if self.marks else None
 
     # -- when
 
@@ -111,7 +111,7 @@ class Checkpoints:
         if self._proposed_bytes:  # that one became a NOP, or is still under way
             due_bytes = self._proposed_bytes + interval
         else:
-            since_bytes = self._marks[-1].logged_bytes if self._marks else 0
+            since_bytes = self.marks[-1].logged_bytes if self.marks else 0
             due_bytes = since_bytes + interval + (self._me - self.number) % self._n * interval // RANKS
         if self._applier.logged_bytes < due_bytes:
             return False
@@ -132,7 +132,7 @@ class Checkpoints:
         applier = self._applier
         floor = floor_of(recalled[1], self.floor)
         size, newest, newest_ms = applier.logged_bytes, applier.newest, applier.newest_ms
-        self._marks.append(Mark(self.number + 1, floor, applier.groups, size, newest, newest_ms))
+        self.marks.append(Mark(self.number + 1, floor, applier.groups, size, newest, newest_ms))
         self._proposed_bytes = 0
         self._lent = max(0, self._lent - 1)
 
@@ -144,7 +144,7 @@ class Checkpoints:
         free = not self.snapshots.is_busy and self.fetching.source is None
         if free:
             executed = self._executor.executed().without(id_ for group in later for id_ in group)
-            self.snapshots.begin(self._applier.freeze(), self._applier.commands, executed, self._marks)
+            self.snapshots.begin(self._applier.freeze(), self._applier.commands, executed, self.marks)
         return free
 
     # -- what is kept, and what can go
@@ -167,15 +167,15 @@ class Checkpoints:
         head = self.snapshots.head
         if head is not None and head.number <= common and not self._lent:
             self.snapshots.drop_older()
-        kept = [mark for mark in self._marks if mark.number <= common]
+        kept = [mark for mark in self.marks if mark.number <= common]
         if kept and kept[-1].number > self._forgotten:
             self._forgotten = kept[-1].number
             yield Forget(floor=kept[-1].floor)
         mark = self._deletable(kept, common, numbers[0])
         if mark is not None and mark.number > self._deleted:
             self._deleted = mark.number
-            while self._marks[0].number < mark.number:
-                self._marks.popleft()
+            while self.marks[0].number < mark.number:
+                self.marks.popleft()
             self._applier.executed.delete(Gone(mark.groups, mark.cursor))
             yield Delete(floor=mark.floor)
 

@@ -10,14 +10,15 @@ Once no consumer will read them any more, marks are deleted, a few with each new
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
 import cbor2
 
 from epaxos import cbor
-from epaxos.command import HEADER, SESSION_OPEN_OP, Batch, Command, Payload
+from epaxos.command import HEADER, READ, SESSION_OPEN_OP, Batch, Command, Payload
+from epaxos.engine.marks import Mark
 from epaxos.errors import LogTruncated
 from epaxos.execution.interface import Group
 from epaxos.ids import InstanceId
@@ -55,14 +56,24 @@ Recorded = tuple[int, list[Group], set[tuple[int, int]]]
 """The number of the first group of a mark, its groups, and its void commands."""
 
 
-class LogEntry(NamedTuple):
-    """One executed command. Replicas agree on the order of conflicting commands, not on the whole order."""
-
+class _Fields(NamedTuple):
     cursor: int
-    """Resume with `after=cursor`. The number is local and survives restarts."""
     op: int
     keys: tuple[bytes, ...]
     payload: bytes
+
+
+class LogEntry(_Fields):
+    """One executed command, and the tuple `(cursor, op, keys, payload)`.
+
+    Replicas agree on the order of conflicting commands, not on the whole order. `log(after=entry.cursor)` continues
+    after the entry at the same replica, also after a restart.
+    """
+
+    id: str = ""
+    """The same at every replica, and unique in the cluster."""
+    checkpoint: int = 0
+    """The last checkpoint before the entry. `log(checkpoint=…)` continues from there, at any replica."""
 
 
 class Gone(NamedTuple):
@@ -142,34 +153,46 @@ class ExecutedLog:
             raise damaged(f"instance {id_} was executed, and its decision is not in the log")
         return recalled[0]
 
-    def entries(self, after: int, limit: int) -> list[LogEntry]:
-        """Return at most `limit` executed commands behind cursor `after`, oldest first.
+    def cursor_of(self, checkpoint: int, marks: Sequence[Mark]) -> int | None:
+        """Return the cursor of a checkpoint, or None if it has not executed here. Raises LogTruncated."""
+        if marks and checkpoint < marks[0].number:
+            raise LogTruncated(0, self.gone.cursor)
+        return next((mark.cursor for mark in marks if mark.number == checkpoint), None)
 
-        Raises LogTruncated if some of them are deleted.
+    def entries(self, after: int, limit: int, marks: Sequence[Mark]) -> list[LogEntry]:
+        """Return at most `limit` executed commands after cursor `after`, oldest first. Queries have no id.
+
+        `marks` are the checkpoints in the log. Raises LogTruncated if some of the commands are deleted.
         """
         if after < self.gone.cursor:
             raise LogTruncated(after, self.gone.cursor)
         found: list[LogEntry] = []
         for first, groups, voids in self.groups(max(after >> GROUP_BITS, self.gone.groups + 1)):
             for number, group in enumerate(groups, first):
-                for place, command in enumerate(self._commands(group)):
-                    entry = _entry(number, place, command)
-                    if entry.cursor > after and (number, place) not in voids:
-                        found.append(entry)
+                checkpoint = next((mark.number for mark in reversed(marks) if mark.groups < number), 0)
+                for place, (batch, at, command) in enumerate(self._commands(group)):
+                    cursor = (number << GROUP_BITS) + place + 1
+                    if cursor > after and (number, place) not in voids:
+                        found.append(_entry(cursor, checkpoint, batch, at, command))
                     if len(found) == limit:
                         return found
         return found
 
-    def _commands(self, group: Group) -> Iterator[Command]:
+    def _commands(self, group: Group) -> Iterator[tuple[Batch, int, Command]]:
         for id_ in group:
             payload = self.payload(id_)
             if isinstance(payload, Batch):
-                yield from decode_run(payload.data, HEADER.size)
+                for at, command in enumerate(decode_run(payload.data, HEADER.size)):
+                    yield payload, at, command
 
 
-def _entry(group: int, place: int, command: Command) -> LogEntry:
-    keys = tuple(entry.key for entry in command if entry.op < SESSION_OPEN_OP)
-    return LogEntry((group << GROUP_BITS) + place + 1, command[0].op, keys, command[0].payload)
+def _entry(cursor: int, checkpoint: int, batch: Batch, at: int, command: Command) -> LogEntry:
+    own = [each for each in command if each.op < SESSION_OPEN_OP]
+    entry = LogEntry(cursor, command[0].op, tuple(each.key for each in own), command[0].payload)
+    entry.checkpoint = checkpoint
+    if not all(each.flags & READ for each in own):
+        entry.id = ".".join(map(str, (*batch.name, at)))
+    return entry
 
 
 def cut_record(gone: Gone) -> dict[bytes, bytes]:

@@ -12,14 +12,14 @@ from typing import Final
 
 from epaxos import cbor
 from epaxos.errors import MachineError, ProtocolError, StorageError
-from epaxos.machines.interface import BatchMachine, Database, DurableStateMachine, StateMachine
+from epaxos.machines.interface import Database, DurableStateMachine
 from epaxos.storage.damage import newer
 from epaxos.storage.identity import Acquaintance, Past
 
 VERSION: Final = 1
 
 
-def closing_database(machine: StateMachine | BatchMachine) -> AbstractContextManager[object]:
+def closing_database(machine: object) -> AbstractContextManager[object]:
     """Return a context at whose end the machine's database is closed, if it has one."""
     return closing(machine) if isinstance(machine, DurableStateMachine) else nullcontext()
 

@@ -17,6 +17,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from typing import ClassVar, NamedTuple, Protocol as Interface
 
 from epaxos.command import Batch, Command
+from epaxos.errors import MachineError
 from epaxos.storage.identity import MACHINE_KEY_VALUE, MACHINE_UNNAMED
 
 
@@ -26,25 +27,42 @@ class StateMachine(abc.ABC):
 
     machine_name: ClassVar[str] = MACHINE_UNNAMED
     """The name of this kind of machine. A data directory keeps it, and a machine of another name is refused there."""
+    snapshot_version: ClassVar[int] = 0
+    """The version of the format of `save`. Replicas compare their snapshots only if it is equal."""
 
     @abc.abstractmethod
     def apply(self, command: bytes) -> bytes:
-        """Run one command. An exception stops the replica, since it must not apply less than the others.
+        """Run one command. Raise `Refused` to fail it; any other exception stops the replica, except in a query.
 
-        Each start calls it again, on a new machine, for all commands behind the last checkpoint: change nothing outside
+        Each start calls it again, on a new machine, for all commands after the last checkpoint: change nothing outside
         of the machine.
         """
 
-    @abc.abstractmethod
     def save(self) -> Iterable[bytes]:
         """Return the whole state in chunks, in a canonical form: equal states give equal chunks.
 
-        Called at checkpoints. Commands wait until all chunks are there.
+        Called at checkpoints. Commands wait until all chunks are there. Without `save` and `load` the log is never
+        compacted.
         """
+        raise MachineError(f"{type(self).__name__} has no `save`")
 
-    @abc.abstractmethod
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by what `save` returned."""
+        """Replace the state by the chunks of `save`."""
+        raise MachineError(f"{type(self).__name__} has no `load`")
+
+    def frozen_view(self) -> Iterable[bytes]:
+        """Return the chunks that `save` would give now. They are read a few at a time, between later commands.
+
+        Override it to keep commands from waiting for a large state. Only the newest view is read.
+        """
+        return list(self.save())
+
+
+def has_snapshots(machine: StateMachine) -> bool:
+    """Return True if a machine can save its state and load it again."""
+    kind = type(machine)
+    saves = kind.save is not StateMachine.save or kind.frozen_view is not StateMachine.frozen_view
+    return saves and kind.load is not StateMachine.load
 
 
 class DurableStateMachine(StateMachine):
@@ -104,25 +122,23 @@ class Frozen(Interface):
 
 
 class FrozenChunks:
-    """A state that was saved in one go."""
+    """A state whose chunks are canonical."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
-        """Raises TypeError for a chunk that is not bytes."""
-        self._chunks = list(chunks)
+        self._chunks = chunks
+        self._hash = hashlib.blake2b(digest_size=16)
+
+    def __iter__(self) -> Iterator[bytes]:
+        """As `Frozen.__iter__`. Raises TypeError for a chunk that is not bytes."""
         for chunk in self._chunks:
             if not isinstance(chunk, bytes):
                 raise TypeError(f"save gives {type(chunk).__name__}, not bytes")
-
-    def __iter__(self) -> Iterator[bytes]:
-        """As `Frozen.__iter__`."""
-        return iter(self._chunks)
+            self._hash.update(chunk)
+            yield chunk
 
     def digest(self) -> bytes:
         """As `Frozen.digest`. Equal states give equal chunks, but perhaps cut elsewhere."""
-        found = hashlib.blake2b(digest_size=16)
-        for chunk in self._chunks:
-            found.update(chunk)
-        return found.digest()
+        return self._hash.digest()
 
 
 class Unanswered(NamedTuple):
@@ -144,6 +160,8 @@ class BatchMachine(abc.ABC):
 
     machine_name: ClassVar[str] = MACHINE_KEY_VALUE
     """As `StateMachine.machine_name`: a machine of another kind than the key-value machine has a name of its own."""
+    snapshot_version: int = 0
+    """As `StateMachine.snapshot_version`."""
     unanswered: Sequence[Unanswered] = ()
     """The reads of the last batch that have no reply in its buffers, in order."""
 
@@ -187,4 +205,4 @@ class BatchMachine(abc.ABC):
 
     def freeze(self) -> Frozen:
         """Return the state at this moment. Only the last one is read while commands go on."""
-        return FrozenChunks(self.save())
+        return FrozenChunks(list(self.save()))

@@ -10,12 +10,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
-from epaxos.errors import MachineError
-from epaxos.machines.interface import BatchMachine, StateMachine
+from epaxos.errors import MachineError, Refused
+from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks, StateMachine, has_snapshots
 from epaxos.packing import decode_run
 
 OPAQUE_OP: Final = 0x01
 """The operation of every opaque command. Its bytes have the meaning."""
+_ESCAPE: Final = bytes.fromhex("ff9e1b6c52d047a8b3f4e60d7a21c985")
+"""Begins a reply that is not simply the result. Other results have no header: stored session tables hold them so."""
+_REFUSAL: Final = _ESCAPE + b"-"
+_RESULT: Final = _ESCAPE + b"+"
 
 
 def opaque_command(command: bytes, *, reads: Iterable[bytes] = (), writes: Iterable[bytes] = ()) -> Command:
@@ -49,11 +53,34 @@ def _keys(name: str, keys: Iterable[bytes]) -> dict[bytes, None]:
     return dict.fromkeys(listed)
 
 
+def reply_of(machine: StateMachine, command: bytes) -> bytes:
+    """Apply a command, and return its result or its refusal as a reply. A result of another type stays as it is."""
+    try:
+        result = machine.apply(command)
+    except Refused as error:
+        return _refusal(error)
+    return _RESULT + result if type(result) is bytes and result.startswith(_ESCAPE) else result
+
+
+def _refusal(error: Exception) -> bytes:
+    return _REFUSAL + str(error).encode(errors="backslashreplace")
+
+
+def result_of(reply: bytes) -> bytes:
+    """Return the result in a reply. Raises Refused if it is a refusal."""
+    if reply.startswith(_REFUSAL):
+        raise Refused(reply[len(_REFUSAL) :].decode())
+    return reply.removeprefix(_RESULT)
+
+
 class OpaqueMachine(BatchMachine):
     """Runs a `StateMachine`, one command at a time. Its exceptions come out as MachineError."""
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
+        self.snapshot_version = machine.snapshot_version
+        if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < 1 << 31:
+            raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
 
     def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:
         replies = self._replies(batch)
@@ -72,14 +99,28 @@ class OpaqueMachine(BatchMachine):
     def load(self, chunks: Iterable[bytes]) -> None:
         self.machine.load(chunks)
 
+    def freeze(self) -> Frozen:
+        if not has_snapshots(self.machine):
+            raise MachineError(
+                f"{type(self.machine).__name__} lacks `save` or `load`, so the log grows without a bound"
+            )
+        return FrozenChunks(self.machine.frozen_view())
+
     def _replies(self, batch: Batch) -> Iterator[bytes]:
         for command in decode_run(batch.data, HEADER.size):
-            yield self._apply(command[0].payload)
+            try:
+                yield self._apply(command[0].payload)
+            except MachineError as error:
+                if not all(entry.flags & READ for entry in command):
+                    raise
+                yield _refusal(error)
 
     def _apply(self, command: bytes) -> bytes:
         name = type(self.machine).__name__
         try:
-            reply = self.machine.apply(command)
+            reply = reply_of(self.machine, command)
+        except MachineError:
+            raise
         except Exception as error:
             raise MachineError(f"{name}.apply raised {type(error).__name__}: {error}") from error
         if type(reply) is not bytes:

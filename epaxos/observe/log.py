@@ -85,9 +85,14 @@ def _json_line(name: str, wall_s: Callable[[], float], event: str, text: str, fi
 def _text_line(name: str, wall_s: Callable[[], float], event: str, text: str, fields: Mapping[str, object]) -> str:
     now = wall_s()
     at = time.strftime("%H:%M:%S", time.localtime(now)) + f".{int(now % 1 * 1_000):03d}"
+    return f"{at} {event_text(name, event, text, fields)}\n"
+
+
+def event_text(name: str, event: str, text: str, fields: Mapping[str, object]) -> str:
+    """Return an event as one printable line, without its time."""
     rest = (text, *(f"{key}={value}" for key, value in fields.items()))
-    line = " ".join(filter(None, (at, name, event, *rest)))
-    return "".join(char if char.isprintable() else "?" for char in line) + "\n"
+    line = " ".join(filter(None, (name, event, *rest)))
+    return "".join(char if char.isprintable() else "?" for char in line)
 
 
 def _notice(line: Callable[[str, str, Mapping[str, object]], str], lines: int) -> str:

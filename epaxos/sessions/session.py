@@ -19,7 +19,7 @@ from typing import Protocol as Interface
 import trio
 
 from epaxos.command import Command
-from epaxos.errors import EpaxosError
+from epaxos.errors import EpaxosError, Refused
 from epaxos.machines.opaque import opaque_command
 from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, check_number, end_run, open_run, stamped
 
@@ -72,7 +72,11 @@ class Session:
         """
         number = self.take() if number is None else check_number(number)
         stamp = Stamp(self._id, number, min(self._numbers.floor, number - 1), self._fifo)
-        reply = await self._replica.ask(stamped(opaque_command(command, reads=reads, writes=writes), stamp))
+        try:
+            reply = await self._replica.ask(stamped(opaque_command(command, reads=reads, writes=writes), stamp))
+        except Refused:
+            self._numbers.done(number)
+            raise
         self._numbers.done(number)
         return reply
 
@@ -95,10 +99,10 @@ async def open_session(
         yield Session(replica, id_, last=last, fifo=fifo)
     finally:
         if close:
-            await _close(replica, id_)
+            await close_session(replica, id_)
 
 
-async def _close(replica: Submitter, id_: SessionId) -> None:
+async def close_session(replica: Submitter, id_: SessionId) -> None:
     """End the session. If this is interrupted, the session ends once it has been idle for long."""
     try:
         await replica.ask_run(end_run([Ended(id_, None)]))

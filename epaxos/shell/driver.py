@@ -17,7 +17,6 @@ import trio
 from epaxos import accel
 from epaxos.config import Config
 from epaxos.engine.core import Engine
-from epaxos.engine.executed import LogEntry
 from epaxos.engine.room import Shortage, advice, shortage
 from epaxos.engine.submission import Backlog, Cancel, Submit, Version, Waiter
 from epaxos.engine.turn import Input, Turn
@@ -44,14 +43,12 @@ from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
 
-LOG_CHUNK: Final = 256
-"""Entries of the log that are read at once."""
 ROOM_EVERY_S: Final = 1.0
 """How often the free space of the disk is measured between commits. Too long: other programs use up the reserve."""
 REPLAY_SLICE_S: Final = 0.01
 """How long the replay keeps other tasks waiting."""
 FEW_INPUTS: Final = 4
-"""After a turn with at most this many inputs, the replica may wait for the disk itself: hardly anything else goes on."""
+"""After a turn with at most this many inputs, the replica may wait for the disk itself: little else goes on."""
 
 
 class Driver:
@@ -71,6 +68,7 @@ class Driver:
     ) -> None:
         self.name = name
         self.config = config
+        self.machine = machine
         self.incarnation = mounted.past.incarnation
         self.store = mounted.store
         self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
@@ -121,7 +119,7 @@ class Driver:
         WALL.set(WALL.get())  # trio finds a value faster than a default
         self._clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
-        self._closed = False
+        self.is_closed = False
         self._backlog_percent = 0
         """As the engine was last told."""
         self._room: Room | None = None
@@ -130,7 +128,7 @@ class Driver:
         """The same."""
         self._delivered = 0
         """The highest cursor of the log that is durable."""
-        self._readers = trio.lowlevel.ParkingLot()
+        self.readers = trio.lowlevel.ParkingLot()
         """The tasks that wait for the log to grow."""
 
     def now_us(self) -> int:
@@ -139,24 +137,15 @@ class Driver:
 
     def put(self, submit: Submit) -> None:
         """Queue commands for the next turn, or reject them if the replica has closed."""
-        if self._closed:
+        if self.is_closed:
             submit.waiter.fail(0, submit.count, Rejected("closed", "the replica has shut down"))
         else:
             self._inbox.put(submit)
 
     def cancel(self, waiter: Waiter) -> None:
         """See `submission.Cancel`."""
-        if not self._closed:
+        if not self.is_closed:
             self._inbox.put(Cancel(waiter))
-
-    async def entries(self, after: int) -> list[LogEntry]:
-        """Return the next entries after `after`, as soon as there are any; none when the replica has ended."""
-        while not self._closed:
-            entries = self.engine.entries(after, LOG_CHUNK)
-            if entries:
-                return entries
-            await self._readers.park()
-        return []
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -253,8 +242,8 @@ class Driver:
             self.log.note(note)
         if turn.delivered > self._delivered:
             self._delivered = turn.delivered
-            if self._readers:
-                self._readers.unpark_all()
+            if self.readers:
+                self.readers.unpark_all()
 
     @property
     def shortage(self) -> Shortage:
@@ -293,12 +282,12 @@ class Driver:
 
     def _shut(self) -> None:
         """Give every waiting client the outcome of its commands."""
-        self._closed = True
+        self.is_closed = True
         for item in self._inbox.take():
             if isinstance(item, Submit):
                 item.waiter.fail(0, item.count, Rejected("closed", "the replica is shutting down"))
         self.engine.shut()
-        self._readers.unpark_all()
+        self.readers.unpark_all()
 
 
 def _engine(

@@ -23,6 +23,7 @@ from epaxos.imports import on_first_use
 if TYPE_CHECKING:
     from epaxos.testing.history import History, Load
     from epaxos.testing.machines import MachineFault, MachineReport, check_machine
+    from epaxos.testing.replicated import check_replicated
     from epaxos.testing.simulation import Simulated, simulate
 
 __all__ = [
@@ -32,6 +33,7 @@ __all__ = [
     "MachineReport",
     "Simulated",
     "check_machine",
+    "check_replicated",
     "simulate",
 ]
 
@@ -42,6 +44,7 @@ _HOMES: Final = {
     "MachineReport": "epaxos.testing.machines",
     "Simulated": "epaxos.testing.simulation",
     "check_machine": "epaxos.testing.machines",
+    "check_replicated": "epaxos.testing.replicated",
     "simulate": "epaxos.testing.simulation",
 }
 

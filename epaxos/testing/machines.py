@@ -16,11 +16,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from itertools import islice
 from random import Random
 from typing import Final, NamedTuple
 
 from epaxos.machines.durable import closing_database
-from epaxos.machines.interface import StateMachine
+from epaxos.machines.interface import StateMachine, has_snapshots
+from epaxos.machines.opaque import reply_of
 from epaxos.testing.checkers.hash_seed import Elsewhere
 
 Make = Callable[[], StateMachine]
@@ -150,6 +152,7 @@ def examine(make: Make, drawn: Sequence[Proposal], rng: Random, *, window: int =
     expected = run(make, drawn)
     _check_again(make, drawn, expected)
     round_trips = _check_saves(make, drawn, expected)
+    _check_view(make, drawn)
     pairs = _check_footprints(make, drawn, window)
     for _ in range(_ORDERS):
         pairs += _check_footprints(make, _reordered(drawn, rng), window)
@@ -172,7 +175,7 @@ def new(make: Make) -> Iterator[StateMachine]:
 def apply(machine: StateMachine, command: bytes) -> bytes:
     """Run one command. Raises MachineFault where a replica would stop."""
     try:
-        reply = machine.apply(command)
+        reply = reply_of(machine, command)
     except Exception as error:
         raise MachineFault("apply", f"{_short(command)} raised {type(error).__name__}: {error}") from error
     if type(reply) is not bytes:
@@ -182,7 +185,9 @@ def apply(machine: StateMachine, command: bytes) -> bytes:
 
 def save(machine: StateMachine) -> tuple[bytes, ...]:
     """Return the saved state. Raises MachineFault if it is not one."""
-    chunks = tuple(machine.save())
+    if not has_snapshots(machine):
+        raise MachineFault("save", f"{type(machine).__name__} lacks `save` or `load`, by which states are compared")
+    chunks = tuple(machine.frozen_view())
     if any(type(chunk) is not bytes for chunk in chunks):
         raise MachineFault("save", f"gave {', '.join(type(chunk).__name__ for chunk in chunks)}; chunks are bytes")
     return chunks
@@ -268,6 +273,21 @@ def _check_saves(make: Make, drawn: Sequence[Proposal], expected: tuple[list[byt
                 text = f"is answered {_short(reply)}, and by a loaded machine {_short(other)}"
                 raise MachineFault("save and load", f"{_short(proposal.command)} {text}\n{_after(drawn[:at])}")
     return count
+
+
+def _check_view(make: Make, drawn: Sequence[Proposal]) -> None:
+    """Read a frozen view while commands go on."""
+    for at in (len(drawn) // 10, len(drawn) // 2):
+        with new(make) as machine:
+            for proposal in drawn[:at]:
+                apply(machine, proposal.command)
+            expected, view, found = save(machine), iter(machine.frozen_view()), list[bytes]()
+            for number, proposal in enumerate(drawn[at:], 1):
+                apply(machine, proposal.command)
+                found += islice(view, number % _WINDOW == 0)
+            found += view
+        if b"".join(found) != b"".join(expected):
+            raise MachineFault("frozen view", f"it shows later commands\n{_states(expected, tuple(found))}")
 
 
 def _check_round_trip(

@@ -208,17 +208,6 @@ async def test_the_cluster_may_be_named_by_its_file(cluster_text: ClusterText, t
             raise AssertionError("opened")
 
 
-async def test_a_class_is_not_a_machine(alone: Config, tmp_path: Path) -> None:
-    machine: Any = Register
-    with pytest.raises(TypeError, match=r"machine is an instance, Register\(\), not the class"):
-        async with epaxos.open_replica(alone, "CA", machine, data=tmp_path):
-            raise AssertionError("opened")
-    machine = "Register"
-    with pytest.raises(TypeError, match="machine is a StateMachine, not str"):
-        async with epaxos.open_replica(alone, "CA", machine, data=tmp_path):
-            raise AssertionError("opened")
-
-
 @pytest.mark.parametrize("after", [-1, 1 << 63])
 async def test_a_cursor_is_that_of_an_entry(alone: Config, tmp_path: Path, after: int) -> None:
     async with epaxos.open_replica(alone, "CA", Register(), data=tmp_path) as replica:

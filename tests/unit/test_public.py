@@ -15,6 +15,7 @@ from epaxos import testing
 
 NAMES = [
     "AsyncioClient",
+    "Call",
     "Change",
     "Client",
     "Config",
@@ -26,17 +27,27 @@ NAMES = [
     "LogTruncated",
     "MachineError",
     "ProtocolError",
+    "Refused",
     "Rejected",
     "Replica",
+    "Replicated",
     "ResponseError",
+    "Snapshot",
     "Stale",
-    "StateMachine",
     "StateFetched",
+    "StateMachine",
     "StorageError",
     "SyncClient",
+    "SyncReplica",
     "Unknown",
     "__version__",
+    "calls_of",
     "open_replica",
+    "reads",
+    "replica_of",
+    "replicate",
+    "state_of",
+    "writes",
 ]
 
 

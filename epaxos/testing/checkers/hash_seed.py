@@ -17,8 +17,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, Final, Self
 
+from epaxos.embedding.machine import ObjectMachine
+from epaxos.embedding.replicated import Replicated
 from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import StateMachine
+from epaxos.machines.opaque import reply_of
 
 _NOT_FOUND: Final = 3
 
@@ -72,9 +75,11 @@ def main(module: str, name: str) -> int:
         machine = _find(module, name.split("."))()
     except (ImportError, AttributeError, KeyError):
         return _NOT_FOUND
+    if isinstance(machine, Replicated):
+        machine = ObjectMachine(type(machine))
     with closing_database(machine):
-        replies = [machine.apply(bytes.fromhex(command)) for command in json.load(sys.stdin)]
-        print(json.dumps([[reply.hex() for reply in replies], [chunk.hex() for chunk in machine.save()]]))
+        replies = [reply_of(machine, bytes.fromhex(command)) for command in json.load(sys.stdin)]
+        print(json.dumps([[reply.hex() for reply in replies], [chunk.hex() for chunk in machine.frozen_view()]]))
     return 0
 
 

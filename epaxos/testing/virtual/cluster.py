@@ -12,11 +12,12 @@ from typing import Any, Final, Generic, TypeVar
 import trio
 
 from epaxos.config import Config
+from epaxos.embedding.opening import open_replica
 from epaxos.errors import EpaxosError
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.net.signal import WALL, now_us
 from epaxos.observe.log import Log
-from epaxos.replica import Replica, open_replica
+from epaxos.replica import Replica
 from epaxos.testing.virtual.disk import VirtualDisk
 from epaxos.testing.virtual.network import VirtualNetwork
 

@@ -1,0 +1,109 @@
+"""The admin port of an embedded replica: the few Redis commands that `epaxos status` and its relatives send."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import re
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from epaxos.errors import EpaxosError
+from epaxos.net.tcp import listen_on
+from epaxos.observe.log import Log
+from epaxos.replica import Replica
+
+CONNECTIONS_MAX: Final = 64
+REQUEST_BYTES_MAX: Final = 1 << 14
+REQUEST_S: Final = 10.0
+"""A connection is closed if it takes longer to send a command and read the reply."""
+
+_ARRAY: Final = re.compile(rb"\*([1-9])\r\n")
+_BULK: Final = re.compile(rb"\$(\d{1,5})\r\n")
+_OK: Final = b"+OK\r\n"
+_UNKNOWN: Final = "this replica is embedded in a program: it answers PING and EPAXOS STATUS, METRICS, FINISHUPGRADE"
+
+
+async def serve_admin(replica: Replica, log: Log, task_status: trio.TaskStatus[object]) -> None:
+    """Answer on the client address of the replica until cancelled. Raises ConfigError if that cannot be used."""
+    own = replica.config.replica(replica.name)
+    listeners = await listen_on(own.client_listen or own.client, log)
+    await trio.serve_listeners(_Port(replica).serve, list(listeners), task_status=task_status)
+
+
+class _Port:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._clients = {"connected": 0, "max": CONNECTIONS_MAX, "refused": 0}
+
+    async def serve(self, stream: trio.abc.Stream) -> None:
+        if self._clients["connected"] >= CONNECTIONS_MAX:
+            self._clients["refused"] += 1
+            return
+        self._clients["connected"] += 1
+        try:
+            with suppress(trio.BrokenResourceError, trio.TooSlowError):
+                await self._converse(stream)
+        finally:
+            self._clients["connected"] -= 1
+
+    async def _converse(self, stream: trio.abc.Stream) -> None:
+        password = self._replica.config.password
+        is_known, received = password is None, bytearray()
+        while True:
+            with trio.fail_after(REQUEST_S):
+                while not (words := _take_command(received)):
+                    if not b"*".startswith(received[:1]) or len(received) > REQUEST_BYTES_MAX:
+                        await stream.send_all(_error(_UNKNOWN))
+                        return
+                    if not (data := await stream.receive_some(REQUEST_BYTES_MAX)):
+                        return
+                    received += data
+                if words[0].upper() == b"AUTH" and len(words) > 1:
+                    is_known = password is None or hmac.compare_digest(words[-1], password)
+                    reply = _OK if is_known else b"-WRONGPASS invalid password\r\n"
+                else:
+                    reply = self._answer(words) if is_known else b"-NOAUTH Authentication required.\r\n"
+                await stream.send_all(reply)
+
+    def _answer(self, words: list[bytes]) -> bytes:
+        try:
+            match b" ".join(words).upper():
+                case b"PING":
+                    return b"+PONG\r\n"
+                case b"EPAXOS STATUS":
+                    return _bulk(json.dumps({**self._replica.status(), "clients": self._clients}, sort_keys=True))
+                case b"EPAXOS METRICS":
+                    return _bulk(self._replica.prometheus())
+                case b"EPAXOS FINISHUPGRADE":
+                    why_not = self._replica.finish_upgrade()
+                    return _error(why_not) if why_not else _OK
+        except EpaxosError as error:
+            return _error(str(error))
+        return _error(_UNKNOWN)
+
+
+def _take_command(received: bytearray) -> list[bytes]:
+    """Remove the first command and return its arguments, or none if it is incomplete."""
+    head = _ARRAY.match(received)
+    if head is None:
+        return []
+    words, at = [], head.end()
+    for _ in range(int(head[1])):
+        bulk = _BULK.match(received, at)
+        if bulk is None or (at := bulk.end() + int(bulk[1]) + 2) > len(received):
+            return []
+        words.append(bytes(received[bulk.end() : at - 2]))
+    del received[:at]
+    return words
+
+
+def _bulk(text: str) -> bytes:
+    data = text.encode()
+    return b"$%d\r\n%b\r\n" % (len(data), data)
+
+
+def _error(text: str) -> bytes:
+    return b"-ERR %b\r\n" % " ".join(text.split()).encode()

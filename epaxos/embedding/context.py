@@ -1,0 +1,94 @@
+"""One context manager for `with`, and for `async with` under trio or asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from typing import Any, Generic, TypeVar
+
+import trio
+
+from epaxos.errors import Rejected, Unknown
+from epaxos.net.bridge import Bridge, until
+
+Blocking = TypeVar("Blocking")
+Awaited = TypeVar("Awaited")
+R = TypeVar("R")
+
+
+class Opening(Generic[Blocking, Awaited]):
+    """Runs a replica for a block: in the caller's event loop if that is trio, otherwise in a thread."""
+
+    def __init__(
+        self,
+        opening: Callable[[], AbstractAsyncContextManager[R]],
+        *,
+        for_trio: Callable[[R], Awaited],
+        for_asyncio: Callable[[Bridge[R]], Awaited],
+        for_threads: Callable[[Bridge[R]], Blocking],
+    ) -> None:
+        """The three functions make the handle that the block gets."""
+        self._opening = opening
+        self._for_trio = for_trio
+        self._for_asyncio = for_asyncio
+        self._for_threads = for_threads
+        self._blocking = ExitStack()
+        self._awaited = AsyncExitStack()
+
+    def __enter__(self) -> Blocking:
+        return self._blocking.enter_context(self._under_threads())
+
+    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036  # passed on as it is
+        self._blocking.__exit__(*exception)
+
+    async def __aenter__(self) -> Awaited:
+        if _runs_trio():
+            return self._for_trio(await self._awaited.enter_async_context(self._opening()))
+        return await self._awaited.enter_async_context(self._under_asyncio())
+
+    async def __aexit__(self, *exception: Any) -> bool | None:  # noqa: PYI036  # passed on as it is
+        return await self._awaited.__aexit__(*exception)
+
+    @contextmanager
+    def _under_threads(self) -> Iterator[Blocking]:
+        with _thread(self._opening) as bridge:
+            bridge.opened.result()
+            yield self._for_threads(bridge)
+
+    @asynccontextmanager
+    async def _under_asyncio(self) -> AsyncIterator[Awaited]:
+        with _thread(self._opening) as bridge:
+            try:
+                await asyncio.wrap_future(bridge.opened)
+                async with until(bridge.ended):
+                    yield self._for_asyncio(bridge)
+            finally:
+                bridge.end()
+                await asyncio.to_thread(bridge.join)
+
+
+@contextmanager
+def _thread(opening: Callable[[], AbstractAsyncContextManager[R]]) -> Iterator[Bridge[R]]:
+    """Run a bridge for a block. The error that stopped the replica replaces that of a call which it interrupted."""
+    bridge = Bridge("replica", opening)
+    try:
+        try:
+            bridge.start()
+            yield bridge
+        finally:
+            bridge.end()
+            bridge.join()
+    except (Rejected, Unknown):
+        if bridge.failure is None:
+            raise
+    if bridge.failure is not None:
+        raise bridge.failure
+
+
+def _runs_trio() -> bool:
+    try:
+        trio.lowlevel.current_task()
+    except RuntimeError:
+        return False
+    return True

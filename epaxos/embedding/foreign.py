@@ -1,0 +1,191 @@
+"""The handle of a replica that runs in a thread of its own, for programs with threads or asyncio.
+
+Both use the same classes. They differ in `run`, which returns either the result of a call or a coroutine for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import Any, Protocol as Interface, Self, TypeVar, cast
+
+from epaxos.engine.executed import LogEntry
+from epaxos.errors import Rejected, Unknown
+from epaxos.net.bridge import Bridge
+from epaxos.replica import Replica
+from epaxos.sessions.session import Session
+from epaxos.shell.consumer import LogReader, Snapshot
+
+T = TypeVar("T")
+
+
+class _Run(Interface):
+    def __call__(self, what: Callable[..., Awaitable[T]], *args: Any) -> T: ...
+
+
+def _in_thread(bridge: Bridge[Any], function: Callable[[], T]) -> T:
+    """Call a function that does not wait, in the thread of the replica."""
+
+    async def call() -> T:
+        return function()
+
+    return bridge.block(call)
+
+
+class SyncReplica:
+    """A running replica whose methods block, made by `with open_replica(…)`. It may be used from many threads."""
+
+    def __init__(self, replica: Replica, bridge: Bridge[Any], run: _Run | None = None) -> None:
+        self.name = replica.name
+        self.config = replica.config
+        self._replica = replica
+        self._bridge = bridge
+        self._run: _Run = run or bridge.block
+
+    def propose(self, command: bytes, *, reads: Iterable[bytes] = (), writes: Iterable[bytes] = ()) -> bytes:
+        """As `Replica.propose`."""
+        return self._run(partial(self._replica.propose, command, reads=reads, writes=writes))
+
+    def append(self, payload: bytes, *, key: bytes | None = None) -> None:
+        """As `Replica.append`."""
+        return self._run(partial(self._replica.append, payload, key=key))
+
+    def read(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
+        """As `Replica.read`."""
+        return self._run(partial(self._replica.read, query, reads=reads))
+
+    def barrier(self) -> None:
+        """As `Replica.barrier`."""
+        return self._run(self._replica.barrier)
+
+    def session(self, *, fifo: bool = False, resume: tuple[str, int] | None = None, close: bool = True) -> SyncSession:
+        """As `Replica.session`."""
+        return SyncSession(self._replica.session(fifo=fifo, resume=resume, close=close), self._bridge, self._run)
+
+    def log(self, after: int = 0, *, checkpoint: int | None = None) -> Iterator[LogEntry]:
+        """As `Replica.log`."""
+        return _Entries(cast(LogReader, self._replica.log(after, checkpoint=checkpoint)), self._bridge)
+
+    def snapshot(self) -> Snapshot:
+        """As `Replica.snapshot`."""
+        return self._run(self._replica.snapshot)
+
+    def serve_forever(self) -> None:
+        """As `Replica.serve_forever`."""
+        return self._run(self._replica.serve_forever)
+
+    def status(self) -> dict[str, Any]:
+        """As `Replica.status`."""
+        return _in_thread(self._bridge, self._replica.status)
+
+    def finish_upgrade(self) -> str:
+        """As `Replica.finish_upgrade`."""
+        return _in_thread(self._bridge, self._replica.finish_upgrade)
+
+    def reset_stats(self) -> None:
+        """As `Replica.reset_stats`."""
+        return _in_thread(self._bridge, self._replica.reset_stats)
+
+    def prometheus(self) -> str:
+        """As `Replica.prometheus`."""
+        return _in_thread(self._bridge, self._replica.prometheus)
+
+
+def asyncio_replica(replica: Replica, bridge: Bridge[Any]) -> Replica:
+    """Return a handle with the documented methods of `Replica`, for tasks of asyncio."""
+    return cast(Replica, SyncReplica(replica, bridge, cast(_Run, bridge.wait)))
+
+
+class SyncSession:
+    """As `Session`, and the context manager that opens it."""
+
+    def __init__(self, opening: AbstractAsyncContextManager[Session], bridge: Bridge[Any], run: _Run) -> None:
+        self._opening = opening
+        self._bridge = bridge
+        self._run = run
+
+    def __enter__(self) -> Self:
+        self._session = self._bridge.block(self._opening.__aenter__)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        with suppress(Rejected, Unknown):  # the replica has ended, and the session will expire
+            self._bridge.block(self._opening.__aexit__, None, None, None)
+
+    async def __aenter__(self) -> Self:
+        self._session = await self._bridge.wait(self._opening.__aenter__)
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        with suppress(Rejected, Unknown):
+            await self._bridge.wait(self._opening.__aexit__, None, None, None)
+
+    @property
+    def id(self) -> str:
+        """As `Session.id`."""
+        return self._session.id
+
+    @property
+    def last(self) -> int:
+        """As `Session.last`."""
+        return self._session.last
+
+    def take(self) -> int:
+        """As `Session.take`."""
+        return _in_thread(self._bridge, self._session.take)
+
+    def propose(
+        self, command: bytes, *, reads: Iterable[bytes] = (), writes: Iterable[bytes] = (), number: int | None = None
+    ) -> bytes:
+        """As `Session.propose`."""
+        return self._run(partial(self._session.propose, command, reads=reads, writes=writes, number=number))
+
+    def give_up(self, number: int) -> None:
+        """As `Session.give_up`."""
+        self._bridge.soon(self._session.give_up, number)
+
+
+class _Entries:
+    """The log, for `for` and `async for`. Many entries cross from the replica's thread at once."""
+
+    def __init__(self, reader: LogReader, bridge: Bridge[Any]) -> None:
+        self._reader = reader
+        self._bridge = bridge
+        self._ready: deque[LogEntry] = deque()
+        self._coming: Future[list[LogEntry]] | None = None
+        """The next entries. They are not lost if the consumer stops waiting for them."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> LogEntry:
+        if not self._ready:
+            with suppress(Rejected, Unknown):  # the replica has ended
+                self._ready.extend(self._asked().result())
+        return self._next(StopIteration)
+
+    async def __anext__(self) -> LogEntry:
+        if not self._ready:
+            coming = asyncio.wrap_future(self._asked())
+            coming.add_done_callback(lambda _: coming.exception())  # or asyncio logs it, if the consumer is cancelled
+            await asyncio.wait([coming])
+            with suppress(Rejected, Unknown):
+                self._ready.extend(coming.result())
+        return self._next(StopAsyncIteration)
+
+    def _asked(self) -> Future[list[LogEntry]]:
+        self._coming = self._coming or self._bridge.call(self._reader.take)
+        return self._coming
+
+    def _next(self, end: type[Exception]) -> LogEntry:
+        self._coming = None
+        if not self._ready:
+            raise end
+        return self._ready.popleft()

@@ -1,0 +1,147 @@
+"""The state machine of a replicated object.
+
+A command is a CBOR array of calls (`schema.py`), and its reply an array of their outcomes. An outcome is the result, or
+an exception under the tag `_RAISED`. A snapshot has one chunk for each attribute, `[name, value]`.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+import cbor2
+
+from epaxos import cbor
+from epaxos.embedding.replicated import Replicated
+from epaxos.embedding.schema import SIMPLE, Method, Schema, schema_of
+from epaxos.embedding.values import SCALARS, Codec
+from epaxos.engine.executed import LogEntry
+from epaxos.errors import MachineError, Refused, Rejected, Unknown
+from epaxos.machines.interface import StateMachine
+
+T = TypeVar("T", bound=Replicated)
+
+HOST_ERRORS: Final = (MemoryError, OSError, RecursionError, ImportError, SystemError)
+"""Exceptions that another host may not raise. Going on after one would let the replicas diverge."""
+_RAISED: Final = 26
+"""Content: [[[module, class], …], text, the encoding of [args, attributes] or null]."""
+
+
+def array_of(items: Sequence[bytes]) -> bytes:
+    """Return the CBOR array of encoded items. Its head is the encoding of their number, with another major type."""
+    count = cbor.dumps(len(items))
+    return b"".join([bytes([0x80 | count[0]]), count[1:], *items])
+
+
+class ObjectMachine(StateMachine):
+    """Applies calls to an instance of a replicated class."""
+
+    def __init__(self, cls: type[Replicated]) -> None:
+        """Raises TypeError or ValueError if a new instance cannot be saved."""
+        self._schema = schema_of(cls)
+        self.state = cls()
+        vars(self).update(machine_name=cls.machine_name or cls.__name__, snapshot_version=cls.snapshot_version)
+        self.save()
+
+    def apply(self, command: bytes) -> bytes:
+        return array_of([self._call(*_decode(self._schema, call)) for call in cbor2.loads(command)])
+
+    def _call(self, method: Method, args: list[Any], kwargs: dict[str, Any]) -> bytes:
+        try:
+            result = method.function(self.state, *args, **kwargs)
+        except Exception as error:
+            if method.writes and isinstance(error, HOST_ERRORS):
+                raise MachineError(
+                    f"{method.function.__qualname__} raised {error!r}, which depends on the host"
+                ) from error
+            method.bind(args, kwargs)  # raises for the call of a release with other parameters, which may apply it
+            return _raised(self._schema.codec, error)
+        try:
+            return cbor.dumps(result) if type(result) in SIMPLE else self._schema.codec.dumps(result)
+        except (TypeError, ValueError, AttributeError) as error:
+            return _raised(self._schema.codec, TypeError(f"{method.name} was applied, but has no result: {error}"))
+
+    def save(self) -> Iterable[bytes]:
+        chunks, seen = [], set[int]()
+        for name, value in sorted(vars(self.state).items()):
+            try:
+                chunks.append(array_of([cbor.dumps(name), self._schema.codec.dumps(value, seen)]))
+            except (TypeError, ValueError) as error:
+                raise TypeError(f"{type(self.state).__name__}.{name}: {error}") from None
+        return chunks
+
+    def load(self, chunks: Iterable[bytes]) -> None:
+        """Attributes that the snapshot lacks keep the value that `__init__` gives them."""
+        self.state = self._schema.cls()
+        vars(self.state).update(map(self._schema.codec.loads, chunks))
+
+
+def _decode(schema: Schema, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
+    method, args = schema.methods.get(call[0]), call[1]
+    if method is None:
+        raise MachineError(f"{schema.cls.__name__} has no method {call[0]!r} here: run the release that has it")
+    if not SCALARS.issuperset(map(type, args)):
+        args = schema.codec.restore(args)
+    return method, args, schema.codec.restore(call[2]) if len(call) > 2 else {}
+
+
+def _raised(codec: Codec, error: Exception) -> bytes:
+    classes = [[each.__module__, each.__qualname__] for each in type(error).__mro__]
+    text, content = "", None
+    with suppress(Exception):  # `__str__` is code of the program, and may depend on the arguments
+        text = str(error).encode(errors="backslashreplace").decode()
+    with suppress(TypeError, ValueError, AttributeError):
+        content = codec.dumps([error.args, vars(error)])
+    return cbor2.dumps(cbor2.CBORTag(_RAISED, [classes, text, content]))
+
+
+def result_of(codec: Codec, outcome: Any) -> Any:
+    """Return the result in a decoded outcome, or raise its exception."""
+    if type(outcome) is not cbor2.CBORTag or outcome.tag != _RAISED:
+        return codec.restore(outcome)
+    classes, text, content = outcome.value
+    args, attributes = ((text,), {}) if content is None else codec.loads(content)
+    for module, name in classes:
+        with suppress(
+            KeyError, AttributeError, TypeError
+        ):  # a class that cannot be found or made gives way to its base
+            kind: Any = functools.reduce(getattr, name.split("."), sys.modules[module])
+            if issubclass(kind, Exception) and not issubclass(kind, Rejected | Unknown):  # the call was applied
+                error = kind(*args) if module == "builtins" else kind.__new__(kind)
+                error.args = args
+                vars(error).update(attributes)
+                break
+    else:
+        error = Refused(text)
+    raise error
+
+
+class Call(NamedTuple):
+    """One call of a method that writes, as the log has it. It may have raised an exception."""
+
+    id: str
+    """The same at every replica."""
+    method: str
+    arguments: dict[str, Any]
+    """By the names of the parameters, defaults included."""
+
+
+def calls_of(cls: type[Replicated], entry: LogEntry) -> list[Call]:
+    """Return the calls in an entry of the log of a replicated object, in order."""
+    calls = []
+    for number, call in enumerate(cbor2.loads(entry.payload)):
+        method, args, kwargs = _decode(schema_of(cls), call)
+        bound = method.bind(args, kwargs)
+        bound.apply_defaults()
+        calls.append(Call(f"{entry.id}.{number}", method.name, dict(bound.arguments)))
+    return calls
+
+
+def state_of(cls: type[T], chunks: Iterable[bytes]) -> T:
+    """Return a plain, local instance with the state in the `chunks` of a `Snapshot`."""
+    machine = ObjectMachine(cls)
+    machine.load(chunks)
+    return cast(T, machine.state)

@@ -1,0 +1,121 @@
+"""`open_replica`: a replica of a state machine that works on bytes, or of a plain log."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
+from pathlib import Path
+
+from epaxos.config import Config
+from epaxos.embedding.admin import serve_admin
+from epaxos.embedding.context import Opening
+from epaxos.embedding.foreign import SyncReplica, asyncio_replica
+from epaxos.embedding.restart import restarting
+from epaxos.machines.durable import closing_database
+from epaxos.machines.interface import BatchMachine, StateMachine
+from epaxos.net.nursery import bare_nursery
+from epaxos.net.tcp import Network
+from epaxos.observe.log import Log
+from epaxos.observe.logging_bridge import LoggingLog
+from epaxos.replica import Replica
+from epaxos.shell.driver import Driver
+from epaxos.shell.incarnation import open_incarnation
+from epaxos.storage.interface import Volume
+
+
+class PlainLog(StateMachine):
+    """The machine of a log without state."""
+
+    machine_name = "log"
+
+    def apply(self, command: bytes) -> bytes:
+        return b""
+
+    def save(self) -> Iterable[bytes]:
+        return ()
+
+    def load(self, chunks: Iterable[bytes]) -> None:
+        """There is no state to replace."""
+
+
+def open_replica(
+    config: Config | str | Path,
+    name: str,
+    machine: StateMachine | BatchMachine | Callable[[], StateMachine] = PlainLog,
+    *,
+    data: str | Path | Volume,
+    admin: bool = False,
+    ignore_snapshot: bool = False,
+    delays_us: Mapping[str, int] | None = None,
+    log: Log | logging.Logger | None = None,
+    network: Network | None = None,
+    rng: random.Random | None = None,
+) -> Opening[SyncReplica, Replica]:
+    """Run the replica `name` for a block: `async with` under asyncio or trio, or `with` for blocking methods.
+
+    `config` is the cluster or the path of its file, and `data` the replica's directory. `machine` is a factory of new
+    machines, such as their class, or one new machine. Without it the replica is a plain log.
+
+    With `admin` the replica answers `epaxos status` and `finish-upgrade` on its client address. `ignore_snapshot`
+    discards the stored snapshots and applies the whole log again. Events go to `log`, by default to stderr. For tests:
+    `delays_us` maps peers to the delay of every frame to them, `network` replaces TCP, and `rng` the system's seed.
+
+    When the block ends, every waiting call has its outcome, acknowledged commands are on disk, and no task or thread is
+    left.
+
+    Raises TypeError if `machine` is none, ConfigError for an unknown name, peer or address, and StorageError if the
+    directory cannot be used. The block raises StorageError or MachineError if the replica had to stop. Without a
+    factory it raises StateFetched when the replica needs a new machine for the snapshot of a peer.
+    """
+
+    @asynccontextmanager
+    async def opening() -> AsyncIterator[Replica]:
+        async with AsyncExitStack() as stack:
+            stack.enter_context(closing_database(machine))
+            cluster = Config.of(config)
+            events = log if isinstance(log, Log) else stack.enter_context(closing(_event_log(cluster, name, log)))
+            ignoring = iter([ignore_snapshot])
+
+            def incarnation(new: StateMachine | BatchMachine) -> AbstractAsyncContextManager[Driver]:
+                return open_incarnation(
+                    cluster,
+                    name,
+                    new,
+                    data=data,
+                    log=events,
+                    ignore_snapshot=next(ignoring, False),
+                    delays_us=delays_us,
+                    network=network,
+                    rng=rng,
+                )
+
+            @asynccontextmanager
+            async def made_by(factory: Callable[[], StateMachine]) -> AsyncIterator[Driver]:
+                with closing_database(new := factory()):
+                    async with incarnation(new) as driver:
+                        yield driver
+
+            if isinstance(machine, StateMachine | BatchMachine) or not callable(machine):
+                replica = Replica(await stack.enter_async_context(incarnation(machine)))
+            else:
+                replica = await stack.enter_async_context(restarting(lambda: made_by(machine), events))
+            if admin:
+                nursery = await stack.enter_async_context(bare_nursery())
+                stack.callback(nursery.cancel_scope.cancel)
+                await nursery.start(serve_admin, replica, events)
+            yield replica
+
+    return Opening(
+        opening,
+        for_trio=lambda replica: replica,
+        for_asyncio=lambda bridge: asyncio_replica(bridge.opened.result(), bridge),
+        for_threads=lambda bridge: SyncReplica(bridge.opened.result(), bridge),
+    )
+
+
+def _event_log(config: Config, name: str, logger: logging.Logger | None) -> Log:
+    if logger is not None and not isinstance(logger, logging.Logger):
+        raise TypeError(f"log is a logging.Logger, such as logging.getLogger('epaxos'), not {logger!r}")
+    return Log(name, config.names) if logger is None else LoggingLog(name, config.names, logger)

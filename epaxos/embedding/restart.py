@@ -1,0 +1,112 @@
+"""A replica that restarts by itself, with a new machine, after it has fetched a snapshot."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Any
+
+import trio
+
+from epaxos.errors import Rejected, StateFetched
+from epaxos.net.nursery import bare_nursery
+from epaxos.observe.log import Log
+from epaxos.replica import Replica
+from epaxos.shell.driver import Driver
+
+Incarnation = Callable[[], AbstractAsyncContextManager[Driver]]
+"""Starts the next incarnation, with a new machine."""
+
+
+class RestartingReplica(Replica):
+    """One handle for all incarnations. Commands and consumers wait while there is none."""
+
+    def __init__(self, driver: Driver) -> None:
+        super().__init__(driver)
+        self._last_status: dict[str, Any] = {}
+        self._has_ended = False
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def attach(self, driver: Driver) -> None:
+        """Continue with a new incarnation."""
+        self._attached = driver
+        self._last_status = super().status()
+        self._waiting.unpark_all()
+
+    def detach(self) -> None:
+        """Free the state of the last incarnation, before the next one loads its own."""
+        self._attached = None
+        gc.collect()
+
+    def end(self) -> None:
+        """Take note that no incarnation will follow."""
+        self._has_ended = True
+        self._waiting.unpark_all()
+
+    async def _running(self) -> Driver | None:
+        while (driver := await super()._running()) is None and not self._has_ended:
+            await self._waiting.park()
+        return driver
+
+    async def ask_run(self, run: bytes) -> bytes:
+        """As `Replica.ask_run`. A command that the last incarnation has not proposed goes to the next one."""
+        while True:
+            with trio.move_on_after(self.config.limits.request_timeout_ms / 1e3) as scope:
+                if await self._running() is None:
+                    raise Rejected("closed", "the replica has shut down")
+            if scope.cancelled_caught:
+                raise Rejected("busy", "the replica is loading a snapshot")
+            try:
+                return await super().ask_run(run)
+            except Rejected as error:
+                if error.reason != "closed" or await super()._running() is not None:
+                    raise
+
+    def status(self) -> dict[str, Any]:
+        """As `Replica.status`."""
+        if self._attached is None or self._attached.is_closed:
+            return {**self._last_status, "quorum": False, "ready": False}
+        return super().status()
+
+
+@asynccontextmanager
+async def restarting(incarnation: Incarnation, log: Log) -> AsyncIterator[Replica]:
+    """Run one incarnation after the other while the block lasts. The error that stops one ends the block."""
+    replica: RestartingReplica | None = None
+    failure: Exception | None = None
+
+    async def run_one(task_status: trio.TaskStatus[Replica]) -> None:
+        nonlocal replica
+        async with incarnation() as driver:
+            if replica is None:
+                replica = RestartingReplica(driver)
+                task_status.started(replica)
+            replica.attach(driver)
+            await trio.sleep_forever()
+
+    async def run_all(task_status: trio.TaskStatus[Replica]) -> None:
+        nonlocal failure
+        try:
+            while True:
+                try:
+                    await run_one(task_status)
+                except StateFetched as error:
+                    log.event("state_fetched", str(error))
+                if replica is not None:
+                    replica.detach()
+        except Exception as error:
+            failure = error
+            raise
+        finally:
+            if replica is not None:
+                replica.end()
+
+    try:
+        async with bare_nursery() as nursery:
+            yield await nursery.start(run_all)
+            nursery.cancel_scope.cancel()
+    except ExceptionGroup:
+        if failure is None:
+            raise
+        raise failure from failure.__cause__  # the other errors are those of calls that it has interrupted

@@ -1,0 +1,55 @@
+"""The event log as records of Python's `logging`. A thread calls the handlers, so a slow one delays no command."""
+
+from __future__ import annotations
+
+import io
+import logging
+import queue
+import threading
+from collections.abc import Sequence
+from typing import Final
+
+from epaxos.observe.log import Log, event_text
+from epaxos.observe.outlet import GRACE_S
+
+RECORDS_MAX: Final = 4096
+"""The most records that wait for the handlers. Further ones are dropped and counted."""
+ROUTINE: Final = frozenset({"serving", "stopped", "replaying", "peer_up", "state_fetched", "disk_has_room"})
+"""The events of level INFO. All others are warnings."""
+
+
+class LoggingLog(Log):
+    """Gives events to a logger. Each record has the attributes `replica`, `event` and `fields`."""
+
+    def __init__(self, name: str, names: Sequence[str], logger: logging.Logger) -> None:
+        super().__init__(name, names, out=io.StringIO())
+        self._name = name
+        self._logger = logger
+        self._dropped = 0
+        self._records: queue.SimpleQueue[logging.LogRecord | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="epaxos-logging", daemon=True)
+        self._thread.start()
+
+    @property
+    def dropped(self) -> int:
+        """As `Log.dropped`."""
+        return self._dropped
+
+    def close(self) -> None:
+        """As `Log.close`."""
+        self._records.put(None)
+        self._thread.join(GRACE_S)
+
+    def event(self, event: str, text: str = "", **fields: object) -> None:
+        """As `Log.event`."""
+        logger, level = self._logger, logging.INFO if event in ROUTINE else logging.WARNING
+        if self._records.qsize() >= RECORDS_MAX:
+            self._dropped += 1
+        elif logger.isEnabledFor(level):
+            extra = {"replica": self._name, "event": event, "fields": fields}
+            line = event_text(self._name, event, text, fields)
+            self._records.put(logger.makeRecord(logger.name, level, __file__, 0, line, (), None, extra=extra))
+
+    def _run(self) -> None:
+        while record := self._records.get():
+            self._logger.handle(record)
