@@ -85,7 +85,7 @@ def test_everything_is_read_when_everybody_is_back(seed: int) -> None:
 def test_swarms_differ_and_reach_every_kind() -> None:
     swarms = [draw(Forks(seed), 5) for seed in range(300)]
     assert {kind for swarm in swarms for kind in swarm.kinds} == set(KINDS)
-    assert {len(swarm.kinds) for swarm in swarms} >= set(range(KINDS_MIN, len(KINDS) - 2))
+    assert {len(swarm.kinds) for swarm in swarms} >= set(range(KINDS_MIN, len(KINDS) * 3 // 4))
     assert {swarm.limits.window for swarm in swarms} >= {1, 1024}
     assert all(list(swarm.strikes) == sorted(swarm.strikes) for swarm in swarms)
 

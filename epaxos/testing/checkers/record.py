@@ -226,6 +226,8 @@ class Record:
     """What each life executed, in order, with what it executed again at its start."""
     frozen: list[tuple[Applied, ...]] = field(default_factory=list)
     """What a life had executed at each moment at which its machine was frozen."""
+    padding: tuple[bytes, ...] = ()
+    """Extra chunks that make every snapshot large."""
     undecided: list[bytes] = field(default_factory=list)
     """Keys whose history was too complex to judge."""
     _unpacked: dict[tuple[BatchNumber, int], Applied] = field(default_factory=dict)

@@ -31,6 +31,7 @@ from epaxos.testing.invariants.fresh import FreshReads
 from epaxos.testing.invariants.history import HistoryLinearizable
 from epaxos.testing.invariants.known import KnownOperations
 from epaxos.testing.invariants.leaders import OneLeader
+from epaxos.testing.invariants.liveness import Availability, CatchUp
 from epaxos.testing.invariants.matching import LogMatching
 from epaxos.testing.invariants.memory import RegisteredForEver
 from epaxos.testing.invariants.once import AtMostOnce
@@ -69,6 +70,8 @@ ALL: tuple[type[Invariant], ...] = (
     KnownOperations,
     AtMostOnce,
     EqualOrder,
+    Availability,
+    CatchUp,
     Convergence,
     Delivery,
     BehindTheLog,

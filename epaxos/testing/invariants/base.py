@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
 from epaxos.command import Payload
@@ -23,6 +24,12 @@ class Final(NamedTuple):
     """The number of instances that are decided and not executed."""
     settled: bool
     """True if the run came to rest in time."""
+    unserved: Sequence[Call] = ()
+    """Commands that still waited for a replica that was frozen, cut off or had a hung disk."""
+    lagging: Sequence[ReplicaId] = ()
+    """The replicas that never executed all that any replica had executed when the faults ended."""
+    catch_up_bytes: Sequence[int] = ()
+    """The bytes that each replica was sent from then until all had caught up. 0 if the bandwidth is unlimited."""
 
 
 class Invariant:

@@ -122,26 +122,28 @@ class WatchedMachine(BatchMachine):
     def freeze(self) -> Frozen:
         """As `BatchMachine.freeze`. The first chunk says what this life has run by now."""
         self._record.frozen.append(tuple(self.log))
-        return _Labelled(len(self._record.frozen) - 1, self._inner.freeze())
+        return _Labelled((b"%d" % (len(self._record.frozen) - 1), *self._record.padding), self._inner.freeze())
 
     def load(self, chunks: Iterable[bytes]) -> None:
         """Load what `freeze` gave. It counts as run in this life, and nothing else does."""
         label, *rest = chunks
+        padding = self._record.padding
+        assert tuple(rest[: len(padding)]) == padding, f"{self._life} loads a snapshot with wrong or missing chunks"
         for hook in self._watch.replaced:
             hook(self._life)
         self.log.clear()
-        self.resume(rest, self._record.frozen[int(label)])
+        self.resume(rest[len(padding) :], self._record.frozen[int(label)])
 
 
 class _Labelled(Frozen):
-    """A frozen state with a number in front."""
+    """A frozen state with extra chunks in front."""
 
-    def __init__(self, label: int, inner: Frozen) -> None:
+    def __init__(self, label: Sequence[bytes], inner: Frozen) -> None:
         self._label = label
         self._inner = inner
 
     def __iter__(self) -> Iterator[bytes]:
-        return chain((b"%d" % self._label,), self._inner)
+        return chain(self._label, self._inner)
 
     def digest(self) -> bytes:
         return self._inner.digest()

@@ -23,8 +23,8 @@ from epaxos.testing.sim.shrinking import Shrunk
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.world import KV, Play
 
-_NOT_BY_HAND: Final = (faults.DATABASE, faults.UPGRADE)
-"""Kinds that a cluster by hand does not have: its machines have no databases, and its replicas one release."""
+_NOT_BY_HAND: Final = (faults.DATABASE, faults.UPGRADE, faults.LARGE_STATE)
+"""Kinds that a cluster by hand does not have: it has no databases, no padded snapshots, and one release."""
 _AT_REST: Final = frozenset(kind.name for kind in ALL if kind.at_rest)
 
 

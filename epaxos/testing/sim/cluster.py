@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import Any
+from typing import Any, Final
 
 from epaxos import messages
 from epaxos.command import Payload
@@ -26,10 +26,13 @@ from epaxos.testing.sim import faults
 from epaxos.testing.sim.disks import Disks
 from epaxos.testing.sim.faults import Swarm
 from epaxos.testing.sim.forks import Forks, between, chance
-from epaxos.testing.sim.network import Network
+from epaxos.testing.sim.network import Network, size_bytes
 from epaxos.testing.sim.node import Node
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Trace
+
+PING_US: Final = 500_000
+"""The interval of pings, as on real links. Only links that queue have them: other round trips hardly change."""
 
 
 class Stage:
@@ -66,6 +69,8 @@ class Stage:
         """True if replicas learn one another's clocks, so that their batches have a time."""
         self.delivered = 0
         """The number of messages that arrived."""
+        self.bytes_to = [0] * n
+        """The bytes that were sent to each replica, if the bandwidth is limited."""
         self.decided: dict[InstanceId, Payload] = {}
         self.cells: Counter[tuple[str, str]] = Counter()
         """How often a message of some type found a replica in some phase: the fields of `Cell`. Empty
@@ -75,7 +80,7 @@ class Stage:
         self._ties = 0
         self._ticks = 0
         self._link_rng = forks["links"]
-        self._network = Network(n, swarm, forks["net"])
+        self.network = Network(n, swarm, forks["net"])
         self._decoded: dict[Message, Message] = {}
         """The result of the codec for each message. Two of three messages are repetitions, or equal to another one."""
         self._breaks = [[0] * n for _ in range(n)]
@@ -84,6 +89,8 @@ class Stage:
         self._ghosts: list[list[Receive]] = [[] for _ in range(n)]
         self.nodes = [Node(self, me) for me in range(n)]
         self.disks = Disks(n)
+        if swarm.bytes_per_s:
+            self.after(PING_US, self._ping)
 
     # -- time
 
@@ -121,12 +128,14 @@ class Stage:
             message = self._decoded.get(message) or self._decode(message)
         receive = Receive(peer=source.me, message=message)
         me, now_us, breaks = source.me, self.now_us, self._breaks[source.me]
-        arrivals, nodes, kind = self._network.arrivals, self.nodes, type(message).__name__
+        arrivals, nodes, kind = self.network.arrivals, self.nodes, type(message).__name__
+        size = size_bytes(message) if self.swarm.bytes_per_s else 0
         for peer in peers:
             if peer not in source.linked:
                 continue  # without a link nothing is queued
             target = nodes[peer]
-            for at_us in arrivals(me, peer, now_us, kind):
+            self.bytes_to[peer] += size
+            for at_us in arrivals(me, peer, now_us, kind, size):
                 self.at(at_us, self._arrive, target, receive, target.life, breaks, breaks[peer])
 
     def _decode(self, message: Message) -> Message:
@@ -166,7 +175,7 @@ class Stage:
 
     def call(self, node: Node, peer: Node) -> None:
         """Bring up the link from one replica to another if possible, and tell the first."""
-        rtt_us = self._network.rtt_us(node.me, peer.me)
+        rtt_us = self.network.rtt_us(node.me, peer.me)
         handshake_us = between(self._link_rng, rtt_us, 3 * rtt_us + 5_000)
         self.after(handshake_us, self._connected, node, node.life, peer, peer.life)
 
@@ -189,16 +198,27 @@ class Stage:
         return [peer.me for peer in self.nodes if peer is not node and peer.up and not self._is_parted(node, peer)]
 
     def _is_parted(self, a: Node, b: Node) -> bool:
-        return self._network.is_cut(a.me, b.me) or self._network.is_cut(b.me, a.me)
+        return self.network.is_cut(a.me, b.me) or self.network.is_cut(b.me, a.me)
 
     def measure(self, node: Node, peer: Node) -> None:
         """Tell a replica the round trip of its link to another, and what clock that one has."""
-        rtt_us = self._network.rtt_us(node.me, peer.me)
+        rtt_us = self.network.rtt_us(node.me, peer.me)
         node.put(Rtt(peer=peer.me, rtt_us=rtt_us))
         if not self.tells_clocks:
             return
         error_us = between(self.forks["clocks"], -rtt_us, rtt_us)
         node.put(Clock(peer.me, peer.wall_us(self.now_us) + error_us - node.mono_us(self.now_us)))
+
+    def _ping(self) -> None:
+        for node in self.nodes if self.measured else ():
+            for peer in node.linked:
+                rtt_us = self.network.rtt_us(node.me, peer) + self.network.queued_us(node.me, peer, self.now_us)
+                self.after(rtt_us, self._pong, node, Rtt(peer=peer, rtt_us=rtt_us))
+        self.after(PING_US, self._ping)
+
+    def _pong(self, node: Node, rtt: Rtt) -> None:
+        if rtt.peer in node.linked and rtt.peer in self.in_reach(node):
+            node.put(rtt)
 
     def _disconnect(self, node: Node, peer: Node, peer_life: Life) -> None:
         """Tell a replica that its link to that life of a peer is down, unless it came up again."""

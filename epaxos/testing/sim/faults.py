@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import permutations
 from typing import Final, NamedTuple
 
 from epaxos.engine.submission import Limits
@@ -44,6 +45,10 @@ OLD_DISK: Final = "old_disk"
 BACKLOG: Final = "backlog"
 DATABASE: Final = "database"
 UPGRADE: Final = "upgrade"
+BANDWIDTH: Final = "bandwidth"
+FREEZE: Final = "freeze"
+HUNG_DISK: Final = "hung_disk"
+LARGE_STATE: Final = "large_state"
 
 KINDS: Final[dict[str, str]] = {
     LOSS: "a message is lost, 1 to 30 % of them",
@@ -73,13 +78,27 @@ KINDS: Final[dict[str, str]] = {
     BACKLOG: "disks take few waiting writes, so replicas have to hold up peers and clients",
     DATABASE: "machines keep their state in databases, which a crash may set back",
     UPGRADE: "at first some replica may run an earlier release, which does not know all commands of the clients",
+    BANDWIDTH: "links carry few bytes a second, so messages queue, and a full queue drops them",
+    FREEZE: "a replica takes no turn for many timeouts, perhaps until the others have served without it",
+    HUNG_DISK: "a replica runs on and none of its syncs returns, for as long as a freeze",
+    LARGE_STATE: "a snapshot takes many round trips to send, and a replica is cut off until it needs one",
 }
 """Every kind of fault, and what it does."""
 
 KINDS_MIN: Final = 3
 _FAVOURED: Final = (RELAPSE, SIEGE, STUTTER, BETRAYAL)
 """Kinds that are drawn more often. They reach rare states in which a replica relies on outdated knowledge."""
-_APART: Final = {LATE: 0.2, OLD_DISK: 0.2, BACKLOG: 0.2, DATABASE: 0.2, UPGRADE: 0.1}
+_APART: Final = {
+    LATE: 0.2,
+    OLD_DISK: 0.2,
+    BACKLOG: 0.2,
+    DATABASE: 0.2,
+    UPGRADE: 0.1,
+    BANDWIDTH: 0.1,
+    FREEZE: 0.1,
+    HUNG_DISK: 0.1,
+    LARGE_STATE: 0.07,
+}
 """The chance of kinds that are drawn after the others, whose draws stay as they were."""
 _MILLISECOND: Final = 1_000
 
@@ -179,6 +198,12 @@ class Swarm:
     """In the order of time."""
     encore: bool
     """True if all replicas crash and restart once more when everything has come to rest."""
+    bytes_per_s: int = 0
+    """The bandwidth of each link, also after the faults. 0 means unlimited."""
+    queue_bytes: int = 0
+    """The bytes waiting for a link above which it drops messages, until the faults end. 0 means unlimited."""
+    padding: tuple[int, ...] = ()
+    """The sizes of extra chunks in every snapshot."""
 
 
 def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
@@ -196,6 +221,7 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
     base = log_between(rng, 500, 40_000) // brisk
     retry_us = max(4_000, log_between(rng, 10_000, 120_000) // brisk)
     strikes = [strike for kind in kinds for strike in _strikes(forks, kind, n, fault_us)]
+    padding = _padding(forks) if LARGE_STATE in kinds else ()
     return Swarm(
         kinds=kinds,
         fault_us=fault_us,
@@ -220,13 +246,33 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
         interrupts=_interrupts(forks) if INTERRUPT in kinds else {},
         sieges=_sieges(forks, max(retry_us, 4 * base)) if SIEGE in kinds else (),
         betrayals=_betrayals(forks, n, fault_us, max(retry_us, 4 * base)) if BETRAYAL in kinds else (),
-        limits=_limits(forks),
+        limits=_compacting(_limits(forks)) if LARGE_STATE in drawn else _limits(forks),
         retry_us=retry_us,
         preferred=pick(forks["faults.preferred"], (None, *range(n))),
         eager=chance(forks["faults.eager"], 0.1),
         strikes=tuple(sorted(strikes)),
         encore=chance(rng, 0.1),
+        bytes_per_s=_bandwidth(forks, retry_us, sum(padding)) if BANDWIDTH in kinds or padding else 0,
+        queue_bytes=log_between(forks["faults.queue"], 200, 20_000) + sum(padding) // 4 if BANDWIDTH in kinds else 0,
+        padding=padding,
     )
+
+
+def _padding(forks: Forks) -> tuple[int, ...]:
+    """Draw many chunks. Checkpoints are a snapshot's size apart, so only tiny chunks let one overtake a transfer."""
+    rng = forks["faults.padding"]
+    return (pick(rng, (1, 16_000)),) * between(rng, 40, 100)
+
+
+def _bandwidth(forks: Forks, retry_us: int, state_bytes: int) -> int:
+    """Draw a rate that carries heartbeats easily, and needs up to 60 retry intervals for the state."""
+    rng = forks["faults.rate"]
+    return max(log_between(rng, 1_500, 15_000), state_bytes // between(rng, 10, 60)) * 1_000_000 // retry_us
+
+
+def _compacting(limits: Limits) -> Limits:
+    """Return limits under which the log is compacted early, and none of it is kept for a replica that is down."""
+    return limits._replace(checkpoint_bytes=500, log_bytes=0, away_bytes=0, snapshot_step_bytes=1 << 20)
 
 
 def _strength(forks: Forks, kind: str, kinds: tuple[str, ...], low: float, high: float) -> float:
@@ -254,10 +300,13 @@ def _drifts(forks: Forks, n: int) -> tuple[tuple[float, ...], ...]:
 
 def _lates(forks: Forks, n: int, base: int) -> dict[tuple[str, ReplicaId, ReplicaId], int]:
     """Draw late messages. One ballot may then be over before an older one has arrived, again and again."""
-    rng = forks[f"faults.{LATE}"]
-    share = pick(rng, (0.05, 0.15, 0.3))
-    ways = [(kind.__name__, a, b) for kind in all_messages().values() for a in range(n) for b in range(n) if a != b]
-    return {way: log_between(rng, base, 30 * base) for way in ways if chance(rng, share)}
+    share = pick(forks[f"faults.{LATE}"], (0.05, 0.15, 0.3))
+    lates = {}
+    for kind in all_messages().values():
+        rng = forks[f"faults.{LATE}.{kind.__name__}"]  # a new type of message leaves the other draws as they were
+        ways = [(kind.__name__, a, b) for a, b in permutations(range(n), 2) if chance(rng, share)]
+        lates.update({way: log_between(rng, base, 30 * base) for way in ways})
+    return lates
 
 
 def _speeds(forks: Forks, n: int, skewed: bool) -> tuple[int, ...]:
@@ -317,7 +366,7 @@ def _strikes(forks: Forks, kind: str, n: int, fault_us: int) -> list[Strike]:
     rng = forks[f"faults.{kind}"]
     strikes = []
     for _ in range(between(rng, *often.times)):
-        at_us = between(rng, 0, fault_us)
+        at_us = between(rng, 0, int(often.within * fault_us))
         lasts_us = log_between(rng, *often.lasts_us)
         order = sorted(range(n), key=lambda _: rng.random())
         number = between(rng, 0, 1 << 30)
@@ -352,6 +401,8 @@ def _betrayals(forks: Forks, n: int, fault_us: int, round_trip_us: int) -> tuple
 class _Often(NamedTuple):
     times: tuple[int, int]
     lasts_us: tuple[int, int]
+    within: float = 1.0
+    """The share of the time of faults in which it begins."""
 
 
 _OFTEN: Final[dict[str, _Often]] = {
@@ -364,6 +415,9 @@ _OFTEN: Final[dict[str, _Often]] = {
     CLOCK: _Often((1, 8), (1, 1)),
     FULL_DISK: _Often((1, 2), (5_000, 300_000)),
     OLD_DISK: _Often((4, 16), (5_000, 300_000)),
+    FREEZE: _Often((1, 1), (300_000, 3_000_000)),
+    HUNG_DISK: _Often((1, 1), (300_000, 3_000_000)),
+    LARGE_STATE: _Often((1, 1), (500_000, 5_000_000), within=0.1),
 }
 
 STRIKING: Final = frozenset({*_OFTEN, AMBUSH, INTERRUPT, RELAPSE, SIEGE, STUTTER, BETRAYAL})

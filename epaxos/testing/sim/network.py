@@ -2,7 +2,7 @@
 
 It knows neither replicas nor time. It is asked when a message that is sent now will arrive, and which links are up.
 Delays are one-way and may differ by direction. Unless the seed reorders, a link keeps messages in order, except behind
-a message of a type that is late there.
+a message of a type that is late there. A link of limited bandwidth sends one message at a time; the others queue.
 """
 
 from __future__ import annotations
@@ -12,10 +12,18 @@ from random import Random
 from typing import Final
 
 from epaxos.ids import ReplicaId
+from epaxos.messages import Message
 from epaxos.testing.sim.faults import REORDERING, Swarm
 from epaxos.testing.sim.forks import chance
 
 _CALM_JITTER: Final = 0.1
+_HEADER_BYTES: Final = 32
+_SECOND_US: Final = 1_000_000
+
+
+def size_bytes(message: Message) -> int:
+    """Estimate the size of a message on the wire. Encoding every message would slow the seeds."""
+    return _HEADER_BYTES + len(getattr(getattr(message, "payload", message), "data", b""))
 
 
 @dataclass(slots=True)
@@ -30,6 +38,8 @@ class _Link:
     clogged_until: int = 0
     last_us: int = 0
     """When the last message so far arrives."""
+    idle_us: int = 0
+    """When its queue will be empty."""
 
 
 class Network:
@@ -43,19 +53,27 @@ class Network:
         self._loss = swarm.loss
         self._duplication = swarm.duplication
         self._late_us = swarm.late_us
+        self._queue_bytes = swarm.queue_bytes
         drift = swarm.drift or ((0.0,) * n,) * n
         self._links = [[_Link(swarm.delay_us[a][b], drift[a][b]) for b in range(n)] for a in range(n)]
 
     # ------------------------------------------------------------------------------------------------- messages
 
-    def arrivals(self, source: ReplicaId, target: ReplicaId, now_us: int, kind: str) -> tuple[int, ...]:
-        """Return when a message of that type, sent now, arrives: once, twice or never."""
+    def arrivals(self, source: ReplicaId, target: ReplicaId, now_us: int, kind: str, size: int) -> tuple[int, ...]:
+        """Return when a message of that type, sent now, arrives: once, twice or never.
+
+        `size` is in bytes, or 0 if the bandwidth is unlimited."""
         link = self._links[source][target]
         if link.cuts or chance(self._rng, self._loss):
             return ()
         delay_us = link.delay_us
         if link.drift:
             delay_us += int(delay_us * link.drift * now_us / self._swarm.fault_us)
+        if size:
+            rate = self._swarm.bytes_per_s
+            if 0 < self._queue_bytes < self.queued_us(source, target, now_us) * rate // _SECOND_US:
+                return ()
+            now_us = link.idle_us = max(now_us, link.idle_us) + size * _SECOND_US // rate
         at = now_us + self._jittered(delay_us)
         if at < link.clogged_until:
             at = link.clogged_until
@@ -74,8 +92,12 @@ class Network:
         draw = self._rng.random()
         return delay_us + int(delay_us * self._jitter * draw * draw * (8 if draw > 0.97 else 1))
 
+    def queued_us(self, source: ReplicaId, target: ReplicaId, now_us: int) -> int:
+        """Return how long a message that is sent now waits for earlier ones."""
+        return max(0, self._links[source][target].idle_us - now_us)
+
     def rtt_us(self, a: ReplicaId, b: ReplicaId) -> int:
-        """Return the measured round trip between two replicas."""
+        """Return the round trip between two replicas, without queueing."""
         return self._links[a][b].delay_us + self._links[b][a].delay_us
 
     # --------------------------------------------------------------------------------------------------- faults
@@ -100,9 +122,10 @@ class Network:
 
     def heal(self) -> None:
         """Stop all faults. Nothing is lost or duplicated any more, and delays are bounded: short, or as before without
-        jitter."""
+        jitter. The bandwidth stays, and so do the messages in the queues."""
         self._loss = self._duplication = 0.0
         self._late_us = {}
+        self._queue_bytes = 0
         self._jitter = min(self._jitter, _CALM_JITTER)
         for links in self._links:
-            links[:] = [_Link(min(link.delay_us, self._swarm.calm_us), 0.0) for link in links]
+            links[:] = [_Link(min(link.delay_us, self._swarm.calm_us), 0.0, idle_us=link.idle_us) for link in links]

@@ -131,6 +131,7 @@ class Node:
         """The times of calls of `_turn` that are scheduled. A superseded time may become valid again."""
         self._paused_until = 0
         self._syncing = False
+        self._is_hung = False
         self.lag_us = 0
         """The additional time of each sync."""
         self._full = ""
@@ -213,7 +214,7 @@ class Node:
         keep = 0 if forgets else between(self._disk_rng, 0, unsynced) if self._world.loses_writes else unsynced
         self.disk = self.disk.crash(keep)
         self.up = False
-        self._syncing = False
+        self._syncing = self._is_hung = False
         self._turn_at = None
         self._calls.clear()
         self._paused_until = 0
@@ -350,8 +351,12 @@ class Node:
         if self.up and life == self.life and self._full:
             self._full = ""
             self._has_room(1 << 16)
-            if not self._syncing and self.disk.newest > self.disk.durable:
-                self._sync()
+            self._sync()
+
+    def hang_disk(self, is_hung: bool) -> None:
+        """Let no sync of this life return, or end that."""
+        self._is_hung = is_hung
+        self._sync()
 
     def _has_room(self, megabytes: int) -> None:
         room = DiskRoom(self.me, megabytes).measured()
@@ -366,8 +371,7 @@ class Node:
             self._world.kill(self, self._room_after_us)
             return
         self._report_backlog()
-        if not self._syncing:
-            self._sync()
+        self._sync()
 
     def _report_backlog(self) -> None:
         """Tell the engine how much waits for the disk, if that has changed."""
@@ -378,6 +382,8 @@ class Node:
                 self.put(Backlog(percent))
 
     def _sync(self) -> None:
+        if self._syncing or self.disk.newest <= self.disk.durable:
+            return
         self._syncing = True
         rng = self._disk_rng
         lasts = self.lag_us + between(rng, 20, max(20, self._world.sync_us))
@@ -389,10 +395,9 @@ class Node:
         if life != self.life or not self.up:
             return
         self._syncing = False
-        if self._full == "for all":
+        if self._is_hung or self._full == "for all":
             return
         self.disk.sync(upto)
         self._report_backlog()
         self.put(Durable(mark=self.disk.durable))
-        if self.disk.newest > self.disk.durable:
-            self._sync()
+        self._sync()

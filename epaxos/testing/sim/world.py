@@ -2,7 +2,8 @@
 
 A run has two phases. While faults strike, nothing may go wrong (safety). Then everything is healed, clients read every
 key at every replica, and within `SETTLE_US` of simulated time everything must come to rest: no client waits, every
-replica has executed everything, and every consumer has read it (liveness).
+replica has executed everything, and every consumer has read it (liveness). In between, one replica may stay silent
+until the others have served without it (`silence.py`).
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import permutations
+from operator import lt, sub
 from random import Random
 from typing import Final, NamedTuple
 
 from epaxos.engine.submission import Version
-from epaxos.ids import ReplicaId
+from epaxos.ids import ReplicaId, Vector
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
@@ -34,6 +36,7 @@ from epaxos.testing.sim.faults import Betrayal, Strike
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import FULL, Node
 from epaxos.testing.sim.session_load import SessionClient
+from epaxos.testing.sim.silence import SILENCES, Silence
 from epaxos.testing.sim.stale_load import StaleReader
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Trace
@@ -119,6 +122,11 @@ class World(Stage):
         self._images: dict[ReplicaId, Directory] = {}
         """Images of the disks of some replicas."""
         self._traitor: Traitor | None = None
+        self._silence: Silence | None = None
+        self._goal: Vector = ()
+        """How far any replica had executed when the faults ended, in each lane."""
+        self._bytes_before: list[int] = []
+        self._catch_up_bytes: list[int] = []
         self._sent: Counter[str] = Counter()
         """The number of messages so far, for the types that are interrupted."""
         self._busy = [0] * n
@@ -128,6 +136,7 @@ class World(Stage):
         sessions = pick(forks["workload.sessions"], (0, 1, 2, 3))
         self._session_clients = [SessionClient(self.clients, number) for number in range(sessions)]
         self.record = Record(play.model, self.clients.commands.keys, swarm.limits.window)
+        self.record.padding = tuple(bytes([at]) * size for at, size in enumerate(swarm.padding))
         self.record.now_us = lambda: self.now_us
         for _ in range(pick(forks["workload.stale"], (0, 0, 1))):
             StaleReader(self.clients)
@@ -190,7 +199,7 @@ class World(Stage):
         elif strike.kind == faults.FLAP and node is not other:
             self.flap(node, other, strike.lasts_us)
         elif strike.kind == faults.SLOW_LINK:
-            self._network.clog(node.me, other.me, self.now_us + strike.lasts_us)
+            self.network.clog(node.me, other.me, self.now_us + strike.lasts_us)
         elif strike.kind == faults.PAUSE:
             node.pause(self.now_us + strike.lasts_us)
         elif strike.kind == faults.FULL_DISK:
@@ -201,6 +210,17 @@ class World(Stage):
                 self.after(strike.lasts_us, self._tell_clocks)
         elif strike.kind == faults.OLD_DISK and node.up:
             self._age_disk(node, strike)
+        elif strike.kind in SILENCES and self._silence is None and self.n > 2:
+            self._silence = Silence(self, node, strike.kind)
+            self._silence.begin()
+            if self.now_us + strike.lasts_us < self.swarm.fault_us:
+                self.after(strike.lasts_us, self._end_silence)
+
+    def _end_silence(self) -> None:
+        if self._silence is not None:
+            self.trace.line(f"{self.now_us} the silence ends")
+            self._silence.end()
+            self._silence = None
 
     def _tell_clocks(self) -> None:
         for node in self.nodes:
@@ -292,7 +312,7 @@ class World(Stage):
         self.trace.line(f"{self.now_us} {node.me} is heard by {heard} only")
         pairs = [(node.me, each) for each in deaf]
         for a, b in pairs:
-            self._network.cut(a, b)
+            self.network.cut(a, b)
         node.lag_us = betrayal.sync_us
         self._traitor = traitor = Traitor(node, node.life, heard, pairs, betrayal, betrayal.replies)
         self.after(2 * betrayal.lasts_us, self._betrayed, traitor)
@@ -320,7 +340,7 @@ class World(Stage):
         back = [(b, a) for a, b in pairs]
         cuts = (pairs, back, pairs + back, pairs + back)[shape]
         for a, b in cuts:
-            self._network.cut(a, b)
+            self.network.cut(a, b)
         silence_us = 0 if chance(self._fault_rng, 0.5) else self.swarm.down_after_us
         for a, b in pairs:
             for node, peer in ((self.nodes[a], self.nodes[b]), (self.nodes[b], self.nodes[a])):
@@ -329,7 +349,7 @@ class World(Stage):
 
     def _mend(self, cuts: list[tuple[int, int]], pairs: list[tuple[int, int]]) -> None:
         for a, b in cuts:
-            self._network.mend(a, b)
+            self.network.mend(a, b)
         for a, b in pairs:
             self.connect(self.nodes[a], self.nodes[b])
 
@@ -424,11 +444,11 @@ class World(Stage):
     def _heal(self) -> None:
         self._healed = self.measured = True
         self.trace.line(f"{self.now_us} heals")
-        self._network.heal()
+        self.network.heal()
         self.sync_us, self.stuck = min(self.sync_us, 1_000), 0.0
         self.clients.think_us = 1_000
         # a client that gives up within a round trip and tries again would never come to rest
-        self.clients.deadlines_us = (SETTLE_US, SETTLE_US)
+        self.clients.deadlines_us = (2 * SETTLE_US, 2 * SETTLE_US)
         for node in self.nodes:
             node.lag_us = 0
             node.make_room(node.life)
@@ -441,7 +461,29 @@ class World(Stage):
                 self.measure(node, peer)
             else:
                 self.call(node, peer)
+        if self._silence is not None:
+            self._silence.outlast(self.clients)
+        self._await_majority()
+
+    def _await_majority(self) -> None:
+        """End the last fault once the other replicas have served without the silent one."""
+        if self._silence is not None and self._silence.unserved():
+            self.after(LOOK_US, self._await_majority)
+            return
+        self._end_silence()
+        self._end_us = self.now_us + SETTLE_US
+        self._goal = tuple(map(max, zip(*(node.executor.executed().watermark for node in self.nodes), strict=True)))
+        self._bytes_before = self.bytes_to.copy()
+        self.after(LOOK_US, self._await_catch_up)
         self.after(LOOK_US, self._look)
+
+    def _await_catch_up(self) -> None:
+        self._catch_up_bytes = list(map(sub, self.bytes_to, self._bytes_before))
+        if self._lagging():
+            self.after(LOOK_US, self._await_catch_up)
+
+    def _lagging(self) -> list[ReplicaId]:
+        return [node.me for node in self.nodes if any(map(lt, node.executor.executed().watermark, self._goal))]
 
     def _look(self) -> None:
         """Check whether all clients have their outcomes and all replicas are up. Read everything, then wait
@@ -484,5 +526,8 @@ class World(Stage):
                 frontiers={node.me: node.executor.executed() for node in self.nodes},
                 waiting={node.me: node.executor.waiting() for node in self.nodes},
                 settled=self._at_rest,
+                unserved=() if self._silence is None else self._silence.unserved(),
+                lagging=self._lagging(),
+                catch_up_bytes=self._catch_up_bytes,
             )
         )

@@ -1,0 +1,39 @@
+"""A majority serves while one replica is silent, and every replica catches up once the faults end."""
+
+from __future__ import annotations
+
+from epaxos.testing.invariants.base import Final, Invariant
+
+STATES_MAX = 3
+"""How often a replica may be sent the state while it catches up. A newer snapshot may replace one in transfer."""
+LOG_BYTES_MAX = 1_000_000
+"""The allowance for all other messages. The whole log of a run has some tens of kilobytes."""
+
+
+class Availability(Invariant):
+    """The last fault of a run ends only when every other replica has answered a new command."""
+
+    name = "availability"
+    reason = "A replica that is frozen or has a hung disk must cost no more than one that crashed."
+    at_rest = True
+
+    def finished(self, final: Final) -> None:
+        if final.unserved:
+            raise self.no(f"{final.unserved[0]} is not served while only one other replica is silent")
+
+
+class CatchUp(Invariant):
+    """Every replica executes all that was executed anywhere when the faults ended, with bounded traffic."""
+
+    name = "catch_up"
+    reason = "Repeated transfers fill a slow link, and a replica that stays behind serves no client."
+    at_rest = True
+
+    def finished(self, final: Final) -> None:
+        state_bytes = sum(map(len, self.record.padding))
+        for replica, sent in enumerate(final.catch_up_bytes):
+            if sent > STATES_MAX * state_bytes + LOG_BYTES_MAX:
+                raise self.no(f"replica {replica} was sent {sent} bytes to catch up with a state of {state_bytes}")
+        if final.lagging:
+            reached = {replica: frontier.watermark for replica, frontier in final.frontiers.items()}
+            raise self.no(f"replicas {final.lagging} never caught up; executed: {reached}")

@@ -1,0 +1,66 @@
+"""Long faults of one replica: it is frozen, its disk hangs, or it is cut off until it needs a snapshot.
+
+One of them may outlast all other faults. It then ends when the other replicas have served clients without that one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.protocols.interface import NEVER
+from epaxos.testing.checkers.record import Call, Outcome
+from epaxos.testing.sim import faults
+from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.workload import Clients
+
+SILENCES: Final = (faults.FREEZE, faults.HUNG_DISK, faults.LARGE_STATE)
+
+
+class Silence:
+    """One such fault. The links of the replica stay up, so its peers get no hint."""
+
+    def __init__(self, stage: Stage, node: Node, kind: str) -> None:
+        self._stage = stage
+        self._node = node
+        self._kind = kind
+        self._others = [other for other in stage.nodes if other is not node]
+        self._calls: list[Call] = []
+
+    def begin(self) -> None:
+        """Silence the replica. A restart ends a freeze or a hung disk."""
+        node = self._node
+        if self._kind == faults.LARGE_STATE:
+            for other in self._others:
+                self._stage.network.cut(node.me, other.me)
+                self._stage.network.cut(other.me, node.me)
+        elif node.up and self._kind == faults.FREEZE:
+            node.pause(NEVER)
+        elif node.up:
+            node.hang_disk(True)
+
+    def end(self) -> None:
+        """Let the replica continue."""
+        node = self._node
+        if self._kind == faults.LARGE_STATE:
+            for other in self._others:
+                self._stage.network.mend(node.me, other.me)
+                self._stage.network.mend(other.me, node.me)
+                self._stage.connect(node, other)
+        elif self._kind == faults.FREEZE:
+            node.resume()
+        elif node.up:
+            node.hang_disk(False)
+
+    def outlast(self, clients: Clients) -> None:
+        """Continue after all other faults were healed, and submit a command at every other replica."""
+        self.begin()
+        calls = self._stage.record.calls
+        before = len(calls)
+        for other in self._others:
+            clients.visit(other)
+        self._calls = calls[before:]
+
+    def unserved(self) -> list[Call]:
+        """Return the commands of `outlast` that have no outcome yet."""
+        return [call for call in self._calls if call.outcome is Outcome.OPEN]
