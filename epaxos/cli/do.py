@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import Any
 
 import trio
 
 from epaxos.client import Client
+from epaxos.client.failover import PATIENCE_S, ROLE, serves
 from epaxos.config import Config
-from epaxos.errors import ConfigError, Unknown
+from epaxos.errors import ConfigError, EpaxosError, Unknown
 
 
 def ask(config: Config, at: str | None, words: tuple[str, ...], *, timeout_s: float) -> Any:
-    """Return the reply to `words`, with text for bytes, from the replica named `at` or the first that can be reached.
+    """Return the reply to `words`, with text for bytes, from the replica named `at` or the first that is ready.
 
     Raises what `Client.execute` raises, ConfigError for a command that changes a connection, and Unknown if there is no
     reply in time.
@@ -25,12 +27,22 @@ def ask(config: Config, at: str | None, words: tuple[str, ...], *, timeout_s: fl
 
 async def _ask(config: Config, words: tuple[str, ...], timeout_s: float) -> Any:
     with trio.move_on_after(timeout_s):
-        async with Client(config, retry_ms=0) as client:
+        async with Client(config, await _first_ready(config), retry_ms=0) as client:
             try:
                 return await client.execute(*map(os.fsencode, words))
             except ValueError as error:
                 raise ConfigError(str(error)) from None
     raise Unknown(f"no reply within {timeout_s:g} s")
+
+
+async def _first_ready(config: Config) -> str | None:
+    """Return the first replica that is ready, if there is a choice. The command is sent once, and cannot fail over."""
+    for name in config.names if config.n > 1 else ():
+        with trio.move_on_after(PATIENCE_S), suppress(EpaxosError):
+            async with Client(config.only(name), retry_ms=0) as client:
+                if serves(await client.execute(*ROLE)):
+                    return name
+    return None
 
 
 def _text(reply: Any) -> Any:

@@ -6,8 +6,8 @@
 One connection carries all commands, in the order in which they were issued. No command waits for another's reply.
 
 The client moves to the next replica when the connection is lost, when the replica refuses a command for a reason of its
-own, and when it does not know the outcome. The replicas follow each other as in `cluster.toml`, from `near` on. The
-client returns to `near` when that replica serves again.
+own, and when it does not know the outcome. The replicas follow each other as in `cluster.toml`, from `near` on. From a
+silent replica it moves to the one that answers first. The client returns to `near` when that replica serves again.
 
 Reads are sent again as they are. Writes are sent again in a session (`epaxos/sessions/stamps.py`), so that they take
 effect once.
@@ -25,9 +25,10 @@ import trio
 
 from epaxos.client.attempt import Attempt
 from epaxos.client.commands import Commands as Commands, Key, Stale as Stale
+from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import Applied, ResponseError as ResponseError, Word as Word, encode as encode
 from epaxos.client.lock import TTL_S, Held, hold
-from epaxos.client.route import QUESTION, Connect, Route, open_tcp
+from epaxos.client.route import Connect, Route, open_tcp
 from epaxos.client.watch import Change as Change, watch
 from epaxos.config import Config
 from epaxos.errors import Rejected, Unknown
@@ -36,6 +37,8 @@ from epaxos.sessions.stamps import WINDOW, Numbers
 
 _PAUSE_S: Final = 0.05
 _PAUSE_MAX_S: Final = 1.0
+_CRASHES_MAX: Final = 2
+"""A read is not sent again after this many replicas crashed with it in flight: it may be the cause."""
 _GOODBYE_S: Final = 1.0
 """How long the end of a client waits for the end of its session. Later the replicas end the idle session."""
 
@@ -92,8 +95,8 @@ class Client(Commands):
 
         The client sends a command again for up to `retry_ms` while its outcome is unknown, or while replicas are busy
         or refuse it for reasons of their own. Then it raises `Unknown` or `Rejected`. With 0 it opens no session, sends
-        nothing twice and raises at once. It tries the next replica if one accepts no connection within
-        `connect_timeout_ms`.
+        nothing twice and raises at once. A replica has `connect_timeout_ms` to accept a connection. After a third of
+        that time the client also tries the next one.
 
         With `fifo`, commands that read or write take effect in the order in which they were issued, or not at all. Each
         waits for the outcome of the one before.
@@ -136,23 +139,29 @@ class Client(Commands):
         if self._fifo and ("readonly" in flags or "write" in flags):
             async with self._turn:
                 return await self._in_order(words, harmless="readonly" in flags)
-        if ("readonly" in flags or _is_stale_read(words)) and self._retry_s:
+        if ("readonly" in flags or _is_repeatable(words)) and self._retry_s:
             return await self._ask_again(words)
         if "write" in flags and self._retry_s:
             return await self._exactly_once(words)
-        return await self._route.ask(words)
+        return await self._route.ask(words, blocks="blocking" in flags)
 
-    def lock(self, name: Key, *, ttl: float = TTL_S, holder: Word | None = None) -> AbstractAsyncContextManager[Held]:
+    def lock(
+        self, name: Key, *, ttl: float = TTL_S, holder: Word | None = None, wait_s: float | None = None
+    ) -> AbstractAsyncContextManager[Held]:
         """Hold the lock `name` while the block runs. Wait for it while another program holds it.
 
         The lock is renewed, and ends `ttl` seconds after its holder has died. If it is lost, the block is cancelled and
         raises LockLost. `holder` is what `leader` tells of this holder, by default the host and the process.
-        """
-        return hold(self, name, ttl, holder)
 
-    def elect(self, name: Key, candidate: Word, *, ttl: float = TTL_S) -> AbstractAsyncContextManager[Held]:
+        Raises TimeoutError if the lock is not free within `wait_s`. With 0 the client tries once.
+        """
+        return hold(self, name, ttl, holder, wait_s)
+
+    def elect(
+        self, name: Key, candidate: Word, *, ttl: float = TTL_S, wait_s: float | None = None
+    ) -> AbstractAsyncContextManager[Held]:
         """Lead `name` while the block runs, as soon as no other candidate does. `leader` tells who leads. As `lock`."""
-        return hold(self, name, ttl, candidate)
+        return hold(self, name, ttl, candidate, wait_s)
 
     def watch(self, prefix: Key = "") -> AbstractAsyncContextManager[AsyncIterator[Change]]:
         """Follow the changes of all keys that begin with `prefix`, as the nearest replica executes them.
@@ -166,9 +175,9 @@ class Client(Commands):
 
     async def _ask_again(self, words: tuple[Word, ...]) -> Any:
         """Send a command that may be applied any number of times, until there is a reply."""
-        return await self._insist(lambda: words, harmless=True)
+        return await self._insist(lambda: words, harmless=True, blocks="blocking" in _flags(words[0]))
 
-    async def _insist(self, words: Callable[[], tuple[Word, ...]], *, harmless: bool) -> Any:
+    async def _insist(self, words: Callable[[], tuple[Word, ...]], *, harmless: bool, blocks: bool = False) -> Any:
         """Send a command until its outcome is known or `retry_ms` has passed.
 
         An earlier copy with an unknown outcome may still take effect, which is `harmless` for a read.
@@ -176,17 +185,20 @@ class Client(Commands):
         end_s = trio.current_time() + self._retry_s
         pause_s = _PAUSE_S
         doubt: Unknown | None = None
+        lost_at: set[str] = set()
         while True:
             failure: Rejected | Unknown
+            is_busy = False
             try:
-                return await self._route.ask(words(), until_s=end_s)
+                return await self._route.ask(words(), until_s=end_s, blocks=blocks, lost_at=lost_at)
             except Applied:
                 raise
             except Unknown as unknown:
                 failure = unknown
                 doubt = None if harmless else unknown
             except Rejected as rejected:
-                if doubt is None and rejected.reason != "busy":
+                is_busy = rejected.reason == "busy"
+                if doubt is None and not is_busy:
                     raise
                 if rejected.reason == "session_closed":
                     raise Unknown("the session ended before the outcome was known") from rejected
@@ -195,6 +207,13 @@ class Client(Commands):
                 raise failure
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+            if is_busy and pause_s > SUSPECT_S:
+                await self._route.leave_if_not_ready()
+            if harmless and len(lost_at) >= _CRASHES_MAX:
+                lost_at = {name for name in lost_at if await self._route.has_crashed(name)}
+                if len(lost_at) >= _CRASHES_MAX:
+                    names = " and ".join(sorted(lost_at))
+                    raise Unknown(f"{names} stopped with this command in flight, so it is not sent to other replicas")
 
     async def _in_order(self, words: tuple[Word, ...], *, harmless: bool) -> Any:
         """Send the next command of a FIFO client. A `harmless` one is sent anew if its result was not kept."""
@@ -291,8 +310,12 @@ def _flags(word: Word) -> tuple[str, ...]:
     return (*spec.flags, "write") if spec.name == "eval" else spec.flags
 
 
-def _is_stale_read(words: tuple[Word, ...]) -> bool:
-    return [_lower(word) for word in words[:2]] == [b"epaxos", b"stale"]
+def _is_repeatable(words: tuple[Word, ...]) -> bool:
+    """True for commands without an effect that lack the flag `readonly`."""
+    return _lower(words[0]) in (b"ping", b"echo", b"time") or [_lower(word) for word in words[:2]] == [
+        b"epaxos",
+        b"stale",
+    ]
 
 
 def _is_of_a_connection(word: Word) -> bool:

@@ -55,20 +55,24 @@ class AsyncioClient(Commands):
         return await asyncio.wrap_future(self._portal.ask(words))
 
     @asynccontextmanager
-    async def lock(self, name: Key, *, ttl: float = TTL_S, holder: Word | None = None) -> AsyncIterator[Held]:
+    async def lock(
+        self, name: Key, *, ttl: float = TTL_S, holder: Word | None = None, wait_s: float | None = None
+    ) -> AsyncIterator[Held]:
         """As `Client.lock`."""
-        holding = self._portal.hold(name, ttl, holder)
+        holding = self._portal.hold(name, ttl, holder, wait_s)
         try:
             held = await asyncio.wrap_future(holding.taken)
             async with until(holding.ended):
                 yield held
         finally:
             holding.finish()
-            await asyncio.wait([asyncio.wrap_future(holding.ended)])
+            await asyncio.shield(asyncio.gather(asyncio.wrap_future(holding.ended), return_exceptions=True))
 
-    def elect(self, name: Key, candidate: Word, *, ttl: float = TTL_S) -> AbstractAsyncContextManager[Held]:
+    def elect(
+        self, name: Key, candidate: Word, *, ttl: float = TTL_S, wait_s: float | None = None
+    ) -> AbstractAsyncContextManager[Held]:
         """As `Client.elect`."""
-        return self.lock(name, ttl=ttl, holder=candidate)
+        return self.lock(name, ttl=ttl, holder=candidate, wait_s=wait_s)
 
     @asynccontextmanager
     async def watch(self, prefix: Key = "") -> AsyncIterator[AsyncIterator[Change]]:
@@ -189,14 +193,14 @@ class SyncClient:
     def lock(
         self, name: Key, *, ttl: float = TTL_S, holder: Word | None = None, wait_s: float | None = None
     ) -> Iterator[Held]:
-        """As `Client.lock`. Raises TimeoutError if the lock is not free within `wait_s`.
+        """As `Client.lock`.
 
         A thread cannot be cancelled: `Held.check` raises LockLost once the lock is lost, and so does the end of the
         block.
         """
-        holding = self._portal.hold(name, ttl, holder)
+        holding = self._portal.hold(name, ttl, holder, wait_s)
         try:
-            yield holding.taken.result(wait_s)
+            yield holding.taken.result()
         finally:
             holding.finish()
             wait([holding.ended])

@@ -6,7 +6,11 @@ sent yet has no outcome, and may go to another replica.
 
 from __future__ import annotations
 
+import fcntl
+import sys
+import termios
 from collections import deque
+from collections.abc import Sequence
 from typing import Any, Final
 
 import hiredis
@@ -23,6 +27,7 @@ NOTHING: Final = object()
 """The outcome of a call that was not sent."""
 
 _READ_BYTES: Final = 64 * 1024
+_SEND_BYTES: Final = 64 * 1024
 _NOT_APPLIED: Final = ": not applied"
 _UNCLEAR: Final = ": may or may not have been applied"
 _TURNED_AWAY: Final = "ERR max number of clients reached"
@@ -43,10 +48,12 @@ class Applied(Unknown):
 class Call:
     """One command and its outcome."""
 
-    __slots__ = ("data", "done", "outcome")
+    __slots__ = ("blocks", "data", "done", "outcome")
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, *, blocks: bool = False) -> None:
         self.data = data
+        self.blocks = blocks
+        """True if a healthy replica may withhold the reply for any time, as for BLPOP."""
         self.done = trio.Event()
         self.outcome: Any = NOTHING
         """The reply or an exception. `NOTHING` after `done` means that the command was not sent."""
@@ -63,6 +70,14 @@ class Link:
     def __init__(self, name: str, stream: trio.abc.Stream) -> None:
         self.name = name
         self.lost = False
+        self.turned_away = False
+        """True if the replica has too many clients."""
+        self._how = "was lost"
+        self._written_bytes = 0
+        self._answered_bytes = 0
+        """The size of the commands that have their replies."""
+        self._received_bytes = 0
+        self._idle = trio.lowlevel.ParkingLot()
         self._stream = stream
         self._waiting: dict[Call, None] = {}
         """The commands that are not sent yet, in order."""
@@ -82,13 +97,39 @@ class Link:
         """Close the connection now. The outcome of commands in flight is unknown."""
         self._life.cancel()
 
+    def abandon(self) -> None:
+        """As `end`, because the replica is silent."""
+        self._how = "fell silent"
+        self.end()
+
+    @property
+    def in_flight(self) -> Sequence[Call]:
+        """The commands that wait for their replies, the oldest first."""
+        return self._sent
+
+    async def wait_in_flight(self) -> bool:
+        """Return True when a command is in flight, or False when the connection has ended."""
+        while not self._sent and not self.lost:
+            await self._idle.park()
+        return not self.lost
+
+    def progress(self) -> tuple[int, int]:
+        """Return a value that changes while the oldest command in flight, or its reply, is being transferred.
+
+        Later commands do not count: the kernel of a frozen process still acknowledges them.
+        """
+        oldest_end = self._answered_bytes + (len(self._sent[0].data) if self._sent else 0)
+        return self._received_bytes, min(self._written_bytes - _unacknowledged(self._stream), oldest_end)
+
     def _end_if_done(self) -> None:
         if self._retired and not self._sent and not self._waiting:
             self.end()
 
-    async def ask(self, data: bytes) -> Any:
+    async def ask(self, data: bytes, *, blocks: bool = False) -> Any:
         """Send a command and return its `Call.outcome`. A command that is cancelled before its turn is not sent."""
-        call = self._put(data)
+        if self.lost:
+            return NOTHING
+        call = self._put(Call(data, blocks=blocks))
         try:
             await call.done.wait()
         except BaseException:
@@ -99,7 +140,7 @@ class Link:
 
     def greet(self, data: bytes) -> None:
         """Send the command that shows the password, before any other."""
-        self._greeting = self._put(data)
+        self._greeting = self._put(Call(data))
 
     def meaning(self, outcome: EpaxosError) -> EpaxosError:
         """Return the error to raise for this outcome. A replica that got a password and still asks for one got a wrong
@@ -108,8 +149,7 @@ class Link:
             return ResponseError(f"WRONGPASS the password of the configuration is not that of {self.name}")
         return outcome
 
-    def _put(self, data: bytes) -> Call:
-        call = Call(data)
+    def _put(self, call: Call) -> Call:
         self._waiting[call] = None
         self._work.set()
         return call
@@ -125,8 +165,9 @@ class Link:
                     nursery.cancel_scope.cancel()
         finally:
             self.lost = True
+            self._idle.unpark_all()
             for call in self._sent:
-                unknown = Unknown(f"the connection to {self.name} was lost after the command was sent")
+                unknown = Unknown(f"the connection to {self.name} {self._how} after the command was sent")
                 unknown.__cause__ = why
                 call.settle(unknown)
             for call in self._waiting:
@@ -139,8 +180,13 @@ class Link:
             data = b"".join(call.data for call in self._waiting)
             self._sent += self._waiting
             self._waiting.clear()
+            if self._idle:
+                self._idle.unpark_all()
             try:
-                await self._stream.send_all(data)
+                for at in range(0, len(data), _SEND_BYTES):
+                    piece = data[at : at + _SEND_BYTES]
+                    await self._stream.send_all(piece)
+                    self._written_bytes += len(piece)
             except trio.BrokenResourceError:
                 scope.cancel()
                 return
@@ -155,6 +201,7 @@ class Link:
                 return error
             if not received:
                 return None
+            self._received_bytes += len(received)
             reader.feed(bytes(received))
             try:
                 while (reply := reader.gets()) is not NOTHING:
@@ -163,15 +210,28 @@ class Link:
                         return None
                     if not self._sent:
                         return ProtocolError("a reply to no command", peer=self.name)
-                    self._sent.popleft().settle(failure(reply) if isinstance(reply, hiredis.ReplyError) else reply)
+                    call = self._sent.popleft()
+                    self._answered_bytes += len(call.data)
+                    call.settle(failure(reply) if isinstance(reply, hiredis.ReplyError) else reply)
             except hiredis.ProtocolError as error:
                 return ProtocolError(str(error), peer=self.name)
             self._end_if_done()
 
     def _unsend(self) -> None:
         """Count all commands as not sent: the replica reads nothing from this connection."""
+        self.turned_away = True
         self._waiting = {**dict.fromkeys(self._sent), **self._waiting}
         self._sent.clear()
+
+
+def _unacknowledged(stream: trio.abc.Stream) -> int:
+    """Return the bytes in the kernel's send queue, or 0 if unknown. A slow link takes many seconds to drain it."""
+    if not isinstance(stream, trio.SocketStream):
+        return 0
+    try:
+        return int.from_bytes(fcntl.ioctl(stream.socket.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except (OSError, ValueError):  # the socket is closed
+        return 0
 
 
 def failure(reply: hiredis.ReplyError) -> EpaxosError:

@@ -49,7 +49,9 @@ TTL_S: Final = 10.0
 """The lifetime of a lock unless its holder says otherwise."""
 ASK_EVERY_S: Final = 0.5
 """How often a waiting client asks for the lock again."""
-RELEASE_WITHIN_S: Final = 2.0
+FIRST_TRY_S: Final = 5.0
+"""The least time for the first attempt to take a lock, however short the wait. It allows for a failover."""
+RELEASE_WITHIN_S: Final = 3.0
 """How long a holder tries to release a lock. Then it is left to end."""
 
 
@@ -85,7 +87,7 @@ class Held:
 
 
 @asynccontextmanager
-async def hold(kv: Commands, name: Key, ttl: float, holder: Word | None) -> AsyncIterator[Held]:
+async def hold(kv: Commands, name: Key, ttl: float, holder: Word | None, wait_s: float | None) -> AsyncIterator[Held]:
     """See `Client.lock`."""
     if not TTL_MIN_S <= ttl < math.inf:
         raise ValueError(f"ttl is a time in seconds from {TTL_MIN_S:g} on, not {ttl!r}")
@@ -93,7 +95,7 @@ async def hold(kv: Commands, name: Key, ttl: float, holder: Word | None) -> Asyn
     shown = f"{socket.gethostname()} {os.getpid()}" if holder is None else holder
     value = b"%b %b" % (secrets.token_hex(8).encode(), shown if isinstance(shown, bytes) else str(shown).encode())
     try:
-        held, until_s = await _take(kv, key, value, ttl)
+        held, until_s = await _take(kv, key, value, ttl, math.inf if wait_s is None else wait_s)
         async with bare_nursery() as nursery:
             nursery.start_soon(_keep, kv, held, ttl, until_s)
             yield held
@@ -103,25 +105,32 @@ async def hold(kv: Commands, name: Key, ttl: float, holder: Word | None) -> Asyn
             await _release(kv, key, value)
 
 
-async def _take(kv: Commands, key: bytes, value: bytes, ttl: float) -> tuple[Held, float]:
-    """Return the lock as soon as it is free, and the time until which it is held."""
-    while True:
-        until_s = trio.current_time() + ttl
-        reply = await kv.execute("EVAL", TAKE, 2, key, key + TOKEN_SUFFIX, value, _ms(ttl))
-        taken, number = (expect(int, each) for each in expect(list, reply))
-        left_s = until_s - trio.current_time()
-        if taken and left_s > 0:
-            held = Held(key, value, number)
-            held.lasts(left_s)
-            return held, until_s
-        if not taken:
-            await trio.sleep(min(number / 1e3, ASK_EVERY_S) if number >= 0 else ASK_EVERY_S)
+async def _take(kv: Commands, key: bytes, value: bytes, ttl: float, wait_s: float) -> tuple[Held, float]:
+    """Return the lock as soon as it is free, and the time until which it is held. Raises TimeoutError."""
+    end_s = trio.current_time() + wait_s
+    why = "the cluster did not answer in time"
+    with trio.move_on_after(max(wait_s, FIRST_TRY_S)) as waiting:
+        while True:
+            until_s = trio.current_time() + ttl
+            reply = await kv.execute("EVAL", TAKE, 2, key, key + TOKEN_SUFFIX, value, _ms(ttl))
+            taken, number = (expect(int, each) for each in expect(list, reply))
+            left_s = until_s - trio.current_time()
+            if taken and left_s > 0:
+                held = Held(key, value, number)
+                held.lasts(left_s)
+                return held, until_s
+            if taken:  # the reply took longer than the TTL, as during a failover
+                await _release(kv, key, value)
+            else:
+                waiting.deadline, why = end_s, f"it was still held after {wait_s:g} s"
+                await trio.sleep(min(number / 1e3, ASK_EVERY_S) if number >= 0 else ASK_EVERY_S)
+    raise TimeoutError(f"the lock {key.decode(errors='backslashreplace')} was not acquired: {why}")
 
 
 async def _keep(kv: Commands, held: Held, ttl: float, until_s: float) -> None:
     """Renew the lock until it is lost. Raises LockLost then."""
     while True:
-        await trio.sleep(ttl / RENEWALS)
+        await trio.sleep_until(until_s - ttl + ttl / RENEWALS)
         renewed_s = trio.current_time() + ttl
         is_mine = False
         with trio.move_on_at(until_s):

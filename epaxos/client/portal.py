@@ -54,10 +54,10 @@ class Portal(Bridge[Client]):
         """Send any command. Return the future of its outcome, which is unknown if the future is cancelled."""
         return self._work_on(partial(self.client.execute, *words), self._enqueue if self._fifo else self._spawn)
 
-    def hold(self, name: Key, ttl: float, holder: Word | None) -> Holding:
+    def hold(self, name: Key, ttl: float, holder: Word | None, wait_s: float | None) -> Holding:
         """Take a lock, and hold it until `Holding.finish` is called."""
         holding = Holding(self)
-        if not self.soon(self._begin_to_hold, name, ttl, holder, holding):
+        if not self.soon(self._begin_to_hold, name, ttl, holder, wait_s, holding):
             refused = self._refusal()
             holding.taken.set_exception(refused)
             holding.ended.set_exception(refused)
@@ -70,19 +70,21 @@ class Portal(Bridge[Client]):
         if self.failure is not None and self.opened.exception() is None:
             raise self.failure  # a fault of the client itself, whose traceback no caller gets
 
-    def _begin_to_hold(self, name: Key, ttl: float, holder: Word | None, holding: Holding) -> None:
+    def _begin_to_hold(
+        self, name: Key, ttl: float, holder: Word | None, wait_s: float | None, holding: Holding
+    ) -> None:
         self._open |= {holding.taken, holding.ended}
         if self._nursery is None:
             for future in (holding.taken, holding.ended):
                 self._settle(future, self._refusal())
         else:
-            self._nursery.start_soon(self._hold, name, ttl, holder, holding)
+            self._nursery.start_soon(self._hold, name, ttl, holder, wait_s, holding)
 
-    async def _hold(self, name: Key, ttl: float, holder: Word | None, holding: Holding) -> None:
+    async def _hold(self, name: Key, ttl: float, holder: Word | None, wait_s: float | None, holding: Holding) -> None:
         failure: Exception | None = None
         with holding.scope:
             try:
-                async with self.client.lock(name, ttl=ttl, holder=holder) as held:
+                async with self.client.lock(name, ttl=ttl, holder=holder, wait_s=wait_s) as held:
                     self._settle(holding.taken, held)
                     await trio.sleep_forever()
             except Exception as error:  # noqa: BLE001  # the caller gets every error

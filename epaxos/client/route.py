@@ -1,28 +1,30 @@
 """The choice of a replica: a client uses the nearest one that serves, over one connection.
 
-A replica fails if it cannot be reached, if its connection is lost, if it refuses a command for a reason of its own, or
-if it does not know an outcome. The client then leaves it and tries it last for the next 60 s. While the client uses
-another replica, it probes the nearest one at growing intervals. When that one serves again the client moves back.
-Commands in flight get their replies on the connection that carried them.
+A replica fails if it cannot be reached, if its connection is lost or silent (`failover.py`), if it refuses a command
+for a reason of its own, or if it does not know an outcome. The client then leaves it and tries it last for the next
+60 s. While the client uses another replica, it probes the nearest one at growing intervals. When that one serves again
+the client moves back. Commands in flight get their replies on the connection that carried them.
 """
 
 from __future__ import annotations
 
 import math
 import random
+import socket
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
 from epaxos.client.attempt import Attempt
+from epaxos.client.failover import PAUSE_S, QUESTION, ROLE, SUSPECT_S, Verdict, examine, serves
 from epaxos.client.link import NOTHING, Applied, Link, Word, encode
 from epaxos.config import Address, Config
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
+from epaxos.net.nursery import bare_nursery
 
-T = TypeVar("T")
 Connect = Callable[[Address], Awaitable[trio.abc.Stream]]
 """Open a connection. Raises OSError."""
 
@@ -30,7 +32,7 @@ ITS_OWN: Final = frozenset({"closed", "deadline", "no_quorum", "no_room"})
 """The reasons of `Rejected` that concern one replica: another one may take the command.
 
 `busy` is not among them. Every replica executes every command, so another replica would be as busy. The client waits
-and tries the same one again.
+and tries the same one again, as long as it is ready.
 """
 _LAST_S: Final = 60.0
 """How long a replica that failed is tried last. Several replicas can let a command wait for its deadline meanwhile."""
@@ -38,13 +40,23 @@ _PROBE_S: Final = 1.0
 _PROBE_MAX_S: Final = 60.0
 """The shortest and longest time between two probes of the nearest replica. It doubles with each probe, and is the
 shortest again once the replica has served for the longest."""
-QUESTION: Final = ("EXISTS", "")
-"""The probe: a read, which takes a quorum. A replica that is cut off still answers PING."""
+_STEP_S: Final = 0.125
+"""Silence is counted in steps. A late step counts as one: then this process was paused, not the replica."""
+_LARGE_BYTES: Final = 16 * 1024
+"""This much data in flight may delay a read on slow peer links."""
+_SLOWEST_BYTES_PER_S: Final = 10_000
+"""The lowest rate assumed for a command whose transfer cannot be observed, as through a proxy."""
+_KEEPALIVE_S: Final = 15
+"""The idle time before TCP probes a connection, and between its probes. It keeps the entries of a NAT alive."""
 
 
 async def open_tcp(address: Address) -> trio.abc.Stream:
     """Open a TCP connection to a replica."""
-    return await trio.open_tcp_stream(address.host, address.port)
+    stream = await trio.open_tcp_stream(address.host, address.port)
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+        stream.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_S)
+    return stream
 
 
 class Route:
@@ -55,6 +67,10 @@ class Route:
         self._near = 0 if near is None else config.id_of(near)
         self._connect = connect
         self._timeout_s = connect_timeout_ms / 1_000
+        self.silence_max_s = config.limits.request_timeout_ms / 1_000 + self._timeout_s
+        """The silence after which a connection is closed even if no other replica serves."""
+        self._role_s = -math.inf
+        """When a busy replica was last asked whether it is ready."""
         self._running = AsyncExitStack()
         self._nursery: trio.Nursery | None = None
         self._link: Link | None = None
@@ -82,18 +98,28 @@ class Route:
         """True if there is a connection."""
         return self._link is not None and not self._link.lost
 
-    async def ask(self, words: tuple[Word, ...], *, until_s: float = -math.inf) -> Any:
+    async def ask(
+        self,
+        words: tuple[Word, ...],
+        *,
+        until_s: float = -math.inf,
+        blocks: bool = False,
+        lost_at: set[str] | None = None,
+    ) -> Any:
         """Send a command and return its reply. Raises the error that the reply or its absence stands for.
 
         The command goes to the next replica only if it was certainly not applied: when it was not sent, or when a
-        replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock.
+        replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock. `blocks` is
+        `Call.blocks`. The replica's name is added to `lost_at` if the connection ends with the command in flight.
         """
         data = encode(words)
         for asked in range(1, self._config.n + 2):
             link = await self._connecting.result()
-            outcome = await link.ask(data)
+            outcome = await link.ask(data, blocks=blocks)
             refused = isinstance(outcome, Rejected) and outcome.reason in ITS_OWN
             unclear = isinstance(outcome, Unknown) and not isinstance(outcome, Applied)
+            if unclear and link.lost and lost_at is not None:
+                lost_at.add(link.name)
             if refused or unclear or outcome is NOTHING:
                 self._leave(link)
             if outcome is NOTHING or (refused and asked < self._config.n and trio.current_time() < until_s):
@@ -111,33 +137,52 @@ class Route:
             self._leave(self._link)
         if self._link is not None:
             return self._link
-        _, link = await self._first(self._open)
+        self._running_nursery()
+        link = await self._start(*await self.open_apart())
         self._use(link)
         return link
 
     async def open_apart(self) -> tuple[ReplicaId, trio.abc.Stream]:
-        """Open a connection for a use of its own, to the first replica that can be reached. Send `greeting` first.
+        """Connect to the first replica that can be reached. The caller sends `greeting` first. Raises Rejected.
 
-        Raises Rejected.
+        Attempts overlap: the next begins when one has failed, or has used a third of its time.
         """
-        return await self._first(lambda at: self._connect(self._config.replicas[at].client))
+        failures: list[str] = []
+        opened: list[tuple[ReplicaId, trio.abc.Stream]] = []
+
+        async def dial(at: ReplicaId, ended: trio.Event) -> None:
+            try:
+                opened.append((at, await self._dial(at)))
+                nursery.cancel_scope.cancel()
+            except OSError as error:
+                failures.append(f"{self._config.names[at]}: {error}")
+                ended.set()
+
+        try:
+            async with bare_nursery() as nursery:
+                for at in self._order():
+                    ended = trio.Event()
+                    nursery.start_soon(dial, at, ended)
+                    with trio.move_on_after(self._timeout_s / 3):
+                        await ended.wait()
+                    self.failed(at)
+            if opened:
+                return opened.pop(0)
+        finally:
+            for _, stream in opened:
+                await trio.aclose_forcefully(stream)
+        raise Rejected("closed", f"no replica can be reached ({'; '.join(failures)})")
+
+    async def _dial(self, at: ReplicaId) -> trio.abc.Stream:
+        """Connect to this replica. Raises OSError."""
+        with trio.move_on_after(self._timeout_s):
+            return await self._connect(self._config.replicas[at].client)
+        raise TimeoutError("no answer")
 
     @property
     def greeting(self) -> bytes:
         """The command that shows the password, or nothing without one."""
         return b"" if self._config.password is None else encode(("AUTH", self._config.password))
-
-    async def _first(self, open_: Callable[[ReplicaId], Awaitable[T]]) -> tuple[ReplicaId, T]:
-        """Return the first replica that can be reached, and what `open_` returns for it. Raises Rejected."""
-        failures = []
-        for at in self._order():
-            try:
-                with trio.fail_after(self._timeout_s):
-                    return at, await open_(at)
-            except (OSError, trio.TooSlowError) as error:
-                self.failed(at)
-                failures.append(f"{self._config.names[at]}: {error or 'no answer'}")
-        raise Rejected("closed", f"no replica can be reached ({'; '.join(failures)})")
 
     def failed(self, at: ReplicaId) -> None:
         """Try this replica last for a while."""
@@ -149,16 +194,18 @@ class Route:
         lately = {at: failed_s for at, failed_s in self._failed_s.items() if failed_s > since_s}
         return sorted(((self._near + turn) % n for turn in range(n)), key=lambda at: lately.get(at, -math.inf))
 
-    async def _open(self, at: ReplicaId) -> Link:
-        """Open a connection to this replica. Raises OSError, and Rejected if the client has ended."""
+    def _running_nursery(self) -> trio.Nursery:
+        """Return the nursery of the client's tasks. Raises Rejected if the client is not open."""
         if self._nursery is None:
             raise Rejected("closed", "the client is used outside of its `async with`")
-        replica = self._config.replicas[at]
-        stream = await self._connect(replica.client)
+        return self._nursery
+
+    async def _start(self, at: ReplicaId, stream: trio.abc.Stream) -> Link:
+        """Run a link over a new connection. Raises Rejected if the client has ended."""
         if self._nursery is None:
             await trio.aclose_forcefully(stream)
             raise Rejected("closed", "the client was left while it connected")
-        link = Link(replica.name, stream)
+        link = Link(self._config.names[at], stream)
         if self.greeting:
             link.greet(self.greeting)
         self._nursery.start_soon(link.run)
@@ -166,6 +213,8 @@ class Route:
 
     def _use(self, link: Link) -> None:
         """Send further commands over this connection."""
+        nursery = self._running_nursery()
+        nursery.start_soon(self._monitor, link)
         before, self._link = self._link, link
         if before is not None:
             before.retire()
@@ -173,8 +222,7 @@ class Route:
             self._home_s = trio.current_time()
         elif not self._returning:
             self._returning = True
-            assert self._nursery is not None
-            self._nursery.start_soon(self._return)
+            nursery.start_soon(self._return)
 
     def _leave(self, link: Link) -> None:
         """Send further commands elsewhere: the replica at the other end failed."""
@@ -186,6 +234,59 @@ class Route:
         if self._is_home(link) and now_s - self._home_s > _PROBE_MAX_S:
             self._probe_s = _PROBE_S
 
+    # -- failure detection
+
+    async def examine(self, suspect: ReplicaId, question: tuple[str, ...]) -> Verdict:
+        """Run one round of probes: see `failover.examine`."""
+        return await examine(self._probe, suspect, question, (at for at in self._order() if at != suspect))
+
+    async def leave_if_not_ready(self) -> None:
+        """Leave the replica in use if it says that it is not ready. The queues of such a replica stay full."""
+        link = self._link
+        if link is not None and trio.current_time() - self._role_s >= PAUSE_S:
+            self._role_s = trio.current_time()
+            reply = await link.ask(encode(ROLE))
+            if isinstance(reply, bytes) and not serves(reply):
+                self._leave(link)
+
+    async def has_crashed(self, name: str) -> bool:
+        """True if connections to this replica fail at once."""
+        with trio.move_on_after(SUSPECT_S):
+            try:
+                await trio.aclose_forcefully(await self._dial(self._config.id_of(name)))
+            except OSError:
+                return True
+        return False
+
+    async def _monitor(self, link: Link) -> None:
+        """Abandon the connection when its replica has failed silently. No command needs a timer of its own."""
+        while await link.wait_in_flight():
+            if await _is_stalled(link, link.progress(), SUSPECT_S):
+                await self._suspect(link)
+
+    async def _suspect(self, link: Link) -> None:
+        """Probe until the silent connection makes progress or is abandoned."""
+        progress, oldest = link.progress(), link.in_flight[0]
+        alive_s = trio.current_time()
+        excused_s = math.inf if oldest.blocks else alive_s + len(oldest.data) / _SLOWEST_BYTES_PER_S
+        while True:
+            is_slow = oldest.blocks or sum(len(call.data) for call in link.in_flight) >= _LARGE_BYTES
+            is_alive, better = await self.examine(self._config.id_of(link.name), ROLE if is_slow else QUESTION)
+            if is_alive:
+                alive_s = min(trio.current_time(), excused_s)
+            is_overdue = trio.current_time() - alive_s >= self.silence_max_s
+            if not await _is_stalled(link, progress, _STEP_S if better else PAUSE_S):
+                break
+            if better is not None or is_overdue:
+                link.abandon()
+                if better is not None and link is self._link and self._nursery is not None:
+                    self._leave(link)
+                    self._use(better)
+                    return
+                break
+        if better is not None:
+            better.end()
+
     # -- back to the nearest replica
 
     def _is_home(self, link: Link | None) -> bool:
@@ -196,19 +297,30 @@ class Route:
         while not self._is_home(self._link):
             await trio.sleep(self._probe_s * random.uniform(0.5, 1.5))
             self._probe_s = min(2 * self._probe_s, _PROBE_MAX_S)
-            link = await self._probe()
-            if link is not None:
+            link = await self._probe(self._near, QUESTION)
+            if link is not None and not link.lost:
                 async with self._connecting.lock:
-                    self._use(link)
+                    if self._nursery is not None:
+                        self._use(link)
         self._returning = False
 
-    async def _probe(self) -> Link | None:
-        """Return a connection to the nearest replica if it answers the probe in time."""
-        link, outcome = None, NOTHING
-        with trio.move_on_after(self._timeout_s), suppress(OSError, Rejected):
-            link = await self._open(self._near)
-            outcome = await link.ask(encode(QUESTION))
-        if link is None or isinstance(outcome, int):
-            return link
-        link.end()
-        return None
+    async def _probe(self, at: ReplicaId, question: tuple[str, ...]) -> Link | None:
+        """See `failover.Probe`."""
+        link, passed = None, False
+        try:
+            with trio.move_on_after(self._timeout_s), suppress(OSError, Rejected):
+                link = await self._start(at, await self._dial(at))
+                passed = serves(await link.ask(encode(question))) or link.turned_away
+        finally:
+            if link is not None and not passed:
+                link.end()
+        return link if passed else None
+
+
+async def _is_stalled(link: Link, progress: tuple[int, int], seconds: float) -> bool:
+    """Return True after `seconds` in which a reply is missing and the link stays at `progress`."""
+    for _ in range(round(seconds / _STEP_S)):
+        await trio.sleep(_STEP_S)
+        if link.lost or not link.in_flight or link.progress() != progress:
+            return False
+    return True

@@ -15,15 +15,21 @@ import hiredis
 import trio
 
 from epaxos.client.commands import Key
+from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import encode, failure
 from epaxos.client.route import Route
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
+from epaxos.net.nursery import bare_nursery
 
-BEAT_S: Final = 10.0
-"""The silence after which a watcher asks for a sign of life. A replica without a quorum gives none."""
+PING_S: Final = 1.0
+"""The silence after which a watcher sends a heartbeat. A frozen replica does not answer it."""
+BEAT_S: Final = 5.0
+"""The shortest time between two heartbeats that take a quorum. They are replicated commands, unlike PING."""
 PAUSE_S: Final = 1.0
 """How long a watcher waits when no replica can be reached."""
+_GLANCE_S: Final = 0.05
+"""The least time for a read. Data may have arrived while the caller was busy."""
 _READ_BYTES: Final = 64 * 1024
 _OF_KEY: Final = b"__keyspace@0__:"
 _BEAT: Final = b"\0beat"
@@ -62,7 +68,11 @@ class _Watcher(AsyncIterator[Change]):
         self._stream: trio.abc.Stream | None = None
         self._reader = hiredis.Reader()
         self._asked = False
-        """True if the replica owes a sign of life."""
+        """True if the replica owes a reply."""
+        self._since_s = 0.0
+        """When data was last sent or received."""
+        self._beat_s = 0.0
+        """When the last command was sent that takes a quorum."""
 
     async def aclose(self) -> None:
         """Close the connection."""
@@ -91,26 +101,47 @@ class _Watcher(AsyncIterator[Change]):
                 self._at, self._stream = await self._route.open_apart()
             except Rejected:
                 await trio.sleep(PAUSE_S)
-        self._reader, self._asked = hiredis.Reader(), False
+        self._reader, self._asked = hiredis.Reader(), True
+        self._since_s = self._beat_s = trio.current_time()
         await self._send(self._route.greeting + self._begin)
 
     async def _read(self) -> None:
-        """Receive something. Leave the replica if it is gone, or gives no sign of life."""
+        """Receive something, or send a heartbeat. Leave the replica if it is gone or silent."""
         assert self._stream is not None
         data: bytes | bytearray | None = None
-        try:
-            with trio.move_on_after(BEAT_S):
+        async with bare_nursery() as nursery:
+            nursery.start_soon(self._time_out, nursery.cancel_scope)
+            try:
                 data = await self._stream.receive_some(_READ_BYTES)
-        except trio.BrokenResourceError:
-            data = b""
-        if data:
-            self._asked = False
-            self._reader.feed(bytes(data))
-        elif data is None and not self._asked:
-            self._asked = True
-            await self._send(encode(("SUBSCRIBE", _BEAT)) + encode(("UNSUBSCRIBE", _BEAT)))
-        else:
+            except trio.BrokenResourceError:
+                data = b""
+            self._reader.feed(bytes(data))  # before the next checkpoint, where the caller may be cancelled
+            self._asked, self._since_s = False, trio.current_time()
+            nursery.cancel_scope.cancel()
+        if data is None and not self._asked:
+            await self._beat()
+        elif not data:
             await self._leave()
+
+    async def _time_out(self, reading: trio.CancelScope) -> None:
+        """Cancel `reading` when a heartbeat is due, or when the replica has failed to answer one."""
+        await trio.sleep(_GLANCE_S)
+        await trio.sleep_until(self._since_s + (SUSPECT_S if self._asked else PING_S))
+        while self._asked and trio.current_time() < self._since_s + self._route.silence_max_s:
+            _, better = await self._route.examine(self._at, QUESTION)
+            if better is not None:
+                better.end()
+                break
+            await trio.sleep(PAUSE_S)
+        reading.cancel()
+
+    async def _beat(self) -> None:
+        self._asked, self._since_s = True, trio.current_time()
+        if self._since_s - self._beat_s < BEAT_S:
+            await self._send(encode(("PING",)))
+        else:
+            self._beat_s = self._since_s
+            await self._send(encode(("SUBSCRIBE", _BEAT)) + encode(("UNSUBSCRIBE", _BEAT)))
 
     async def _refused(self, error: EpaxosError) -> None:
         """Leave a replica that cannot serve now. Raises any other error."""

@@ -311,13 +311,13 @@ async def test_a_replica_that_does_not_answer_the_call_is_passed_over(
     async with cluster.client("CA") as kv:
         assert await kv.get("k") is None
     assert cluster.calls == ["CA", "VA"]
-    assert trio.current_time() >= 3
+    assert trio.current_time() == 1
 
 
 async def test_commands_that_wait_for_a_connection_fail_together(
     cluster: Cluster, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """One attempt takes 9 s. Ten in a row would take 90 s, and each command could only wait."""
+    """One attempt takes 5 s. Ten in a row would take 50 s, and each command could only wait."""
     for site in cluster.sites.values():
         site.silent = True
     async with cluster.client() as kv, trio.open_nursery() as nursery:
@@ -427,6 +427,23 @@ async def test_a_replica_is_left_once_however_many_commands_it_fails(cluster: Cl
         assert cluster.sites["VA"].replica.commands == 2
 
 
+async def test_a_read_that_may_crash_replicas_does_not_visit_them_all(
+    cluster: Cluster, autojump_clock: trio.testing.MockClock
+) -> None:
+    doomed = [cluster.sites[name] for name in ("CA", "VA")]
+    for site in doomed:
+        site.raw = True
+    async with cluster.client(retry_ms=30_000) as kv, trio.open_nursery() as nursery:
+        outcome = await start(nursery, kv, "GET", "huge")
+        for site in doomed:
+            site.down = True
+            await site.accepted[0].aclose()
+            await trio.sleep(0.2)
+        assert isinstance(outcome.error, Unknown) and "CA and VA stopped" in str(outcome.error)
+        assert cluster.sites["IR"].replica.commands == 0
+        assert await kv.get("small") is None
+
+
 async def test_a_replica_that_makes_no_sense_is_left(cluster: Cluster) -> None:
     async with pair(cluster) as (kv, stream), trio.open_nursery() as nursery:
         outcome = await start(nursery, kv, "SET", "k", "v")
@@ -459,12 +476,14 @@ async def test_the_nearest_replica_is_used_again_once_it_serves(
     ca.down = True
     async with cluster.client("CA") as kv, trio.open_nursery() as nursery:
         await kv.incr("k")
-        va.replica.holding = True
-        under_way = await start(nursery, kv, "INCR", "k")
         await trio.sleep(300)
         assert set(cluster.calls) == {"CA", "VA"} and cluster.calls.count("VA") == 1
-        ca.down = False
-        await trio.sleep(100)
+        ca.down, ca.replica.holding, va.replica.holding = False, True, True
+        await ca.replica.has_submitted.wait()
+        under_way = await start(nursery, kv, "INCR", "k")
+        ca.replica.holding = False
+        ca.replica.answer(0)
+        await trio.testing.wait_all_tasks_blocked()
         calls = len(cluster.calls)
         assert await kv.set("k", "v") is True
         assert ca.replica.commands == 2, "a question and the command"

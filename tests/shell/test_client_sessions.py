@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import hiredis
 import pytest
@@ -68,7 +69,8 @@ class Played:
                     if reply is None:
                         self.open -= 1
                         return
-                    await stream.send_all(reply)
+                    with suppress(trio.BrokenResourceError):  # a probe that was given up
+                        await stream.send_all(reply)
         self.open -= 1
 
 
@@ -197,6 +199,20 @@ async def test_a_busy_replica_is_asked_again_after_a_while(
     assert [words for _, words in played.calls[:3]] == [call(1, 0, b"INCR", b"k")] * 3
 
 
+async def test_a_busy_replica_that_is_not_ready_is_left(
+    make_config: MakeConfig, autojump_clock: trio.testing.MockClock
+) -> None:
+    def answer(words: list[bytes]) -> bytes:
+        if played.asked[-1][0] != "CA":
+            return b"$1\r\nv\r\n"
+        return b"$10\r\nrole:slave\r\n" if words[0] == b"INFO" else b"-BUSY the disk is behind: not applied\r\n"
+
+    async with trio.open_nursery() as nursery:
+        played = Played(make_config, nursery, answer)
+        async with played.client(retry_ms=3_000) as kv:
+            assert await kv.get("k") == b"v"
+
+
 async def test_a_replica_that_stays_busy_is_given_up(
     make_config: MakeConfig, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -257,7 +273,9 @@ async def test_a_nearest_replica_that_comes_and_goes_is_asked_ever_more_rarely(
             assert questions() == asked + 1, "it had served for long"
 
 
-async def test_writes_wait_for_room_in_the_window_of_numbers(make_config: MakeConfig) -> None:
+async def test_writes_wait_for_room_in_the_window_of_numbers(
+    make_config: MakeConfig, mock_clock: trio.testing.MockClock
+) -> None:
     """As many as there are numbers are under way; the next ones go when the oldest has its outcome."""
     results: list[int] = []
 

@@ -118,7 +118,7 @@ def test_what_nobody_expects_comes_out_of_the_command_that_met_it(path: Path, mo
 
 
 def test_a_client_that_breaks_leaves_nobody_waiting(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ask(self: Route, words: object, *, until_s: float = 0.0) -> object:
+    async def ask(self: Route, words: object, **options: object) -> object:
         assert self._nursery is not None
         self._nursery.start_soon(_break)
         await trio.sleep_forever()

@@ -1,0 +1,81 @@
+"""Failure detection: tell a failed replica from a slow command, a slow link or a slow cluster.
+
+A missing reply only raises a suspicion. The client then probes the suspect over a new connection, and a little later
+all other replicas. It fails over if another replica serves and the suspect does not. `docs/decisions/0030-silence.md`
+gives the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from epaxos.client.link import Link
+from epaxos.ids import ReplicaId
+
+SUSPECT_S: Final = 0.5
+"""The silence after which a replica that owes a reply is probed."""
+HEAD_START_S: Final = 0.5
+"""How long only the suspect is probed. A healthy one answers sooner, so that other replicas are not disturbed."""
+PATIENCE_S: Final = 1.0
+"""The least time that the suspect gets for its probe. It also gets twice the time that another replica needed."""
+PAUSE_S: Final = 0.5
+"""The pause between two rounds of probes."""
+
+QUESTION: Final = ("EXISTS", "")
+"""A read, which takes a quorum. A replica that is cut off still answers PING."""
+ROLE: Final = ("INFO", "replication")
+"""Asks whether a replica is ready. The reply does not queue after large values on the peer links."""
+
+Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
+"""Ask a replica over a new connection. Return the connection if the replica serves or has too many clients."""
+
+
+def serves(reply: Any) -> bool:
+    """True if this reply to `QUESTION` or `ROLE` is that of a replica that serves."""
+    return isinstance(reply, int) or (isinstance(reply, bytes) and b"role:slave" not in reply)
+
+
+class Verdict(NamedTuple):
+    """The result of one round of probes."""
+
+    is_alive: bool = False
+    """True if the suspect passed its probe."""
+    better: Link | None = None
+    """Otherwise a connection to the replica that served first, if any. The caller uses or closes it."""
+
+
+async def examine(probe: Probe, suspect: ReplicaId, question: tuple[str, ...], others: Iterable[ReplicaId]) -> Verdict:
+    """Probe the suspect with `question`, and the other replicas unless it answers soon."""
+    began_s = trio.current_time()
+    verdict = Verdict()
+
+    async def ask_other(at: ReplicaId) -> None:
+        nonlocal verdict
+        await trio.sleep(HEAD_START_S)
+        asked_s = trio.current_time()
+        link = await probe(at, QUESTION)
+        if link is None:
+            return
+        links.append(link)
+        if not link.turned_away and verdict == Verdict():
+            verdict = Verdict(better=link)
+            nursery.cancel_scope.deadline = began_s + max(PATIENCE_S, 2 * (trio.current_time() - asked_s))
+
+    links: list[Link] = []
+    try:
+        async with trio.open_nursery() as nursery:
+            for at in others:
+                nursery.start_soon(ask_other, at)
+            if own := await probe(suspect, question):
+                links.append(own)
+                verdict = Verdict(is_alive=True)
+                nursery.cancel_scope.cancel()
+        if verdict.better is not None:
+            links.remove(verdict.better)
+        return verdict
+    finally:
+        for link in links:
+            link.end()
