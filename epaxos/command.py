@@ -14,6 +14,10 @@ engine's own (`sessions/stamps.py`).
 
     u8 version = 1 | u8 flags = 0 | u16 origin | u32 engine entries | u64 incarnation | u64 number | run
     u8 version = 2 | u8 flags = 0 | u16 origin | u32 engine entries | u32 incarnation | u48 number | u48 time | run
+    u8 version = 3 | as version 2; the time may be 0
+
+From 3 on, the version is the cluster version of the replica that made the batch. It selects the results of commands
+that differ between releases, so a batch has the same effect at every replica and in every replay.
 
 The origin fields name the batch for ever (`BatchNumber`). A reply finds its waiting client through them, whichever
 replica decided the batch. Engine entries are those with the engine's own operations: where there are some, the state
@@ -39,6 +43,8 @@ from epaxos.ids import BatchNumber
 VERSION: Final = 1
 TIMED_VERSION: Final = 2
 """The version of a batch with a time."""
+LAST_VERSION: Final = 3
+"""The last cluster version that changed the result of a command."""
 TIME_MAX: Final = (1 << 48) - 1
 """The last time that a batch can have. The first is 1."""
 TIMED_SINCE: Final = 2
@@ -145,11 +151,11 @@ class Batch:
             raise ProtocolError(f"batch of {len(data)} bytes is shorter than its header")
         version, flags, origin, sessions, incarnation, number = HEADER.unpack_from(data)
         time_ms = 0
-        if version == TIMED_VERSION:
+        if version >= TIMED_VERSION:
             _, _, _, _, incarnation, low, high, time_low, time_high = TIMED_HEADER.unpack_from(data)
             number, time_ms = high << 32 | low, time_high << 16 | time_low
-        if version not in (VERSION, TIMED_VERSION) or flags:
-            known = f"{VERSION} and {TIMED_VERSION}"
+        if not VERSION <= version <= LAST_VERSION or flags:
+            known = f"{VERSION} to {LAST_VERSION}"
             raise ProtocolError(f"batch version {version}, flags {flags}; this release knows {known}, flags 0")
         self.data = data
         self.name = BatchNumber(origin, incarnation, number)
@@ -157,14 +163,24 @@ class Batch:
         self.time_ms = time_ms
 
     @classmethod
-    def of(cls, name: BatchNumber, run: bytes, engine_entries: int = 0, time_ms: int = 0) -> Batch:
-        """Return the batch with this name and run. `engine_entries` is `packing.count_engine_entries(run)`."""
+    def of(
+        cls, name: BatchNumber, run: bytes, engine_entries: int = 0, time_ms: int = 0, version: int = VERSION
+    ) -> Batch:
+        """Return the batch with this name and run. `engine_entries` is `packing.count_engine_entries(run)`.
+
+        `version` is the cluster version.
+        """
         batch = cls.__new__(cls)
         batch.name = name
-        batch.data = _header(name, engine_entries, time_ms) + run
+        batch.data = _header(name, engine_entries, time_ms, version) + run
         batch.engine_entries = engine_entries
         batch.time_ms = time_ms
         return batch
+
+    @property
+    def version(self) -> int:
+        """The version in the header. Commands have the same results under 1 and 2."""
+        return self.data[0]
 
     @property
     def run(self) -> bytes:
@@ -191,12 +207,13 @@ class Batch:
         return f"Batch({self.name.origin}/{self.name.incarnation}/{self.name.number}, {len(self.data)} bytes)"
 
 
-def _header(name: BatchNumber, engine_entries: int, time_ms: int) -> bytes:
+def _header(name: BatchNumber, engine_entries: int, time_ms: int, version: int) -> bytes:
     origin, incarnation, number = name
-    if not time_ms:
+    version = min(max(version, TIMED_VERSION), LAST_VERSION)
+    if not time_ms and version == TIMED_VERSION:
         return HEADER.pack(VERSION, 0, origin, engine_entries, incarnation, number)
     numbers = (number & 0xFFFFFFFF, number >> 32, time_ms & 0xFFFF, time_ms >> 16)
-    return TIMED_HEADER.pack(TIMED_VERSION, 0, origin, engine_entries, incarnation, *numbers)
+    return TIMED_HEADER.pack(version, 0, origin, engine_entries, incarnation, *numbers)
 
 
 class Nop(enum.Enum):

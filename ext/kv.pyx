@@ -113,6 +113,7 @@ cdef struct Walk:
     uint32_t n
     uint32_t body_bytes
     uint32_t i
+    uint32_t position  # of the command that begins at entry `i`
 
 
 cdef inline Part part(const Walk *walk, uint32_t i) noexcept nogil:
@@ -279,14 +280,17 @@ cdef class Kv:
         cdef bytes data = batch.data
         cdef int64_t commands = check_run(data, BATCH_HEADER), span
         cdef const unsigned char *run = <const unsigned char *>PyBytes_AS_STRING(data) + BATCH_HEADER
-        cdef Walk walk = Walk(entry_table(run), <const char *>run_body(run), NULL, entry_count(run), body_bytes(run), 0)
+        cdef Walk walk = Walk(
+            entry_table(run), <const char *>run_body(run), NULL, entry_count(run), body_bytes(run), 0, 0
+        )
         cdef Buffer out
         cdef list replies = []
         if spans and sum(spans) != commands:
             raise ValueError(f"{sum(spans)} commands are waited for, of {commands} in the batch")
         walk.hashes = self.hash_keys(&walk)
         self.unanswered = []
-        self.now_ms = self.pure.store.now_ms = batch.time_ms
+        self.now_ms = batch.time_ms
+        self.pure.begin(batch)
         if self.values.ending:
             self.end_written(&walk)
         if not spans:
@@ -363,6 +367,7 @@ cdef class Kv:
             else:
                 self.command(walk, first, end, out)
             walk.i = end
+            walk.position += 1
             left -= 1
         return 0
 
@@ -407,7 +412,7 @@ cdef class Kv:
         return True
 
     cdef int run_pure(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:
-        return say_bytes(out, self.pure.apply(command_of(walk, first, end)))
+        return say_bytes(out, self.pure.apply_at(walk.position, command_of(walk, first, end)))
 
     cdef inline int put(self, Part at, bytes value) except -1:
         """As `Store.put`."""

@@ -40,6 +40,7 @@ from epaxos.packing import (
     read_mask,
 )
 from epaxos.protocols.interface import NEVER
+from epaxos.storage.identity import FIRST_VERSION
 
 ENTANGLED: Final = 1
 BARRIER: Final = 2
@@ -172,6 +173,8 @@ class Admission:
         self.undecided = 0
         self._reads = 0
         """The number of unanswered batches that only read."""
+        self.version = FIRST_VERSION
+        """The cluster version, which new batches carry."""
         self._busy = BusyKeys(limits.entangled_window)
         self._parked: list[Piece] = []
         """Entangled commands whose key has no room in its window. They are not looked at until one has."""
@@ -401,7 +404,7 @@ class Admission:
         run = merge_runs([piece.run for piece in pieces])
         if self._time_ms and kind != READS and may_overtake(run):
             run = merge_runs(_firm(pieces))
-        batch = Batch.of(name, run, count_engine_entries(run), self._time_ms)
+        batch = Batch.of(name, run, count_engine_entries(run), self._time_ms, self.version)
         busy = keys_of(run) if kind in (ENTANGLED, BARRIER) else NO_KEYS
         self._busy.enter(busy)
         submitted: dict[int, int] = {}

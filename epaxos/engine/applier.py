@@ -138,7 +138,8 @@ class Applier:
         replies: Iterator[bytes] = iter(())
         if any(takes_effect):
             run = without_engine_entries(batch.data, takes_effect, HEADER.size)
-            replies = iter(self._run(Batch.of(batch.name, run, time_ms=batch.time_ms), [1] * sum(takes_effect)))
+            plain = Batch.of(batch.name, run, time_ms=batch.time_ms, version=batch.version)
+            replies = iter(self._run(plain, [1] * sum(takes_effect)))
         outcomes: list[Outcome | None] = list(self._outcomes(found, judged, replies))
         if any(takes_effect) and self.unanswered:
             places = [at for at, runs in enumerate(takes_effect) if runs]

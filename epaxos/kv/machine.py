@@ -208,6 +208,7 @@ class PyKv(BatchMachine):
         self.store = Store(values, ends)
         """The store, which the compiled twin shares. That twin has tables of its own."""
         self.unanswered: list[Unanswered] = []
+        self._header = b""
         self._since = self.since()
         self._strings: dict[int, Callable[[Command], bytes]] = {
             Op.GET: self._get,
@@ -253,14 +254,24 @@ class PyKv(BatchMachine):
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
         self.unanswered = []
-        self.store.now_ms = batch.time_ms
+        self.begin(batch)
         if self.store.ends:
             self._end_written(commands)
-        each = iter(commands)
+        each = enumerate(commands)
         found = [self._apply_span(number, each, span) for number, span in enumerate(spans)]
-        for command in each:
-            self.apply(command)
+        for position, command in each:
+            self.apply_at(position, command)
         return found
+
+    def begin(self, batch: Batch) -> None:
+        """Prepare for the commands of a batch."""
+        self.store.now_ms, self.store.version = batch.time_ms, batch.version
+        self._header = batch.data[: HEADER.size]
+
+    def apply_at(self, position: int, command: Command) -> bytes:
+        """Run the command at this position of the batch, and return its reply."""
+        self.store.dice.seed(self._header, position)
+        return self.apply(command)
 
     def _end_written(self, commands: Iterable[Command]) -> None:
         """Remove the keys that have ended and that one of the commands writes."""
@@ -271,14 +282,14 @@ class PyKv(BatchMachine):
                     self.store.drop(key)
                     self.store.ended += 1
 
-    def _apply_span(self, number: int, commands: Iterator[Command], span: int) -> bytes:
+    def _apply_span(self, number: int, commands: Iterator[tuple[int, Command]], span: int) -> bytes:
         """Run the next `span` commands and return their replies. Reads that find an ended key are `unanswered`."""
         found = bytearray()
-        for at, command in enumerate(islice(commands, span)):
+        for at, (position, command) in enumerate(islice(commands, span)):
             if self.store.ends and self._reads_ended(command):
                 self.unanswered.append(Unanswered(number, at, len(found)))
             else:
-                found += self.apply(command)
+                found += self.apply_at(position, command)
         return bytes(found)
 
     def _reads_ended(self, command: Command) -> bool:

@@ -103,3 +103,9 @@ def test_a_footprint_is_what_the_packed_entries_touch(a: list[Touch]) -> None:
     assert (len(found.reads), len(found.writes)) == (len(named.reads), len(named.writes))
     assert (found.whole_read, found.whole_write) == (named.whole_read, named.whole_write)
     assert len(found.reads & found.writes) == len(named.reads & named.writes)
+
+
+@pytest.mark.parametrize(("cluster", "time_ms", "version"), [(1, 0, 1), (2, 0, 1), (2, 5, 2), (3, 0, 3), (3, 5, 3)])
+def test_a_batch_carries_the_cluster_version_from_3_on(cluster: int, time_ms: int, version: int) -> None:
+    batch = Batch(Batch.of(BatchNumber(1, 2, 3), RUN, 0, time_ms, cluster).data)
+    assert (batch.name, batch.time_ms, batch.version) == ((1, 2, 3), time_ms, version)

@@ -16,10 +16,12 @@ from itertools import islice
 from typing import Final, TypeVar
 from weakref import ref
 
+from epaxos.command import LAST_VERSION
 from epaxos.kv import replies
 from epaxos.kv.keyspace import events
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.dice import Dice
 from epaxos.kv.keyspace.ends import Ends
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.keyspace.sorted_set import SortedSet
@@ -129,6 +131,9 @@ class Store:
         """The number of ended keys that were removed in this life."""
         self.now_ms = 0
         """The time of the batch that is executed. Nothing has ended at 0, the time of a batch that has none."""
+        self.version = LAST_VERSION
+        """The version of that batch. It selects the results that differ between releases."""
+        self.dice = Dice()
         self.deletions = 0
         """The number of deletions in this life."""
         self.channels = Channels()

@@ -34,9 +34,11 @@ def reply(id_: int) -> bytes:
 
 def parse(text: bytes, sequence: int = 0) -> int:
     """Return the id of a text, which may lack its second part: that is `sequence` then. Raises Refusal."""
+    if len(text) > _LONGEST:
+        raise invalid()
     ms, dash, rest = text.partition(b"-")
     parts = (_part(ms), _part(rest) if dash else sequence)
-    if len(text) > _LONGEST or parts[0] is None or parts[1] is None:
+    if parts[0] is None or parts[1] is None:
         raise invalid()
     return join(parts[0], parts[1])
 
