@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from typing import Any, Final
 
-from epaxos.command import TIMED_SINCE, Batch, is_opening
+from epaxos.command import TIME_MAX, TIMED_SINCE, Batch, is_opening
 from epaxos.engine.admission import READS, Admission, Outstanding
 from epaxos.engine.answers import Answers
 from epaxos.engine.applier import Applier
@@ -155,6 +155,7 @@ class Engine:
         self._serving: list[Serve] = []
         self._expiry = SessionExpiry(me, limits.session_idle_ms * 1_000, self.applier, self.admission)
         self._session_numbers = count(1)
+        self._stale_numbers = count(1)
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
         """The outcome of commands that write, while there is no room for them."""
@@ -308,7 +309,7 @@ class Engine:
 
     def _rise(self, version: int) -> None:
         """Use the operations and messages of this cluster version."""
-        self._cluster_version = version
+        self._cluster_version = self.admission.version = version
         self.checkpoints.may_delete = version >= DELETED_SINCE
         self.admission.timed = self._timed if version >= TIMED_SINCE else ()
         self.admission.newer = {op: since for op, since in self._since.items() if since > version}
@@ -461,8 +462,10 @@ class Engine:
         """Answer a stale read. Inputs are taken between two batches, so the state is that of a moment."""
         self.freshness.used(self._now)
         read.aged(self.freshness.age_ms(self._now))
-        nameless = BatchNumber(self.me, self.incarnation, 0)
-        batch = Batch.of(nameless, read.run, time_ms=self._time_ms() or self.applier.newest_ms)
+        name = BatchNumber(self.me, 0, next(self._stale_numbers))  # no proposal has it; it seeds random replies
+        # Without the cluster's clock the local one counts. If it is ahead, the read is merely ordered.
+        time_ms = self._time_ms() or min(max(self._now.wall_us // 1000, self.applier.newest_ms), TIME_MAX)
+        batch = Batch.of(name, read.run, time_ms=time_ms, version=self._cluster_version)
         piece = self.admission.piece(self._now.mono_us, read)
         self._answers.read(Outstanding(batch, [piece], READS, NO_KEYS, {}))
         if self.applier.unanswered:
