@@ -1,4 +1,4 @@
-"""`python -m bench`: measurements of real processes on this machine, or in virtual time. Every command has --json."""
+"""`epaxos bench`: measurements of real processes on this machine, or in virtual time."""
 
 from __future__ import annotations
 
@@ -6,21 +6,7 @@ import sys
 
 import click
 
-from epaxos.bench.experiments.catchup import catchup
-from epaxos.bench.experiments.checkpoint import checkpoint
-from epaxos.bench.experiments.comeback import comeback
-from epaxos.bench.experiments.compare import compare
-from epaxos.bench.experiments.ending import ending
-from epaxos.bench.experiments.failover import failover
-from epaxos.bench.experiments.growth import growth
-from epaxos.bench.experiments.hotkey import hotkey
-from epaxos.bench.experiments.peers import peers
-from epaxos.bench.experiments.recovery import recovery
-from epaxos.bench.experiments.redis_load import redis
-from epaxos.bench.experiments.throughput import throughput
-from epaxos.bench.faults.kill import kill
-from epaxos.bench.faults.powercut import powercut
-from epaxos.bench.faults.sessions import sessions
+from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.report.diff import diff
 from epaxos.bench.report.document import report
 from epaxos.terminal.console import run_line
@@ -32,15 +18,11 @@ def bench() -> None:
 
     \b
     `epaxos demo` shows the latency on emulated wide-area links. The parts have benchmarks of their own:
-      python -m bench.micro_batch, .micro_executor, .micro_gateway, .micro_storage
+      python -m epaxos.bench.micro_batch, .micro_executor, .micro_gateway, .micro_storage
     """
 
 
-for _command in (
-    *(compare, failover, throughput, report, diff),
-    *(kill, sessions, powercut, redis),
-    *(hotkey, recovery, catchup, peers, growth, ending, comeback, checkpoint),
-):
+for _command in (diff, report, *(each.command() for each in EXPERIMENTS.values() if each.options)):
     bench.add_command(_command)
 
 

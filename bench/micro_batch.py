@@ -1,4 +1,4 @@
-"""The cost of the codec of runs and of the conflict index: `python -m bench.micro_batch [--keys N] [--json]`.
+"""The cost of the codec of runs and of the conflict index: `python -m epaxos.bench.micro_batch [--keys N] [--json]`.
 
 Figures are nanoseconds a command, in both twins, with a given number of live keys. A row is the best of several rounds
 over batches of one size: small ones show the cost of a call, large ones that of a command. Keys and values have 16

@@ -1,4 +1,4 @@
-"""The cost of the graph executor, in both twins: `python -m bench.micro_executor [--json]`.
+"""The cost of the graph executor, in both twins: `python -m epaxos.bench.micro_executor [--json]`.
 
 Three lanes take turns. The first rows have no conflicts: batches are decided at once, or learned first and decided
 later, beside 64 open instances. In the last rows every instance writes one hot key. There each instance follows all

@@ -1,4 +1,4 @@
-"""The cost of parsing and applying commands, in both twins: `python -m bench.micro_gateway [--json]`.
+"""The cost of parsing and applying commands, in both twins: `python -m epaxos.bench.micro_gateway [--json]`.
 
 Parsing turns the bytes of a pipelining client into packed runs. Applying executes them on the key-value machine, with
 and without replies. Figures are nanoseconds a command, the best of several rounds. Keys and values have 16 bytes, and a
@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from epaxos.accel import choose
+from epaxos.bench.load.resp import pack
 from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
 from epaxos.ids import BatchNumber
@@ -41,20 +42,15 @@ class Row(NamedTuple):
     """The cost of applying a batch without replies, as the other replicas do."""
 
 
-def request(*words: bytes) -> bytes:
-    """Return a command as clients send it."""
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
-
-
 def pipelines() -> Iterator[tuple[str, bytes]]:
     """Yield (name, the bytes of `COMMANDS` commands)."""
     keys = [b"key:%012d" % i for i in range(COMMANDS)]
     value = b"0123456789abcdef"
-    yield "SET", b"".join(request(b"SET", key, value) for key in keys)
-    yield "GET", b"".join(request(b"GET", key) for key in keys)
-    yield "SET NX", b"".join(request(b"SET", key, value, b"NX") for key in keys)
-    yield "MGET 10", b"".join(request(b"MGET", *keys[:10]) for _ in keys)
-    yield "INCR", b"".join(request(b"INCR", key) for key in keys)
+    yield "SET", b"".join(pack(b"SET", key, value) for key in keys)
+    yield "GET", b"".join(pack(b"GET", key) for key in keys)
+    yield "SET NX", b"".join(pack(b"SET", key, value, b"NX") for key in keys)
+    yield "MGET 10", b"".join(pack(b"MGET", *keys[:10]) for _ in keys)
+    yield "INCR", b"".join(pack(b"INCR", key) for key in keys)
 
 
 def best_ns(call: Callable[[], object], rounds: int) -> float:

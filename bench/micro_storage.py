@@ -1,4 +1,4 @@
-"""The cost of durability on this disk: `python -m bench.micro_storage [--dir DIR] [--json]`.
+"""The cost of durability on this disk: `python -m epaxos.bench.micro_storage [--dir DIR] [--json]`.
 
 It measures the store of a replica (`staged`), and its table without the log in front of it (`lmdb`). With one group
 outstanding a row shows the latency of a lone command's record. With many, it shows the effect of group commit. The last

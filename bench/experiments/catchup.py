@@ -14,14 +14,14 @@ from typing import Any, Final
 
 import click
 
-from epaxos.bench.harness.options import JSON, MATRIX
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import MATRIX
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.ids import Lane, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.catchup import STEP_IDS, STEP_US
 from epaxos.protocols.epaxos.messages import Commit
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Life
 from epaxos.topology import load as load_matrix
@@ -179,7 +179,7 @@ def _own_keys(site: int) -> Callable[[int], bytes]:
 
 
 def as_table(result: CatchupResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options, periods = result.options, result.others_us
     columns = [Column("site", right=False)]
     for period in periods:
@@ -235,15 +235,13 @@ def to_json(result: CatchupResult) -> dict[str, Any]:
     "--away", default=20_000, show_default=True, type=click.IntRange(100, 1_000_000), help="Instances missed."
 )
 @click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
-@JSON
-def catchup(matrix: str, away: int, seed: int, as_json: bool) -> None:
+def catchup(**chosen: Any) -> CatchupOptions:
     """Measure how soon a returning replica catches up, and the latency at the others meanwhile, in virtual time.
 
     \b
-    Example: python -m bench catchup --away 20000
+    Example: epaxos bench catchup --away 20000
     """
-    console = Console(as_json)
-    result = run_catchup(CatchupOptions(matrix=matrix, away=away, seed=seed), console.progress)
-    console.progress_done()
-    console.result(to_json(result), as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return CatchupOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("catchup", catchup, run_catchup, as_table, to_json)

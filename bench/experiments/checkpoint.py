@@ -6,17 +6,17 @@ A checkpoint conflicts with every command, so those that are under way at one ta
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
-from typing import Final
+from dataclasses import dataclass
+from typing import Any, Final
 
 import click
 
-from epaxos.bench.harness.options import JSON, MATRIX
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import MATRIX
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import load as load_matrix
 
@@ -95,7 +95,7 @@ def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[
 
 
 def as_table(result: CheckpointResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options = result.options
     columns = [Column("checkpoints"), Column("commands"), *map(Column, ("p50", "p99", "p99.9", "max"))]
     rows = [
@@ -126,17 +126,13 @@ def as_table(result: CheckpointResult) -> str:
     help="limits.checkpoint_bytes.",
 )
 @click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
-@JSON
-def checkpoint(matrix: str, seconds: float, rate_per_s: float, checkpoint_bytes: int, seed: int, as_json: bool) -> None:
+def checkpoint(**chosen: Any) -> CheckpointOptions:
     """Measure what checkpoints cost the slowest commands, in virtual time.
 
     \b
-    Example: python -m bench checkpoint --matrix gryff5
+    Example: epaxos bench checkpoint --matrix gryff5
     """
-    console = Console(as_json)
-    options = CheckpointOptions(
-        matrix=matrix, seconds=seconds, rate_per_s=rate_per_s, checkpoint_bytes=checkpoint_bytes, seed=seed
-    )
-    result = run_checkpoint(options, console.progress)
-    console.progress_done()
-    console.result(asdict(result), as_table(result))
+    return CheckpointOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("checkpoint", checkpoint, run_checkpoint, as_table)

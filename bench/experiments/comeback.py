@@ -8,11 +8,10 @@ the rest. Choose a steady load that leaves half of that idle.
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from operator import ge
@@ -25,18 +24,16 @@ import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.options import JSON, OUT, PROTOCOL
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import PROTOCOL
 from epaxos.bench.harness.processors import pin, used_s
-from epaxos.bench.harness.provenance import provenance, source_words
 from epaxos.bench.load import closed_loop, open_loop
 from epaxos.bench.load.closed_loop import ClosedLoad
 from epaxos.bench.load.schedule import Arrival, Shape, draw
 from epaxos.bench.load.tally import Tally, percentile
 from epaxos.terminal.amount import POSITIVE, Amount
-from epaxos.terminal.console import Console
-from epaxos.terminal.tables import Column, render
+from epaxos.terminal.tables import Column, ms, render
 
-FORMAT: Final = 1
 OTHERS: Final = ("r1", "r2")
 AWAY: Final = "r3"
 STEADY_CLIENTS: Final = 10
@@ -95,7 +92,6 @@ class ComebackResult:
     """A whole run."""
 
     options: ComebackOptions
-    provenance: dict[str, Any]
     missed: int
     """The commands that the others executed while the replica was down."""
     fetched: bool
@@ -105,10 +101,6 @@ class ComebackResult:
     busy_share: float
     """The share of their processors that the others and the load took before."""
     periods: dict[str, Period]
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as plain values."""
-        return {"format": FORMAT, "what": "comeback"} | asdict(self)
 
 
 async def run_comeback(options: ComebackOptions, progress: Progress = lambda words: None) -> ComebackResult:
@@ -146,7 +138,6 @@ async def run_comeback(options: ComebackOptions, progress: Progress = lambda wor
                 later.end("after")
             return ComebackResult(
                 options=options,
-                provenance=provenance(),
                 missed=others["executed"] - had["executed"],
                 fetched=(await cluster.status(AWAY))["incarnation"] > had["incarnation"] + 1,
                 back_s=back_s,
@@ -257,7 +248,7 @@ async def _steady_load(cluster: LocalCluster, options: ComebackOptions, seconds:
 
 
 def as_table(result: ComebackResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options = result.options
     rows = [
         [
@@ -265,8 +256,8 @@ def as_table(result: ComebackResult) -> str:
             f"{each.seconds:.1f}",
             f"{each.per_s:.0f}",
             str(each.failed),
-            _ms(each.p50_us),
-            _ms(each.p99_us),
+            ms(each.p50_us),
+            ms(each.p99_us),
             f"{each.others_share:.0%}",
         ]
         for name, each in result.periods.items()
@@ -278,7 +269,6 @@ def as_table(result: ComebackResult) -> str:
     return "\n".join(
         [
             f"three replicas ({options.protocol}); one is down, the others get {options.rate:g} commands/s each",
-            f"{result.provenance['machine']}, {source_words(result.provenance)}",
             "",
             render(columns, rows),
             "",
@@ -287,10 +277,6 @@ def as_table(result: ComebackResult) -> str:
             f"before, the others and their clients took {result.busy_share:.0%} of their processors",
         ]
     )
-
-
-def _ms(took_us: int | None) -> str:
-    return "-" if took_us is None else f"{took_us / 1e3:.1f}"
 
 
 @click.command()
@@ -320,31 +306,15 @@ def _ms(took_us: int | None) -> str:
 )
 @click.option("--snapshot", is_flag=True, help="Delete what the replica misses, so that it fetches a snapshot.")
 @PROTOCOL
-@OUT
-@JSON
-def comeback(
-    commands: int,
-    window: int,
-    rate: float,
-    seconds: float,
-    snapshot: bool,
-    protocol: str,
-    out: Path | None,
-    as_json: bool,
-) -> None:
+def comeback(**chosen: Any) -> ComebackOptions:
     """Measure what clients pay while a replica that was down for long catches up.
 
     One of three replicas is stopped, misses commands and comes back. The others have a steady load all the time.
 
     \b
-    Example: python -m bench comeback --commands 100000 --seconds 5
+    Example: epaxos bench comeback --commands 100000 --seconds 5
     """
-    console = Console(as_json)
-    options = ComebackOptions(
-        commands=commands, window=window, rate=rate, seconds=seconds, snapshot=snapshot, protocol=protocol
-    )
-    result = trio.run(partial(run_comeback, options, console.progress))
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
-    console.result(result.to_json(), as_table(result))
+    return ComebackOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("comeback", comeback, run_comeback, as_table)

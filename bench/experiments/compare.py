@@ -1,4 +1,4 @@
-"""EPaxos and Raft on the same links under the same load, cell by cell: `python -m bench compare`.
+"""EPaxos and Raft on the same links under the same load, cell by cell: `epaxos bench compare`.
 
 A cell is one protocol at one share of conflicting commands, with its leader at one site if it has one. All else is the
 same: engine, disk, links, clients, arrival times. Each site of a Raft leader is a cell of its own. The operator chooses
@@ -7,14 +7,13 @@ that site, and the choice changes the result more than anything else.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median_low
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 import trio
@@ -22,11 +21,11 @@ import trio
 from epaxos.bench.harness import cell as real, places, virtual_cell
 from epaxos.bench.harness.cell import HOT_KEY, CellError, CellLoad, Progress
 from epaxos.bench.harness.comparison import Cell, Comparison, SiteFigures, as_table, percentiles, steps
-from epaxos.bench.harness.options import BACKEND, JSON, MATRIX, OUT
-from epaxos.bench.harness.provenance import provenance
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import BACKEND, MATRIX, numbers
+from epaxos.bench.report.compare import metrics, section
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.terminal.amount import POSITIVE, Amount
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import percent
 from epaxos.topology import Matrix, bounds, load as load_matrix
 from epaxos.topology.lab import Lab
@@ -113,7 +112,6 @@ def run_compare(options: CompareOptions, progress: Progress) -> Comparison:
         matrix=options.matrix,
         backend=places.chosen(options.backend),
         load=options.common(),
-        provenance=provenance(),
         sites=matrix.sites,
         rtt_us=matrix.rtt_us,
     )
@@ -234,32 +232,22 @@ def _groups(seen: list[dict[str, int]]) -> dict[str, int | None]:
     "--rate", "rate_per_s", type=POSITIVE, default=2.5, show_default=True, help="Commands a second of each client."
 )
 @click.option("--seed", default=1, show_default=True, help="Of the arrivals.")
-@OUT
-@JSON
-def compare(conflicts: str, zipf: str, leaders: str, out: Path | None, as_json: bool, **chosen: Any) -> None:
+def compare(conflicts: str, zipf: str, leaders: str, **chosen: Any) -> CompareOptions:
     """Compare EPaxos with Raft, led from several sites in turn, on the same links under the same load.
 
     \b
-    Example: python -m bench compare --matrix gryff5 --conflicts 0,2,50 --leaders all
-             python -m bench compare --conflicts none --zipf 0.9,0.99 --zipf-keys 1000
-             python -m bench compare --backend virtual --seconds 120
+    Example: epaxos bench compare --matrix gryff5 --conflicts 0,2,50 --leaders all
+             epaxos bench compare --conflicts none --zipf 0.9,0.99 --zipf-keys 1000
+             epaxos bench compare --backend virtual --seconds 120
     """
-    console = Console(as_json)
-    options = CompareOptions(
-        conflicts=tuple(share / 100 for share in _numbers("--conflicts", conflicts)),
-        zipf=tuple(_numbers("--zipf", zipf)),
+    return CompareOptions(
+        conflicts=tuple(share / 100 for share in numbers("--conflicts", conflicts, float)),
+        zipf=numbers("--zipf", zipf, float),
         leaders=tuple(word.strip() for word in leaders.split(",")),
         **chosen,
     )
-    result = run_compare(options, console.progress)
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
-    console.result(result.to_json(), as_table(result))
 
 
-def _numbers(option: str, words: str) -> list[float]:
-    try:
-        return [float(word) for word in words.split(",") if word.strip() not in ("", "none")]
-    except ValueError:
-        raise click.UsageError(f"{option} {words}: must be numbers, separated by commas") from None
+EXPERIMENT: Final = Experiment(
+    "compare", compare, run_compare, as_table, Comparison.to_json, metrics, section, format=2
+)

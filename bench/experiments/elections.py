@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
+from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.command import Payload
@@ -157,7 +158,7 @@ def _keys(site: ReplicaId) -> Callable[[int], bytes]:
 
 
 def as_table(result: ElectionResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options = result.options
     titles = ("runs", "elected\nmedian", "\np90", "\np99", "able to commit\nmedian", "\np90", "\np99", "\nlongest")
     columns = [Column("dead leader", right=False), *map(Column, titles)]
@@ -198,3 +199,6 @@ def to_json(result: ElectionResult) -> dict[str, Any]:
         "runs": [asdict(each) for each in result.elections],
         "wrong": result.wrong,
     }
+
+
+EXPERIMENT: Final = Experiment("elections", None, run_elections, as_table, to_json)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import socket
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -17,14 +16,14 @@ import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress, load_sites
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.options import JSON, OUT, PROTOCOL
-from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.load.resp import pack
 from epaxos.bench.load.schedule import Shape
 from epaxos.bench.load.tally import Tally, percentile
-from epaxos.terminal.console import Console
-from epaxos.terminal.tables import Column, render
+from epaxos.terminal.amount import Amount
+from epaxos.terminal.tables import Column, ms, render
 
-FORMAT: Final = 1
 PIPELINE: Final = 1_000
 """The keys that are written together."""
 SAMPLE: Final = 20_000
@@ -65,7 +64,6 @@ class EndingResult:
     """A whole run."""
 
     options: EndingOptions
-    provenance: dict[str, Any]
     without: Latency
     """The load before there was any key with an end."""
     ending: Latency
@@ -74,10 +72,6 @@ class EndingResult:
     """When the last key had left every replica, counted from its end."""
     memory_bytes: tuple[int, int, int]
     """The memory of the largest replica: before there were keys, with all of them, and without them again."""
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as plain values."""
-        return {"format": FORMAT, "what": "ending"} | asdict(self)
 
 
 async def run_ending(options: EndingOptions, progress: Progress = lambda words: None) -> EndingResult:
@@ -106,7 +100,6 @@ async def run_ending(options: EndingOptions, progress: Progress = lambda words: 
             gone_s = max(0.0, time.time() - last_s)
             return EndingResult(
                 options=options,
-                provenance=provenance(),
                 without=without,
                 ending=ending,
                 gone_s=gone_s,
@@ -136,12 +129,8 @@ def _write_keys(connection: socket.socket, keys: range, first_s: float, seconds:
     rng = Random(SEED)
     for at in range(0, len(keys), PIPELINE):
         together = keys[at : at + PIPELINE]
-        ends_ms = (b"%d" % (1e3 * (first_s + seconds * rng.random())) for _ in together)
-        words = (
-            b"$3\r\nSET\r\n$9\r\n%09d\r\n$1\r\nv\r\n$4\r\nPXAT\r\n$13\r\n%b\r\n" % each
-            for each in zip(together, ends_ms, strict=True)
-        )
-        connection.sendall(b"".join(b"*5\r\n%b" % each for each in words))
+        expiry_ms = {key: int(1e3 * (first_s + seconds * rng.random())) for key in together}
+        connection.sendall(b"".join(pack("SET", b"%09d" % key, "v", "PXAT", expiry_ms[key]) for key in together))
         _read_all(connection, len(together))
 
 
@@ -175,17 +164,16 @@ def _latency(tallies: dict[str, Tally]) -> Latency:
 
 
 def as_table(result: EndingResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options = result.options
     rows = [
-        [name, f"{each.commands:,}", str(each.failed), _ms(each.p50_us), _ms(each.p99_us)]
+        [name, f"{each.commands:,}", str(each.failed), ms(each.p50_us), ms(each.p99_us)]
         for name, each in (("without", result.without), ("while keys end", result.ending))
     ]
     columns = [Column("", right=False), Column("commands"), Column("failed"), Column("p50\nms"), Column("p99\nms")]
     return "\n".join(
         [
             f"three replicas ({options.protocol}), {options.keys:,} keys that end within {options.seconds:g} s",
-            f"{result.provenance['machine']}, {source_words(result.provenance)}",
             "",
             render(columns, rows),
             "",
@@ -197,34 +185,25 @@ def as_table(result: EndingResult) -> str:
     )
 
 
-def _ms(took_us: int | None) -> str:
-    return "-" if took_us is None else f"{took_us / 1e3:.1f}"
-
-
 @click.command()
 @click.option("--keys", default=EndingOptions.keys, show_default=True, type=click.IntRange(1), help="How many end.")
 @click.option(
     "--seconds",
     default=EndingOptions.seconds,
     show_default=True,
-    type=click.FloatRange(1),
+    type=Amount(1),
     help="Time in which all end.",
 )
 @PROTOCOL
-@OUT
-@JSON
-def ending(keys: int, seconds: float, protocol: str, out: Path | None, as_json: bool) -> None:
+def ending(**chosen: Any) -> EndingOptions:
     """Measure other commands while very many keys end.
 
     Three replicas get a steady load twice: before any key has an end, and while all of them end.
 
     \b
-    Example: python -m bench ending --keys 100000 --seconds 10
+    Example: epaxos bench ending --keys 100000 --seconds 10
     """
-    console = Console(as_json)
-    options = EndingOptions(keys=keys, seconds=seconds, protocol=protocol)
-    result = trio.run(partial(run_ending, options, console.progress))
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
-    console.result(result.to_json(), as_table(result))
+    return EndingOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("ending", ending, run_ending, as_table)

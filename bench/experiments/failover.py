@@ -6,13 +6,12 @@ key that the dead replica was writing. The second is how long all answers stop w
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 import trio
@@ -21,21 +20,20 @@ from epaxos.bench.experiments import elections
 from epaxos.bench.harness import outage, places, virtual_outage
 from epaxos.bench.harness.cell import HOT_KEY
 from epaxos.bench.harness.cluster import ClusterSpec
-from epaxos.bench.harness.options import BACKEND, JSON, MATRIX, OUT
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import BACKEND, MATRIX
 from epaxos.bench.harness.outage import Progress, Record, Script
-from epaxos.bench.harness.provenance import provenance, source_words
 from epaxos.bench.harness.timeline import KINDS, OTHER, SHARED, Bucket, Gap, Outage, buckets, gaps
+from epaxos.bench.report.failover import capacity_words, metrics, section
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.terminal.amount import PERCENT, Amount
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render, sparks
 from epaxos.topology import Matrix, bounds, load as load_matrix
 
 if TYPE_CHECKING:
     from epaxos.topology.lab import Lab
 
-FORMAT: Final = 1
 LATE_US: Final = 50_000
 """The delay of the load generator above which the processors have no time left."""
 VIRTUAL_RATE: Final = 100.0
@@ -98,7 +96,6 @@ class FailoverResult:
     matrix: str
     backend: str
     load: dict[str, Any]
-    provenance: dict[str, Any]
     sites: tuple[str, ...]
     bucket_us: int
     timelines: list[Timeline] = field(default_factory=list)
@@ -111,7 +108,7 @@ class FailoverResult:
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as plain values."""
-        return {"format": FORMAT, "what": "failover"} | asdict(self) | {"kept_answering": self.kept_answering}
+        return asdict(self) | {"kept_answering": self.kept_answering}
 
 
 def run_failover(options: FailoverOptions, progress: Progress = lambda words: None) -> FailoverResult:
@@ -137,7 +134,6 @@ def run_failover(options: FailoverOptions, progress: Progress = lambda words: No
             backend=backend,
             load={"rate_per_s": rate_per_s, "half_of_capacity": options.rate_per_s is None and bool(capacities)}
             | {name: getattr(options, name) for name in ("phase_s", "shared", "seed")},
-            provenance=provenance(),
             sites=matrix.sites,
             bucket_us=options.bucket_ms * 1_000,
         )
@@ -240,13 +236,13 @@ def _timeline(
 
 
 def as_table(result: FailoverResult) -> str:
-    """For people."""
+    """Return the result as text."""
     load = result.load
     half = capacity_words(result.to_json())
     lines = [
         f"{result.matrix}: {load['rate_per_s']:g} commands/s at each of {len(result.sites)} sites{half};"
         f" open loop at equal intervals, {100 * load['shared']:g} % write one key from all sites; seed {load['seed']}",
-        f"{places.in_words(result.backend)}; {result.provenance['machine']}, {source_words(result.provenance)}",
+        places.in_words(result.backend),
         "",
         *(line for timeline in result.timelines for line in _spark_lines(timeline, result.bucket_us)),
         "",
@@ -261,14 +257,6 @@ def as_table(result: FailoverResult) -> str:
         f"epaxos, other keys: no gap at a surviving site longer than one RTT, dead or back: {_verdict(result)}",
     ]
     return "\n".join(lines)
-
-
-def capacity_words(result: dict[str, Any]) -> str:
-    """Return the capacity that the load of a result is half of, in words, if it is."""
-    if not result["load"]["half_of_capacity"]:
-        return ""
-    slower = min(result["timelines"], key=lambda each: each["capacity_per_s"])
-    return f", half of the {slower['capacity_per_s']:.0f} that {slower['protocol']} takes here before commands queue"
 
 
 def _late(result: FailoverResult) -> list[str]:
@@ -361,7 +349,6 @@ def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
 @click.option("--victim", metavar="SITE", help="The first site to die. Default: the leader's nearest.")
 @click.option("--bucket-ms", default=250, show_default=True, type=click.IntRange(10, 10_000), help="Of the timeline.")
 @click.option("--seed", default=1, show_default=True, help="Of the arrivals.")
-@OUT
 @click.option("--virtual", is_flag=True, help="Run many crashes of a leader in virtual time instead.")
 @click.option(
     "--protocol",
@@ -372,48 +359,23 @@ def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
 )
 @click.option("--runs", default=200, show_default=True, type=click.IntRange(1, 10_000), help="With --virtual: crashes.")
 @click.option("--detect-ms", type=click.IntRange(0, 60_000), help="With --virtual: time until links break.")
-@JSON
-def failover(
-    virtual: bool,
-    protocol: str,
-    runs: int,
-    detect_ms: int | None,
-    shared: float,
-    out: Path | None,
-    as_json: bool,
-    **chosen: Any,
-) -> None:
+def failover(virtual: bool, shared: float, **chosen: Any) -> FailoverOptions:
     """Kill replicas under load, with EPaxos and with Raft, and measure the gaps at the other sites.
 
     There are five phases of equal length: quiet; a site dead; back; Raft's leader dead; back. With --virtual, many
     clusters in virtual time lose their leader for good, and the time until the next commit is measured.
 
     \b
-    Examples: python -m bench failover --matrix gryff5
-              python -m bench failover --backend virtual --rate 100
-              python -m bench failover --virtual --runs 200
+    Examples: epaxos bench failover --matrix gryff5
+              epaxos bench failover --backend virtual --rate 100
+              epaxos bench failover --virtual --runs 200
     """
-    console = Console(as_json)
+    crashes = {name: chosen.pop(name) for name in ("protocol", "runs", "detect_ms")}
     if virtual:
-        _elections(console, protocol, runs, detect_ms, chosen)
-    options = FailoverOptions(shared=shared / 100, **chosen)
-    result = run_failover(options, console.progress)
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
-    console.result(result.to_json(), as_table(result))
+        crashes |= {name: chosen[name] for name in ("matrix", "leader", "seed")}
+        flags = click.get_current_context().params
+        elections.EXPERIMENT.perform(elections.ElectionOptions(**crashes), flags["out"], flags["as_json"])
+    return FailoverOptions(shared=shared / 100, **chosen)
 
 
-def _elections(console: Console, protocol: str, runs: int, detect_ms: int | None, chosen: dict[str, Any]) -> NoReturn:
-    options = elections.ElectionOptions(
-        matrix=chosen["matrix"],
-        protocol=protocol,
-        runs=runs,
-        detect_ms=detect_ms,
-        leader=chosen["leader"],
-        seed=chosen["seed"],
-    )
-    result = elections.run_elections(options, console.progress)
-    console.progress_done()
-    console.result(elections.to_json(result), elections.as_table(result))
-    raise SystemExit(bool(result.wrong))
+EXPERIMENT: Final = Experiment("failover", failover, run_failover, as_table, FailoverResult.to_json, metrics, section)

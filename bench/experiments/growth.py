@@ -5,7 +5,6 @@ A closed loop overwrites the same keys again and again. Between two slices of it
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -17,14 +16,12 @@ import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.options import JSON, OUT, PROTOCOL
-from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import PROTOCOL
 from epaxos.bench.load.closed_loop import COMMANDS_AHEAD, ClosedLoad, run
 from epaxos.bench.report.svg import Line, line_chart
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, render
 
-FORMAT: Final = 1
 CLIENTS: Final = 12
 WINDOW: Final = 250
 """The commands that each client has in flight."""
@@ -46,6 +43,7 @@ class GrowthOptions:
     commands: int = 5_000_000
     """How many to write, at least."""
     protocol: str = "epaxos"
+    plot: Path | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,21 +64,16 @@ class GrowthResult:
     """A whole run."""
 
     options: GrowthOptions
-    provenance: dict[str, Any]
     looks: list[Look] = field(default_factory=list)
     per_s: float = 0.0
     """Commands answered a second, over all slices."""
     restart_s: float = 0.0
     """From the start of a process on its data until it is linked and serves."""
 
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as plain values."""
-        return {"format": FORMAT, "what": "growth"} | asdict(self)
-
 
 async def run_growth(options: GrowthOptions, progress: Progress = lambda words: None) -> GrowthResult:
     """Write to three replicas, and restart one. Raises ClusterError if a replica ends."""
-    result = GrowthResult(options=options, provenance=provenance())
+    result = GrowthResult(options=options)
     load = ClosedLoad(clients=CLIENTS, window=WINDOW, seconds=SLICE_S, warmup_s=0.0)
     with TemporaryDirectory(prefix="epaxos-growth-") as directory:
         spec = ClusterSpec(names=("r1", "r2", "r3"), directory=Path(directory), protocol=options.protocol)
@@ -100,6 +93,8 @@ async def run_growth(options: GrowthOptions, progress: Progress = lambda words: 
             await cluster.launch("r3")
             await cluster.wait_ready(within_s=READY_WITHIN_S)
             result.restart_s = trio.current_time() - began_s
+    if options.plot is not None:
+        options.plot.write_text(as_plot(result), encoding="utf-8")
     return result
 
 
@@ -114,7 +109,7 @@ async def _look(cluster: LocalCluster) -> Look:
 
 
 def as_table(result: GrowthResult) -> str:
-    """For people."""
+    """Return the result as text."""
     step = max(1, len(result.looks) // SHOWN)
     rows = [
         [
@@ -129,13 +124,17 @@ def as_table(result: GrowthResult) -> str:
     return "\n".join(
         [
             f"three replicas ({result.options.protocol}), {COMMANDS_AHEAD:,} keys that are overwritten again and again",
-            f"{result.provenance['machine']}, {source_words(result.provenance)}",
             "",
             render(columns, rows),
             "",
             f"{result.per_s:,.0f} commands/s; a restarted replica serves after {result.restart_s:.1f} s",
         ]
     )
+
+
+def to_json(result: GrowthResult) -> dict[str, Any]:
+    """Return the result as plain values."""
+    return asdict(result) | {"last": asdict(result.looks[-1])}
 
 
 def as_plot(result: GrowthResult) -> str:
@@ -159,21 +158,15 @@ def as_plot(result: GrowthResult) -> str:
 )
 @PROTOCOL
 @click.option("--plot", type=click.Path(dir_okay=False, path_type=Path), help="Also draw the result, as SVG.")
-@OUT
-@JSON
-def growth(commands: int, protocol: str, plot: Path | None, out: Path | None, as_json: bool) -> None:
+def growth(**chosen: Any) -> GrowthOptions:
     """Measure disk and memory while replicas write for a long time.
 
     Three replicas overwrite the same keys. At the end one is restarted.
 
     \b
-    Example: python -m bench growth --commands 1000000
+    Example: epaxos bench growth --commands 1000000
     """
-    console = Console(as_json)
-    result = trio.run(partial(run_growth, GrowthOptions(commands=commands, protocol=protocol), console.progress))
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
-    if plot is not None:
-        plot.write_text(as_plot(result), encoding="utf-8")
-    console.result(result.to_json(), as_table(result))
+    return GrowthOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("growth", growth, run_growth, as_table, to_json)

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import click
 
-from epaxos.bench.harness.options import JSON, MATRIX
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import MATRIX
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import bounds, load as load_matrix
 
@@ -140,7 +140,7 @@ def _took(asked: list[Asked], site: int) -> list[int]:
 
 
 def as_table(result: HotkeyResult) -> str:
-    """For people."""
+    """Return the result as text."""
     load, control, options = result.loaded, result.control, result.options
     columns = [Column("site", right=False), Column("commands"), *map(Column, ("p50", "p90", "p99", "max"))]
     rows = [_row(site, took_us) for site, took_us in load.took_us.items()]
@@ -206,16 +206,13 @@ def to_json(result: HotkeyResult) -> dict[str, Any]:
     help="limits.entangled_window.",
 )
 @click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
-@JSON
-def hotkey(matrix: str, seconds: float, rate_per_s: float, window: int, seed: int, as_json: bool) -> None:
+def hotkey(**chosen: Any) -> HotkeyOptions:
     """Load one hot key from every site, open loop, in virtual time: every command must execute within a bound.
 
     \b
-    Example: python -m bench hotkey --matrix gryff5
+    Example: epaxos bench hotkey --matrix gryff5
     """
-    console = Console(as_json)
-    options = HotkeyOptions(matrix=matrix, seconds=seconds, rate_per_s=rate_per_s, window=window, seed=seed)
-    result = run_hotkey(options, console.progress)
-    console.progress_done()
-    console.result(to_json(result), as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return HotkeyOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("hotkey", hotkey, run_hotkey, as_table, to_json)

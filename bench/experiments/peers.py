@@ -6,7 +6,6 @@ on the machine and its other work, so the ratios between systems of one run say 
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
@@ -16,23 +15,20 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import click
-import trio
 
 from epaxos.bench.harness import processors
 from epaxos.bench.harness.comparison import percentiles
 from epaxos.bench.harness.contenders import Embedded, Epaxos, Etcd, Redis, Running, System
-from epaxos.bench.harness.options import JSON, OUT
-from epaxos.bench.harness.provenance import provenance
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import numbers
 from epaxos.bench.load.closed_loop import Closed, ClosedLoad
+from epaxos.bench.report.peers import HEAD, NOTES, figures, in_order, metrics, section
 from epaxos.errors import ConfigError
 from epaxos.terminal.amount import Amount
-from epaxos.terminal.console import Console
-from epaxos.terminal.tables import ABSENT, Column, render
+from epaxos.terminal.tables import Column, render
 
-FORMAT: Final = 1
 WARMUP_S: Final = 0.5
 REPLICAS_MAX: Final = 13
-_SHARES: Final = ("p50", "p99")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +126,6 @@ class PeersResult:
     """A whole run."""
 
     options: PeersOptions
-    provenance: dict[str, Any]
     missing: dict[str, str] = field(default_factory=dict)
     """System -> the command that installs it."""
     rows: list[Row] = field(default_factory=list)
@@ -139,13 +134,12 @@ class PeersResult:
         """Return the result as plain values, with the medians."""
         rows = [asdict(row) | {"median": {name: row.median(name) for name in FIGURES}} for row in self.rows]
         options = asdict(self.options) | {"against": [str(path) for path in self.options.against]}
-        head = {"format": FORMAT, "what": "peers", "options": options, "provenance": self.provenance}
-        return head | {"missing": self.missing, "rows": rows}
+        return {"options": options, "missing": self.missing, "rows": rows}
 
 
 async def run_peers(options: PeersOptions, progress: Callable[[str], None] = lambda words: None) -> PeersResult:
     """Run all systems in turn, `runs` times. Raises ClusterError if one does not start, or ends."""
-    result = PeersResult(options=options, provenance=provenance())
+    result = PeersResult(options=options)
     present = []
     for system in options.contenders():
         how = system.missing()
@@ -210,31 +204,9 @@ def _each(closed: Closed, before: float | None, after: float | None, unit: float
     return unit * (after - before) / closed.all_answered
 
 
-def figures(row: dict[str, Any]) -> list[str]:
-    """Return the medians of a row of the JSON as cells of a table."""
-    values = row["median"]
-    return [
-        f"{values['per_s']:,.0f}",
-        *(ABSENT if values[name] is None else f"{values[name] / 1000:.2f}" for name in _SHARES),
-        ABSENT if values["cpu_us"] is None else f"{values['cpu_us']:,.1f}",
-        ABSENT if values["syncs"] is None else f"{values['syncs']:.3f}",
-        ABSENT if values["load_us"] is None else f"{values['load_us']:.1f}",
-        str(sum(row["errors"].values())),
-    ]
-
-
-HEAD: Final = ("commands/s", "p50, ms", "p99, ms", "CPU µs a command", "syncs a command", "load µs a command", "errors")
-
-NOTES: Final = (
-    "CPU: all replicas together, for one command. Load: the load generator, for one command. For an embedded library it"
-    " runs inside the replicas and is part of their figure.",
-    "Syncs: all disks together, as epaxos and etcd count them. Redis and PySyncObj have no such counter.",
-    "Durable when answered: epaxos, etcd, Redis. PySyncObj writes its journal and does not sync it.",
-)
-
-
-def as_table(result: dict[str, Any]) -> str:
-    """Return the JSON of a result as text."""
+def as_table(outcome: PeersResult) -> str:
+    """Return the result as text."""
+    result = outcome.to_json()
     options = result["options"]
     columns = [Column("load", right=False), Column("replicas"), Column("system", right=False)]
     columns += [Column(title.replace(" a command", "\na command")) for title in HEAD]
@@ -244,7 +216,6 @@ def as_table(result: dict[str, Any]) -> str:
         [
             f"Everything on one machine's loopback; closed loop, {options['seconds']:g} s a load;"
             f" medians of {options['runs']} runs, the systems in turn",
-            f"{result['provenance']['machine']}, commit {result['provenance']['commit']}",
             "",
             render(columns, rows),
             "",
@@ -254,12 +225,6 @@ def as_table(result: dict[str, Any]) -> str:
             *texts,
         ]
     )
-
-
-def in_order(result: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the rows by load, then by replicas."""
-    loads = [load["title"] for load in result["options"]["loads"]]
-    return sorted(result["rows"], key=lambda row: (loads.index(row["load"]), row["replicas"]))
 
 
 def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
@@ -277,26 +242,15 @@ def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Another checkout of this project to measure. May be repeated.",
 )
-@OUT
-@JSON
-def peers(
-    replicas: str, systems: str, against: tuple[Path, ...], out: Path | None, as_json: bool, **chosen: Any
-) -> None:
+def peers(replicas: str, systems: str, **chosen: Any) -> PeersOptions:
     """Compare this project with etcd, Redis and PySyncObj on this machine: rate, latency, processor time, syncs.
 
     Systems that are not installed are skipped, with the command that installs them.
 
     \b
-    Example: python -m bench peers --runs 5 --out peers.json
+    Example: epaxos bench peers --runs 5 --out peers.json
     """
-    console = Console(as_json)
-    try:
-        sizes = tuple(int(word) for word in replicas.split(","))
-    except ValueError:
-        raise click.UsageError(f"--replicas {replicas}: must be whole numbers, separated by commas") from None
-    options = PeersOptions(replicas=sizes, systems=tuple(systems.split(",")), against=against, **chosen)
-    result = trio.run(run_peers, options, console.progress).to_json()
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result), encoding="utf-8")
-    console.result(result, as_table(result))
+    return PeersOptions(replicas=numbers("--replicas", replicas, int), systems=tuple(systems.split(",")), **chosen)
+
+
+EXPERIMENT: Final = Experiment("peers", peers, run_peers, as_table, PeersResult.to_json, metrics, section)

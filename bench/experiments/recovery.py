@@ -14,7 +14,8 @@ from typing import Any, Final
 
 import click
 
-from epaxos.bench.harness.options import JSON, MATRIX
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import MATRIX
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.command import NOP, Payload
@@ -22,7 +23,6 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Order
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, percent, render
 from epaxos.testing.checkers.record import Life
 from epaxos.topology import load as load_matrix
@@ -157,7 +157,7 @@ def _keys(options: RecoveryOptions, site: ReplicaId, rng: Random) -> Callable[[i
 
 
 def as_table(result: RecoveryResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options, orphans = result.options, result.orphans
     columns = [Column("dead", right=False), *map(Column, ("left\nundecided", "Nop", "p50", "p90", "p99", "max"))]
     victims = list(load_matrix(options.matrix).sites)
@@ -218,16 +218,13 @@ def to_json(result: RecoveryResult) -> dict[str, Any]:
     help="Time from the crash until the other replicas notice.",
 )
 @click.option("--seed", default=1, show_default=True, help="Seed of the first run. Each further run adds 1.")
-@JSON
-def recovery(matrix: str, runs: int, detect_ms: int, seed: int, as_json: bool) -> None:
+def recovery(**chosen: Any) -> RecoveryOptions:
     """Measure how soon the other replicas finish the instances of a dead coordinator, in virtual time.
 
     \b
-    Example: python -m bench recovery --matrix gryff5 --runs 200
+    Example: epaxos bench recovery --matrix gryff5 --runs 200
     """
-    console = Console(as_json)
-    options = RecoveryOptions(matrix=matrix, runs=runs, detect_ms=detect_ms, seed=seed)
-    result = run_recovery(options, console.progress)
-    console.progress_done()
-    console.result(to_json(result), as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return RecoveryOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("recovery", recovery, run_recovery, as_table, to_json)

@@ -6,21 +6,21 @@ equal values, and counters must match the number of increments.
 
 from __future__ import annotations
 
-import json
 import shutil
 import statistics
 import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 import click
 import trio
 
-from epaxos.bench.harness.cell import READY_WITHIN_S
+from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.options import JSON, PROTOCOL
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import PROTOCOL
 from epaxos.errors import ConfigError
 from epaxos.terminal.tables import Column, render
 
@@ -46,6 +46,15 @@ LOADS: Final = (
 )
 
 
+@dataclass(frozen=True, kw_only=True)
+class RedisOptions:
+    """What to run."""
+
+    runs: int = 3
+    loads: tuple[Load, ...] = LOADS
+    protocol: str = "epaxos"
+
+
 @dataclass
 class RedisResult:
     """(load title, test) -> requests a second for each run, and the faults that were found afterwards."""
@@ -56,17 +65,18 @@ class RedisResult:
     counted: int = 0
 
 
-async def run_redis(*, runs: int = 3, loads: tuple[Load, ...] = LOADS, protocol: str = "epaxos") -> RedisResult:
+async def run_redis(options: RedisOptions, progress: Progress = lambda text: None) -> RedisResult:
     """Run every load `runs` times, on the replicas in turn. Raises ConfigError without redis-benchmark."""
     if shutil.which("redis-benchmark") is None:
         raise ConfigError("redis-benchmark is not installed (Debian: apt-get install redis-tools)")
-    result = RedisResult(runs)
+    result = RedisResult(options.runs)
     with TemporaryDirectory(prefix="epaxos-redis-") as directory:
-        spec = ClusterSpec(names=NAMES, directory=Path(directory), protocol=protocol)
+        spec = ClusterSpec(names=NAMES, directory=Path(directory), protocol=options.protocol)
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=READY_WITHIN_S)
-            for run in range(runs):
-                for load in loads:
+            for run in range(options.runs):
+                for load in options.loads:
+                    progress(f"run {run + 1} of {options.runs}: {load.title}")
                     await _one(cluster, NAMES[run % len(NAMES)], load, result)
             await _count(cluster, result)
             await _compare(cluster, result)
@@ -114,7 +124,7 @@ async def _compare(cluster: LocalCluster, result: RedisResult) -> None:
 
 
 def as_table(result: RedisResult) -> str:
-    """For people."""
+    """Return the result as text."""
     columns = [Column("load", right=False), Column("command", right=False)]
     columns += [Column("requests/s\nmedian"), Column("least"), Column("most")]
     rows = [
@@ -126,22 +136,23 @@ def as_table(result: RedisResult) -> str:
     return f"{render(columns, rows)}\n\nmedians of {result.runs} runs; {verdict}{'' if result.wrong else counted}"
 
 
-def to_json(result: RedisResult) -> str:
-    """For machines."""
+def to_json(result: RedisResult) -> dict[str, Any]:
+    """Return the result as plain values."""
     rates = [{"load": load, "command": test, "per_s": rates} for (load, test), rates in result.rates.items()]
-    return json.dumps({"runs": result.runs, "rates": rates, "wrong": result.wrong, "counted": result.counted})
+    medians = {f"{test}, {load}": statistics.median(each) for (load, test), each in result.rates.items()}
+    return {"runs": result.runs, "rates": rates, "per_s": medians, "wrong": result.wrong, "counted": result.counted}
 
 
 @click.command()
 @click.option("--runs", default=3, show_default=True, type=click.IntRange(1, 100), help="Runs of each load.")
 @PROTOCOL
-@JSON
-def redis(runs: int, protocol: str, as_json: bool) -> None:
+def redis(**chosen: Any) -> RedisOptions:
     """Measure the requests a second of three durable replicas with redis-benchmark.
 
     \b
-    Example: python -m bench redis --runs 5
+    Example: epaxos bench redis --runs 5
     """
-    result = trio.run(lambda: run_redis(runs=runs, protocol=protocol))
-    click.echo(to_json(result) if as_json else as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return RedisOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("redis", redis, run_redis, as_table, to_json)

@@ -6,7 +6,6 @@ machine and the rates depend on it, so the processor time of a command says more
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -20,16 +19,15 @@ from epaxos.bench.harness import processors
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.comparison import Percentiles, percentiles
-from epaxos.bench.harness.options import JSON, OUT
-from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import numbers
 from epaxos.bench.load.closed_loop import Closed, ClosedLoad, run
+from epaxos.bench.report.throughput import metrics, section
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.terminal.amount import PERCENT, Amount
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
 
-FORMAT: Final = 1
 WARMUP_S: Final = 0.5
 REPLICAS_MAX: Final = 13
 
@@ -81,17 +79,12 @@ class ThroughputResult:
     """A whole run."""
 
     options: ThroughputOptions
-    provenance: dict[str, Any]
     curves: list[Curve] = field(default_factory=list)
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as plain values."""
-        return {"format": FORMAT, "what": "throughput"} | asdict(self)
 
 
 async def run_throughput(options: ThroughputOptions, progress: Progress = lambda words: None) -> ThroughputResult:
     """Run all steps, for each protocol in a cluster of its own. Raises ClusterError if a replica ends."""
-    result = ThroughputResult(options=options, provenance=provenance())
+    result = ThroughputResult(options=options)
     for protocol in options.protocols:
         curve = Curve(protocol=protocol)
         result.curves.append(curve)
@@ -139,7 +132,7 @@ def _cpu_us(closed: Closed, before_s: float | None, after_s: float | None) -> fl
 
 
 def as_table(result: ThroughputResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options = result.options
     rows = [
         [
@@ -162,7 +155,6 @@ def as_table(result: ThroughputResult) -> str:
         [
             f"{options.replicas} durable replicas and the load on one machine, bare loopback; closed loop,"
             f" {options.seconds:g} s a step, {percent(options.conflict)} conflicts, seed {options.seed}",
-            f"{result.provenance['machine']}, {source_words(result.provenance)}",
             "",
             render(columns, rows),
             "",
@@ -181,24 +173,14 @@ def as_table(result: ThroughputResult) -> str:
 @click.option("--conflict", default=0.0, show_default=True, type=PERCENT, help="Percent on one key.")
 @click.option("--protocols", default=",".join(PROTOCOLS), show_default=True, help="Protocols, with commas.")
 @click.option("--seed", default=1, show_default=True, help="Seed of the keys.")
-@OUT
-@JSON
-def throughput(clients: str, conflict: float, protocols: str, out: Path | None, as_json: bool, **chosen: Any) -> None:
+def throughput(clients: str, conflict: float, protocols: str, **chosen: Any) -> ThroughputOptions:
     """Measure throughput and latency of replicas on the loopback for a growing number of clients.
 
     \b
-    Example: python -m bench throughput --clients 1,64,1024 --seconds 5
+    Example: epaxos bench throughput --clients 1,64,1024 --seconds 5
     """
-    console = Console(as_json)
-    try:
-        numbers = tuple(int(word) for word in clients.split(","))
-    except ValueError:
-        raise click.UsageError(f"--clients {clients}: must be whole numbers, separated by commas") from None
-    options = ThroughputOptions(
-        clients=numbers, conflict=conflict / 100, protocols=tuple(protocols.split(",")), **chosen
-    )
-    result = trio.run(run_throughput, options, console.progress)
-    console.progress_done()
-    if out is not None:
-        out.write_text(json.dumps(result.to_json()), encoding="utf-8")
-    console.result(result.to_json(), as_table(result))
+    steps = numbers("--clients", clients, int)
+    return ThroughputOptions(clients=steps, conflict=conflict / 100, protocols=tuple(protocols.split(",")), **chosen)
+
+
+EXPERIMENT: Final = Experiment("throughput", throughput, run_throughput, as_table, asdict, metrics, section)

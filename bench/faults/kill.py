@@ -24,13 +24,13 @@ import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.options import JSON, PROTOCOL
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import PROTOCOL
 from epaxos.bench.harness.sites import leader_of
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.bench.load.schedule import OUTCOME_UNKNOWN
 from epaxos.errors import ConfigError, Rejected, Unknown
 from epaxos.terminal.amount import POSITIVE
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Outcome
 from epaxos.testing.history import History, Load
@@ -323,7 +323,7 @@ def _now_us() -> int:
 
 
 def as_table(result: KillResult) -> str:
-    """For people."""
+    """Return the result as text."""
     options = result.options
     columns = [Column("site", right=False), Column("kills\nlived through")]
     for kind in KINDS:
@@ -361,7 +361,7 @@ def _middle(ascending: Sequence[int]) -> int | None:
 
 
 def to_json(result: KillResult) -> dict[str, Any]:
-    """For machines."""
+    """Return the result as plain values."""
     sites = {
         site: {
             kind: {"before_us": result.quiet_gap_us(site, kind), "in_kills_us": result.gaps_us(site, kind)}
@@ -397,20 +397,15 @@ def to_json(result: KillResult) -> dict[str, Any]:
 @click.option(
     "--clients", default=1, show_default=True, type=click.IntRange(1, 100), help="Clients at each site, of each kind."
 )
-@JSON
-def kill(matrix: str, protocol: str, victims: str, every_s: float, seconds: float, clients: int, as_json: bool) -> None:
+def kill(**chosen: Any) -> KillOptions:
     """Kill replicas with -9 under load: measure the gaps at the other sites, and check that nothing is lost.
 
     \b
-    Examples: python -m bench kill --matrix gryff5 --victims OR
-              python -m bench kill --victims 2 --every 6 --seconds 60
-              python -m bench kill --protocol raft --victims leader --every 3 --seconds 60
+    Examples: epaxos bench kill --matrix gryff5 --victims OR
+              epaxos bench kill --victims 2 --every 6 --seconds 60
+              epaxos bench kill --protocol raft --victims leader --every 3 --seconds 60
     """
-    console = Console(as_json)
-    options = KillOptions(
-        matrix=matrix, protocol=protocol, victims=victims, every_s=every_s, seconds=seconds, clients=clients
-    )
-    result = trio.run(run_kill, options, console.progress)
-    console.progress_done()
-    console.result(to_json(result), as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return KillOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("kill", kill, run_kill, as_table, to_json)

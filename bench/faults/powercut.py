@@ -29,9 +29,8 @@ import click
 import trio
 
 from epaxos.bench.faults.powercut_guest import SHARED, SITES, WORD
-from epaxos.bench.harness.options import JSON
+from epaxos.bench.harness.experiment import Experiment
 from epaxos.errors import ConfigError, EpaxosError
-from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, render
 from epaxos.topology.lab import machine
 
@@ -266,7 +265,7 @@ class Machine:
 
 
 def as_table(result: PowercutResult) -> str:
-    """For people."""
+    """Return the result as text."""
     columns = [Column("store", right=False), *map(Column, ("cuts", "increments\nacknowledged", "lost"))]
     rows = [_row("as shipped", result.synced)]
     if result.control is not None:
@@ -291,7 +290,7 @@ def _row(name: str, outcome: Outcome) -> list[str]:
 
 
 def to_json(result: PowercutResult) -> dict[str, Any]:
-    """For machines."""
+    """Return the result as plain values."""
 
     def summary(outcome: Outcome | None) -> dict[str, Any] | None:
         if outcome is None:
@@ -310,18 +309,15 @@ def to_json(result: PowercutResult) -> dict[str, Any]:
 @click.option("--cuts", default=20, show_default=True, type=click.IntRange(1, 1_000), help="Number of power cuts.")
 @click.option("--control/--no-control", default=True, show_default=True, help="Also run a store that never syncs.")
 @click.option("--seed", default=1, show_default=True, help="Seed of the times of the cuts.")
-@JSON
-def powercut(cuts: int, control: bool, seed: int, as_json: bool) -> None:
+def powercut(**chosen: Any) -> PowercutOptions:
     """Cut the power of a machine with five replicas under load, and check that nothing acknowledged is lost.
 
     The machine is a user-mode Linux with a disk in an image file (Debian: apt-get install user-mode-linux).
 
     \b
-    Example: python -m bench powercut --cuts 20
+    Example: epaxos bench powercut --cuts 20
     """
-    console = Console(as_json)
-    options = PowercutOptions(cuts=cuts, control=control, seed=seed)
-    result = trio.run(run_powercut, options, console.progress)
-    console.progress_done()
-    console.result(to_json(result), as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return PowercutOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("powercut", powercut, run_powercut, as_table, to_json)

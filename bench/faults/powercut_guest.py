@@ -11,6 +11,7 @@ The init script of `powercut` runs this as the machine's only program. It writes
 from __future__ import annotations
 
 import os
+import runpy
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -21,7 +22,6 @@ import lmdb
 import trio
 
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
-from epaxos.cli import run
 from epaxos.storage import staged
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.terminal.pidfd import pidfd_open
@@ -64,7 +64,7 @@ def _config_text() -> str:
 
 
 def _fork(site: str, disk: Path, logs: Path, config: Path, synced: bool) -> int:
-    """Start a replica in a forked process, which needs no imports. Return its process id."""
+    """Start a replica as `python -m epaxos` does, in a fork whose syncs can be removed. Return its process id."""
     child = os.fork()
     if not child:
         log = os.open(logs / f"{site}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -72,7 +72,8 @@ def _fork(site: str, disk: Path, logs: Path, config: Path, synced: bool) -> int:
         os.dup2(log, 2)
         if not synced:
             _forget_syncs()
-        os._exit(run(["replica", site, "--config", str(config), "--data", str(disk / site)]))
+        sys.argv[1:] = ["replica", site, "--config", str(config), "--data", str(disk / site)]
+        runpy.run_module("epaxos", run_name="__main__")  # exits
     return child
 
 

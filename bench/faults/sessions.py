@@ -7,20 +7,20 @@ the end the value of a counter lies between the successful increments and those 
 from __future__ import annotations
 
 import itertools
-import json
 import math
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 import click
 import trio
 
 import epaxos
-from epaxos.bench.harness.cell import READY_WITHIN_S
+from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.options import JSON, PROTOCOL
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import PROTOCOL
 from epaxos.terminal.amount import POSITIVE
 from epaxos.terminal.tables import Column, render
 
@@ -65,7 +65,7 @@ class SessionResult:
         return found
 
 
-async def run_sessions(options: SessionOptions) -> SessionResult:
+async def run_sessions(options: SessionOptions, progress: Progress = lambda text: None) -> SessionResult:
     """Run the test in a temporary directory."""
     result = SessionResult(options)
     counters = (SHARED, *(f"own:{number}" for number in range(options.clients)))
@@ -74,6 +74,7 @@ async def run_sessions(options: SessionOptions) -> SessionResult:
         spec = ClusterSpec(names=SITES, directory=Path(directory), protocol=options.protocol)
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=READY_WITHIN_S)
+            progress(f"load and kills for {options.seconds:g} s")
             await _load(cluster, Path(directory) / "cluster.toml", result)
             await cluster.wait_ready(within_s=READY_WITHIN_S)
             await cluster.wait_quiet(within_s=READY_WITHIN_S)
@@ -126,7 +127,7 @@ async def _client(config: Path, near: str, own: str, result: SessionResult, ends
 
 
 def as_table(result: SessionResult) -> str:
-    """For people."""
+    """Return the result as text."""
     rows = [
         (counter, f"{result.increments[counter]}", f"{result.unknown[counter]}", " ".join(map(str, values.values())))
         for counter, values in result.values.items()
@@ -142,9 +143,9 @@ def as_table(result: SessionResult) -> str:
     return "\n".join(lines)
 
 
-def to_json(result: SessionResult) -> str:
-    """For programs."""
-    return json.dumps({**asdict(result), "wrong": result.wrong})
+def to_json(result: SessionResult) -> dict[str, Any]:
+    """Return the result as plain values."""
+    return asdict(result) | {"wrong": result.wrong}
 
 
 @click.command()
@@ -154,14 +155,13 @@ def to_json(result: SessionResult) -> str:
 @click.option(
     "--clients", default=6, show_default=True, type=click.IntRange(1, 100), help="Clients of all sites together."
 )
-@JSON
-def sessions(protocol: str, seconds: float, every_s: float, clients: int, as_json: bool) -> None:
+def sessions(**chosen: Any) -> SessionOptions:
     """Increment counters through three replicas that are killed in turn with -9. Every counter must be exact.
 
     \b
-    Example: python -m bench sessions --seconds 20
+    Example: epaxos bench sessions --seconds 20
     """
-    options = SessionOptions(protocol=protocol, seconds=seconds, every_s=every_s, clients=clients)
-    result = trio.run(run_sessions, options)
-    click.echo(to_json(result) if as_json else as_table(result))
-    raise SystemExit(bool(result.wrong))
+    return SessionOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("sessions", sessions, run_sessions, as_table, to_json)

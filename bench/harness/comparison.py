@@ -7,12 +7,8 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from epaxos.bench.harness.places import in_words
-from epaxos.bench.harness.provenance import source_words
 from epaxos.bench.load.tally import percentile
 from epaxos.terminal.tables import ABSENT, Column, count, ms, percent, ratio, render
-
-FORMAT: Final = 2
-"""The version of a result as JSON. It grows when a field changes its meaning."""
 
 SHARES: Final = {"p50": 0.50, "p90": 0.90, "p99": 0.99, "p99.9": 0.999}
 CDF_STEPS: Final = 200
@@ -116,7 +112,6 @@ class Comparison:
     """The way in which the links were emulated. With `virtual` the engines ran in virtual time."""
     load: dict[str, Any]
     """The load of every site without the share of conflicts, and the seed."""
-    provenance: dict[str, Any]
     sites: tuple[str, ...]
     rtt_us: tuple[tuple[int, ...], ...]
     cells: list[Cell] = field(default_factory=list)
@@ -124,7 +119,7 @@ class Comparison:
     def to_json(self) -> dict[str, Any]:
         """Return the result as plain values."""
         derived = ("label", "workload", "mean_p50_us", "mean_bound_us", "mean_fast_share")
-        return {"format": FORMAT, "what": "compare"} | {
+        return {
             **asdict(self),
             "cells": [asdict(cell) | {name: getattr(cell, name) for name in derived} for cell in self.cells],
         }
@@ -135,12 +130,12 @@ class Comparison:
 
 def as_table(result: Comparison) -> str:
     """Return the result as text: the mean of each cell, then the median at every site."""
-    where, load = result.provenance, result.load
+    load = result.load
     return "\n".join(
         [
             f"{result.matrix}: {len(result.sites)} sites, {load['clients']} open-loop clients at each,"
             f" {load['rate_per_s']:g} commands/s a client, {load['seconds']:g} s a cell, seed {load['seed']}",
-            f"{in_words(result.backend)}; {where['machine']}, {source_words(where)}",
+            in_words(result.backend),
             "",
             _cells(result),
             "",

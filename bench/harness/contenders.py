@@ -1,4 +1,4 @@
-"""The systems that `python -m bench peers` measures: their start on the loopback, their load and their counters.
+"""The systems that `epaxos bench peers` measures: their start on the loopback, their load and their counters.
 
 Each runs with the most durable setting that it has. etcd syncs by default, Redis runs with `appendfsync always`, and
 PySyncObj has a journal file, which it does not sync.

@@ -1,4 +1,4 @@
-"""A process with a library under load: `python -m bench.harness.embedded LIBRARY NUMBER PORT,PORT,… DIRECTORY`.
+"""A process with a library under load: `python -m epaxos.bench.harness.embedded LIBRARY NUMBER PORT,PORT,… DIRECTORY`.
 
 Each line on stdin is a `ClosedLoad` as JSON, or `null`. The process keeps `window` commands of the load in flight, and
 answers with a line of JSON on stdout. It ends at the end of stdin.

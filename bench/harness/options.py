@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import click
 
 from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
+
+N = TypeVar("N", int, float)
 
 BACKENDS: Final = ("auto", "netem", "tun", "none", "virtual")
 
@@ -26,3 +28,12 @@ BACKEND = click.option(
     show_default=True,
     help="The emulation of the links. `virtual` runs whole engines in virtual time.",
 )
+
+
+def numbers(option: str, text: str, kind: type[N]) -> tuple[N, ...]:
+    """Parse the value of an option that lists numbers. Raises UsageError."""
+    try:
+        return tuple(kind(word) for word in text.split(",") if word.strip() not in ("", "none"))
+    except ValueError:
+        what = "integers" if kind is int else "numbers"
+        raise click.UsageError(f"{option} {text}: must be {what}, separated by commas") from None

@@ -19,6 +19,7 @@ from random import Random
 from typing import Final, Protocol
 
 from epaxos.bench.load.open_loop import Connect
+from epaxos.bench.load.resp import pack
 from epaxos.bench.load.tally import REASONS_MAX
 
 VALUE: Final = b"v" * 16
@@ -97,7 +98,7 @@ class RedisSpeech:
     """SET commands in Redis's protocol."""
 
     def __init__(self, number: int, load: ClosedLoad) -> None:
-        words = [b"*3\r\n$3\r\nSET\r\n$17\r\n%b\r\n$16\r\n%b\r\n" % (key, VALUE) for key in keys(number, load)]
+        words = [pack(b"SET", key, VALUE) for key in keys(number, load)]
         self._each_bytes = len(words[0])
         self._ahead = b"".join(words)
         self._at = 0

@@ -23,6 +23,7 @@ from typing import Final, Protocol, Self
 
 import trio
 
+from epaxos.bench.load.resp import pack
 from epaxos.bench.load.schedule import NOT_APPLIED, OUTCOME_UNKNOWN, Arrival, Shape
 from epaxos.bench.load.tally import Tally
 from epaxos.topology.lab.namespaces import prompt
@@ -221,7 +222,7 @@ class OpenLoop:
             return
         tally.lag_us.append(self._since_us(arrival))
         try:
-            connection.send(_set(arrival.key, self._value))
+            connection.send(pack(b"SET", arrival.key, self._value))
         except OSError as error:
             self._lost(lane, error.strerror or str(error))
         else:
@@ -313,7 +314,3 @@ class OpenLoop:
                 lane.client.tally.unknown += 1
                 lane.client.tally.because("cut off")
             self._close(lane)
-
-
-def _set(key: bytes, value: bytes) -> bytes:
-    return b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(key), key, len(value), value)

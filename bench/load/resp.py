@@ -18,6 +18,11 @@ REPLY_BYTES_MAX: Final = 4 << 20
 _RECEIVE_BYTES: Final = 1 << 16
 
 
+def pack(*words: Any) -> bytes:
+    """Encode a command whose arguments are bytes, text or numbers."""
+    return bytes(hiredis.pack_command(words))
+
+
 class ErrorReply(EpaxosError):
     """The replica answered with an error. The text begins with its code (`BUSY`, `UNKNOWN`, …)."""
 
@@ -39,9 +44,8 @@ class RespConnection:
 
         Raises ErrorReply, and ConnectionLost. After the latter the connection is useless.
         """
-        packed: Any = words  # the stub of pack_command allows a tuple of one word only
         try:
-            await self._stream.send_all(hiredis.pack_command(packed))
+            await self._stream.send_all(pack(*words))
             reply = await self._reply()
         except (trio.BrokenResourceError, trio.ClosedResourceError, hiredis.ProtocolError) as error:
             raise ConnectionLost(str(error) or type(error).__name__) from error

@@ -6,15 +6,16 @@ import html
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from epaxos.bench.experiments.failover import capacity_words
 from epaxos.bench.harness.places import in_words
-from epaxos.bench.report.page import figure, legend, ms, scrolled, table
+from epaxos.bench.report.page import figure, legend, scrolled, table
+from epaxos.bench.report.plain import Key, Result
 from epaxos.bench.report.svg import Band, Line, line_chart
+from epaxos.terminal.tables import ms
 
 _COLOURS = {"epaxos": 0, "raft": 1}
 
 
-def section(result: dict[str, Any]) -> Iterator[str]:
+def section(result: Result) -> Iterator[str]:
     """Yield the answers and latencies over time, the longest gaps, and a table of all sites."""
     load, timelines = result["load"], result["timelines"]
     first, second = (each["site"] for each in timelines[0]["outages"])
@@ -106,3 +107,24 @@ def _gaps_table(timelines: Sequence[dict[str, Any]]) -> str:
         " due then. Shared: the same on the key that all sites write. Lost: commands that were refused or never"
         " answered.</p>"
     )
+
+
+def capacity_words(result: Result) -> str:
+    """Return the capacity that the load of a result is half of, in words, if it is."""
+    if not result["load"]["half_of_capacity"]:
+        return ""
+    slower = min(result["timelines"], key=lambda each: each["capacity_per_s"])
+    return f", half of the {slower['capacity_per_s']:.0f} that {slower['protocol']} takes here before commands queue"
+
+
+def metrics(result: Result) -> Iterator[tuple[Key, float]]:
+    """Yield the milliseconds without an answer, and of waiting, at every surviving site."""
+    for timeline in result["timelines"]:
+        for outage, gaps in zip(timeline["outages"], timeline["gaps"], strict=True):
+            for gap in gaps:
+                for name, us in (("gap", gap["down_us"]), ("wait", gap["wait_us"])):
+                    if us is not None:
+                        key = Key(
+                            f"{outage['site']} dead", timeline["protocol"], gap["site"], f"{gap['kind']} {name}, ms"
+                        )
+                        yield key, us / 1000

@@ -26,11 +26,6 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return f'<div class="scroll"><table><thead><tr>{cells}</tr></thead><tbody>{lines}</tbody></table></div>'
 
 
-def ms(us: float | None) -> str:
-    """Return microseconds as milliseconds, for a table."""
-    return "–" if us is None else f"{us / 1000:.1f}"
-
-
 def in_ms(us: float | None) -> float | None:
     """Return microseconds as milliseconds, for a chart."""
     return None if us is None else us / 1000

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import html
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
-from epaxos.bench.experiments.peers import HEAD, NOTES, figures, in_order
 from epaxos.bench.report.page import figure, legend, scrolled, table
+from epaxos.bench.report.plain import Key, Result
 from epaxos.bench.report.svg import COLOURS, Group, bar_chart
+from epaxos.terminal.tables import ABSENT
+
+HEAD: Final = ("commands/s", "p50, ms", "p99, ms", "CPU µs a command", "syncs a command", "load µs a command", "errors")
+
+NOTES: Final = (
+    "CPU: all replicas together, for one command. Load: the load generator, for one command. For an embedded library it"
+    " runs inside the replicas and is part of their figure.",
+    "Syncs: all disks together, as epaxos and etcd count them. Redis and PySyncObj have no such counter.",
+    "Durable when answered: epaxos, etcd, Redis. PySyncObj writes its journal and does not sync it.",
+)
 
 
-def section(result: dict[str, Any]) -> Iterator[str]:
+def section(result: Result) -> Iterator[str]:
     """Yield a table of all figures and a chart of the rates."""
     options, rows = result["options"], in_order(result)
     colours = {system: at % COLOURS for at, system in enumerate(dict.fromkeys(row["system"] for row in rows))}
@@ -39,3 +49,30 @@ def section(result: dict[str, Any]) -> Iterator[str]:
     )
     for line in (*NOTES, *(f"Not measured: {system} ({how})." for system, how in result["missing"].items())):
         yield f'<p class="dim">{html.escape(line)}</p>'
+
+
+def figures(row: dict[str, Any]) -> list[str]:
+    """Return the medians of a row of the JSON as cells of a table."""
+    values = row["median"]
+    return [
+        f"{values['per_s']:,.0f}",
+        *(ABSENT if values[name] is None else f"{values[name] / 1000:.2f}" for name in ("p50", "p99")),
+        ABSENT if values["cpu_us"] is None else f"{values['cpu_us']:,.1f}",
+        ABSENT if values["syncs"] is None else f"{values['syncs']:.3f}",
+        ABSENT if values["load_us"] is None else f"{values['load_us']:.1f}",
+        str(sum(row["errors"].values())),
+    ]
+
+
+def in_order(result: Result) -> list[dict[str, Any]]:
+    """Return the rows by load, then by replicas."""
+    loads = [load["title"] for load in result["options"]["loads"]]
+    return sorted(result["rows"], key=lambda row: (loads.index(row["load"]), row["replicas"]))
+
+
+def metrics(result: Result) -> Iterator[tuple[Key, float]]:
+    """Yield the medians of every system."""
+    for row in result["rows"]:
+        for name, value in row["median"].items():
+            if value is not None:
+                yield Key(row["load"], row["system"], f"{row['replicas']} replicas", name), value

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
-from epaxos.bench.report.page import figure, in_ms, legend, ms, table
+from epaxos.bench.report.page import figure, in_ms, legend, table
+from epaxos.bench.report.plain import Key, Result
 from epaxos.bench.report.svg import Line, line_chart
-from epaxos.terminal.tables import count, percent
+from epaxos.terminal.tables import count, ms, percent
 
 
-def section(result: dict[str, Any]) -> Iterator[str]:
+def section(result: Result) -> Iterator[str]:
     """Yield the rate and the latencies for each number of clients."""
     options, curves = result["options"], result["curves"]
     colours = {curve["protocol"]: at for at, curve in enumerate(curves)}
@@ -51,3 +51,16 @@ def section(result: dict[str, Any]) -> Iterator[str]:
     ]
     yield table(["clients", "protocol", "commands/s", "p50, ms", "p90", "p99", "CPU µs a command", "errors"], rows)
     yield '<p class="dim">Processor time: all replicas together, without the load.</p>'
+
+
+def metrics(result: Result) -> Iterator[tuple[Key, float]]:
+    """Yield commands a second, milliseconds and processor time."""
+    for curve in result["curves"]:
+        for step in curve["steps"]:
+            found = {"commands/s": step["per_s"], "CPU us a command": step["cpu_us"]}
+            for name in ("p50", "p99"):
+                us = step["took_us"][name]
+                found[f"{name}, ms"] = None if us is None else us / 1000
+            for name, value in found.items():
+                if value is not None:
+                    yield Key(f"{step['clients']} clients", curve["protocol"], "all", name), value

@@ -24,12 +24,12 @@ SMALL = (
 
 
 def test_redis_benchmark_against_each_replica_leaves_equal_replicas() -> None:
-    result = trio.run(lambda: redis_load.run_redis(runs=3, loads=SMALL))
+    result = trio.run(redis_load.run_redis, redis_load.RedisOptions(runs=3, loads=SMALL))
     assert result.wrong == []
     assert {test for _, test in result.rates} == {"SET", "GET", "INCR"}
     assert result.counted == 60_000
     assert "all replicas agree" in redis_load.as_table(result)
-    assert json.loads(redis_load.to_json(result))["wrong"] == []
+    assert redis_load.to_json(result)["wrong"] == []
 
 
 def run_kill(options: kill.KillOptions) -> kill.KillResult:
@@ -113,11 +113,12 @@ def test_throughput_counts_what_clients_of_both_protocols_get(tmp_path: Path) ->
 def test_peers_measures_what_is_installed_and_another_checkout() -> None:
     few = (peers.Load(title="few", clients=2, window=3),)
     options = peers.PeersOptions(replicas=(2,), runs=1, seconds=0.2, loads=few, against=(Path(__file__).parents[2],))
-    said = trio.run(peers.run_peers, options).to_json()
+    result = trio.run(peers.run_peers, options)
+    said = result.to_json()
     assert len(said["rows"]) + len(said["missing"]) == len(peers.SYSTEMS) + 1
     ours = [row for row in said["rows"] if row["system"].startswith("epaxos")]
     assert len(ours) == 3 and all(row["median"]["per_s"] > 0 and not row["errors"] for row in ours)
-    assert "few" in peers.as_table(said)
+    assert "few" in peers.as_table(result)
 
 
 def test_growth_looks_at_disk_and_memory_and_draws_them(tmp_path: Path) -> None:

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from epaxos.bench.experiments import peers
-from epaxos.bench.experiments.peers import Load, PeersOptions, as_table, run_peers
+from epaxos.bench.experiments.peers import Load, PeersOptions, run_peers
 from epaxos.bench.harness.contenders import Running, System
+from epaxos.bench.harness.provenance import provenance
 from epaxos.bench.load.closed_loop import Closed, ClosedLoad
 from epaxos.bench.report.diff import changes
 from epaxos.bench.report.document import page
@@ -70,7 +71,7 @@ def systems(monkeypatch: pytest.MonkeyPatch) -> None:
 async def result(**options: Any) -> dict[str, Any]:
     few = (Load(title="a few", clients=2),)
     chosen = PeersOptions(systems=("many", "single", "absent"), loads=few, seconds=1.0, **options)
-    return json.loads(json.dumps((await run_peers(chosen)).to_json()))  # type: ignore[no-any-return]
+    return json.loads(json.dumps(peers.EXPERIMENT.result(await run_peers(chosen), provenance())))
 
 
 async def test_systems_take_turns_and_figures_are_medians(systems: None) -> None:
@@ -79,7 +80,7 @@ async def test_systems_take_turns_and_figures_are_medians(systems: None) -> None
     rates = {(row["system"], row["replicas"]): row["median"]["per_s"] for row in said["rows"]}
     assert rates == {("many", 3): 400.0, ("single", 1): 500.0, ("many", 5): 600.0}
     assert all(row["median"]["syncs"] == 0.5 and row["errors"] == {"refused": 3} for row in said["rows"])
-    text = as_table(said)
+    text = said["table"]
     assert "absent. To install it: apt-get install it" in text and "refused" in text
 
 

@@ -73,4 +73,4 @@ def test_without_its_programs_it_says_what_to_install(monkeypatch: pytest.Monkey
     with pytest.raises(ConfigError, match="user-mode-linux"):
         trio.run(powercut.run_powercut, PowercutOptions())
     ran = CliRunner().invoke(bench, ["powercut", "--help"])
-    assert "python -m bench powercut --cuts 20" in ran.output
+    assert "epaxos bench powercut --cuts 20" in ran.output

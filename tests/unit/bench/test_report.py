@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
+from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.experiments.failover import FailoverResult, Timeline
 from epaxos.bench.experiments.throughput import Curve, Step, ThroughputOptions, ThroughputResult
 from epaxos.bench.harness.comparison import Cell, Comparison, SiteFigures, percentiles, steps
@@ -65,12 +66,11 @@ def comparison(us: int = 60_000) -> dict[str, Any]:
         matrix="mine",
         backend="tun",
         load=load,
-        provenance=PROVENANCE,
         sites=("A", "B", "C<D"),
         rtt_us=RTT_US,
         cells=cells,
     )
-    return json.loads(json.dumps(result.to_json()))  # type: ignore[no-any-return]
+    return json.loads(json.dumps(EXPERIMENTS["compare"].result(result, PROVENANCE)))
 
 
 def test_the_page_says_what_was_measured_and_needs_nothing_else() -> None:
@@ -120,12 +120,11 @@ def failover(gap_us: int = 50_000) -> dict[str, Any]:
         matrix="mine",
         backend="none",
         load=load,
-        provenance=PROVENANCE,
         sites=("A", "B", "C"),
         bucket_us=250_000,
         timelines=timelines,
     )
-    return json.loads(json.dumps(result.to_json()))  # type: ignore[no-any-return]
+    return json.loads(json.dumps(EXPERIMENTS["failover"].result(result, PROVENANCE)))
 
 
 def throughput(per_s: float = 1_000.0) -> dict[str, Any]:
@@ -134,8 +133,8 @@ def throughput(per_s: float = 1_000.0) -> dict[str, Any]:
         for n in (1, 8)
     ]
     curves = [Curve(protocol=protocol, steps=steps_) for protocol in ("epaxos", "raft")]
-    result = ThroughputResult(options=ThroughputOptions(), provenance=PROVENANCE, curves=curves)
-    return json.loads(json.dumps(result.to_json()))  # type: ignore[no-any-return]
+    result = ThroughputResult(options=ThroughputOptions(), curves=curves)
+    return json.loads(json.dumps(EXPERIMENTS["throughput"].result(result, PROVENANCE)))
 
 
 def test_one_page_shows_all_parts() -> None:
@@ -158,7 +157,7 @@ def test_what_moved_in_other_parts_is_told_too() -> None:
     assert (row["old"], row["new"], row["change"]) == (50.0, 100.0, 1.0)
     moved = [row for row in changes(throughput(), throughput(500.0)) if row["change"]]
     assert {(row["figure"], row["change"]) for row in moved} == {("commands/s", -0.5)} and len(moved) == 4
-    with pytest.raises(ConfigError, match="no figure in common"):
+    with pytest.raises(ConfigError, match="no metric in common"):
         changes(failover(), throughput())
 
 
@@ -167,6 +166,8 @@ def test_what_is_not_a_result_is_refused(tmp_path: Path) -> None:
     for text, why in (
         ("{", "cannot be read"),
         ("[]", "not a result"),
+        ('{"what": []}', "not a result"),
+        ('{"what": "compare", "format": 2}', "incomplete"),
         ('{"what": "compare", "format": 99}', "format 2"),
     ):
         path.write_text(text, encoding="utf-8")

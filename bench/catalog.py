@@ -1,0 +1,27 @@
+"""All experiments, by name."""
+
+from typing import Final
+
+from epaxos.bench.experiments import (
+    catchup,
+    checkpoint,
+    comeback,
+    compare,
+    elections,
+    ending,
+    failover,
+    growth,
+    hotkey,
+    peers,
+    recovery,
+    redis_load,
+    throughput,
+)
+from epaxos.bench.faults import kill, powercut, sessions
+from epaxos.bench.harness.experiment import Experiment
+
+_MODULES: Final = (
+    *(compare, failover, throughput, peers, redis_load, growth, ending, comeback),
+    *(catchup, checkpoint, elections, hotkey, recovery, kill, powercut, sessions),
+)
+EXPERIMENTS: Final[dict[str, Experiment]] = {each.EXPERIMENT.name: each.EXPERIMENT for each in _MODULES}

@@ -1,0 +1,96 @@
+"""The record that declares an experiment. It gives each one its command, `--json`, `--out`, `diff` and `report`."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+import trio
+
+from epaxos.bench.harness.options import JSON, OUT
+from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.report import plain
+from epaxos.bench.report.plain import Key, Result
+from epaxos.errors import ConfigError
+from epaxos.terminal.console import Console
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """One measurement or fault test."""
+
+    name: str
+    options: click.Command | None
+    """Its help and flags, with a callback that returns the options. None if another command starts it."""
+    run: Callable[[Any, Callable[[str], None]], object | Awaitable[object]]
+    """(options, a function that shows progress) -> the outcome."""
+    table: Callable[[Any], str]
+    to_json: Callable[[Any], Result] = asdict
+    """Returns the outcome as plain values. Failed checks are listed under `wrong`, and make the exit code 1."""
+    metrics: Callable[[Result], Iterator[tuple[Key, float]]] = plain.metrics
+    """Yields the numbers that `diff` compares."""
+    section: Callable[[Result], Iterator[str]] = plain.section
+    """Yields the HTML for `report`."""
+    format: int = 1
+    """The version of the result file. It grows when a field changes its meaning."""
+
+    def command(self) -> click.Command:
+        """Return the command of an experiment that has `options`."""
+        declared = self.options
+        assert declared is not None
+
+        @click.command(self.name, params=list(declared.params), help=declared.help)
+        @OUT
+        @JSON
+        def command(out: Path | None, as_json: bool, **chosen: Any) -> None:
+            assert declared.callback is not None
+            self.perform(declared.callback(**chosen), out, as_json)
+
+        return command
+
+    def result(self, outcome: object, origin: dict[str, Any]) -> Result:
+        """Return the content of the result file."""
+        head = {"format": self.format, "what": self.name, "provenance": origin}
+        return head | self.to_json(outcome) | {"table": self.table(outcome)}
+
+    def perform(self, options: object, out: Path | None, as_json: bool) -> NoReturn:
+        """Run the experiment, print its result, write it to `out`, and exit."""
+        if out is not None and not os.access(out if out.exists() else out.parent, os.W_OK):
+            raise ConfigError(f"--out {out}: cannot be written; name a file in a writable directory")
+        console, origin, run = Console(as_json), provenance(), self.run
+        with _signals_interrupt():
+            arguments = options, console.progress
+            outcome = trio.run(run, *arguments) if inspect.iscoroutinefunction(run) else run(*arguments)
+        console.progress_done()
+        result = self.result(outcome, origin)
+        if out is not None:
+            out.write_text(json.dumps(result, default=str), encoding="utf-8")
+        console.result(result, f"{origin['machine']}, {source_words(origin)}\n{result['table']}")
+        raise SystemExit(int(bool(result.get("wrong"))))
+
+
+@contextmanager
+def _signals_interrupt() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that labs, replicas and their data are removed. `nohup` still works."""
+    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) == signal.SIG_DFL]
+
+    def interrupt(*_: object) -> None:
+        for number in numbers:  # a second signal must not abort the clean-up
+            signal.signal(number, lambda *_: None)
+        signal.raise_signal(signal.SIGINT)
+
+    before = {number: signal.signal(number, interrupt) for number in numbers}
+    before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore it
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
