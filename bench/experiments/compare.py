@@ -24,6 +24,7 @@ from epaxos.bench.harness.comparison import Cell, Comparison, SiteFigures, as_ta
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import BACKEND, MATRIX, numbers
 from epaxos.bench.report.compare import metrics, section
+from epaxos.observe.metrics import fast_share
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import percent
@@ -167,7 +168,7 @@ def _summed(measured: real.Cell, plan: Plan) -> Cell:
             commit_us={"p50": site.commit_p50_us, "p99": site.commit_p99_us},
             execute_us=percentiles(samples[site.site]),
             cdf_us=steps(samples[site.site]),
-            fast_share=site.cold_fast_share,
+            fast_share=fast_share(measured.statuses[site.site]["commands"]),
             answered=site.answered,
             failed=site.rejected + site.unknown + site.other + site.unsent,
         )

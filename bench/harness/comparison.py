@@ -44,7 +44,7 @@ class SiteFigures:
     """The latency for a client, from the intended send time to the reply."""
     cdf_us: list[int]
     fast_share: float | None
-    """The share of the commands on keys of their own that committed on the fast path."""
+    """The share of all commands, conflicting or not, that committed on the fast path."""
     answered: int
     failed: int
 

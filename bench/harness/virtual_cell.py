@@ -86,7 +86,7 @@ def _took(asked: list[Asked]) -> list[int]:
 
 
 def _fast_share(lab: Lab, site: int) -> float | None:
-    """Return the fast-path share of a site's instances. Virtual time has no separate count for the hot key."""
+    """Return the fast-path share of a site's batches. Below saturation nearly every batch is one command."""
     status = lab.nodes[site].engine.protocol.status()
     fast, slow = _count(status.get("fast")), _count(status.get("slow"))
     return fast / (fast + slow) if fast + slow else None
