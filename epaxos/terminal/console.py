@@ -101,17 +101,18 @@ def exit_code(error: BaseException) -> int:
 
 def foreseen(error: BaseException) -> BaseException | None:
     """Return the error to report in one line, from a group if all of it is expected. None for an unexpected error."""
-    leaves = list(_leaves(error))
+    found = list(leaves(error))
     kinds = (EpaxosError, click.ClickException, click.Abort, KeyboardInterrupt, OSError)
-    if not all(isinstance(leaf, kinds) for leaf in leaves):
+    if not all(isinstance(leaf, kinds) for leaf in found):
         return None
-    return max(leaves, key=exit_code)
+    return max(found, key=exit_code)
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def leaves(error: BaseException) -> Iterator[BaseException]:
+    """Yield the errors in nested exception groups."""
     if isinstance(error, BaseExceptionGroup):
         for each in error.exceptions:
-            yield from _leaves(each)
+            yield from leaves(each)
     else:
         yield error
 
