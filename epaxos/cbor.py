@@ -38,7 +38,7 @@ def py_loads(data: bytes) -> Any:
     except (cbor2.CBORError, ValueError) as error:
         raise ProtocolError(f"not CBOR: {error}") from None
     if again != data:
-        raise ProtocolError("not CBOR: bytes behind the value, or a longer form than it needs")
+        raise ProtocolError("not CBOR: bytes after the value, or a longer form than it needs")
     return value
 
 

@@ -12,7 +12,7 @@ class EpaxosError(Exception):
 
 
 class Rejected(EpaxosError):
-    """The command was certainly not applied, and never will be. `reason` is a stable word."""
+    """The command was certainly not applied, and never will be. `reason` is a stable identifier."""
 
     REASONS = frozenset(
         {
@@ -54,7 +54,7 @@ class AddressUnavailable(ConfigError):
 
 
 class ProtocolError(EpaxosError):
-    """A peer or client sent something that no correct program sends. `peer` names it."""
+    """A peer or client violated the protocol. `peer` names it."""
 
     def __init__(self, message: str, *, peer: str = "") -> None:
         super().__init__(f"{peer}: {message}" if peer else message)
@@ -66,11 +66,11 @@ class StorageError(EpaxosError):
 
 
 class LogTruncated(EpaxosError):
-    """Entries behind the cursor are not kept any more. `first` is the cursor before the oldest one that is."""
+    """Entries after the cursor have been compacted. `first` is the cursor before the oldest retained entry."""
 
     def __init__(self, after: int, first: int) -> None:
         super().__init__(
-            f"entries behind cursor {after} are no longer kept (limits.log_bytes). The log goes on behind {first}"
+            f"entries after cursor {after} are no longer kept (limits.log_bytes). The log resumes after {first}"
         )
         self.after = after
         self.first = first
@@ -81,12 +81,12 @@ class LogTruncated(EpaxosError):
 
 
 class StateFetched(EpaxosError):
-    """The replica was away for so long that the others have deleted what it missed. It has fetched the state of one of
-    them. Start it again, with a new machine: it goes on from there."""
+    """The replica has fetched a snapshot, since its peers had compacted the commands that it missed. Reopen it with a
+    new machine: it continues from that snapshot."""
 
 
 class LockLost(EpaxosError):
-    """The lock ended before its holder released it, and may have another holder."""
+    """The lock expired before its holder released it, and may have another holder."""
 
     def __init__(self, name: bytes) -> None:
         super().__init__(f"the lock {name.decode(errors='backslashreplace')} may have another holder")
@@ -98,4 +98,5 @@ class LockLost(EpaxosError):
 
 
 class MachineError(EpaxosError):
-    """The user's state machine raised an exception. The replica stops, since it must not apply less than the others."""
+    """The user's state machine raised an exception. The replica stops, since skipping a command would make it
+    diverge."""

@@ -156,7 +156,7 @@ class Watermarks:
         """
         low = frontier.watermark
         if len(low) != len(self.low) or min(low) < 0 or max(low) > MAX_SLOT:
-            raise ValueError(f"{low} is no vector of {len(self.low)} slots")
+            raise ValueError(f"{low} is not a vector of {len(self.low)} slots")
         beyond = [self.place(id_) for id_ in frontier.beyond]
         self.low = list(low)
         self._beyond = [set() for _ in low]

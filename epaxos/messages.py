@@ -169,7 +169,7 @@ PHASE = Kind("phase", "0 INIT … 3 COM", _integer(0, len(PHASES) - 1))
 BOOL = Kind("boolean", "true or false", _load_bool)
 RANGES = Kind("ranges", f"1 … {MAX_RANGES} of [lane, first, last]", _load_ranges)
 INVALID = Kind("invalidators", f"0 … {MAX_INVALID} of [id, committed]", _load_invalidators)
-PAYLOAD = Kind("payload", "0 absent, 1 NOP, 2 the batch behind the array", _integer(0, 2))
+PAYLOAD = Kind("payload", "0 absent, 1 NOP, 2 the batch after the array", _integer(0, 2))
 _ABSENT, _NOP, _BATCH = 0, 1, 2
 
 
@@ -220,8 +220,8 @@ def message(code: int, since: int = FIRST_VERSION) -> Callable[[type[_M]], type[
 
 @message(192, since=2)
 class Kept(Message):
-    """Any replica to all: the newest checkpoint whose state it has on its disk, the hash of that state, and the
-    checkpoint up to which it has deleted the log."""
+    """Any replica to all: the checkpoint of its newest durable snapshot, that snapshot's hash, and the checkpoint up to
+    which it has compacted the log."""
 
     number: int = wire(NUMBER)
     digest: int = wire(NUMBER)
@@ -297,7 +297,7 @@ def decode(header: bytes, raw: bytes, n: int) -> Message | None:
             raise ProtocolError(f"{cls.__name__}.{name}: {error}") from None
         values[name] = value
     if raw and not used:
-        raise ProtocolError(f"{cls.__name__} carries {len(raw)} bytes behind it that no field names")
+        raise ProtocolError(f"{cls.__name__} carries {len(raw)} trailing bytes that no field names")
     return cls(**values)
 
 

@@ -100,7 +100,7 @@ class Replica:
         return await self._driver.loop.carry(stream, endpoint, rest)
 
     async def propose(self, command: bytes, *, reads: Iterable[bytes] = (), writes: Iterable[bytes] = ()) -> bytes:
-        """Have `command` applied at every replica. Return what `StateMachine.apply` returned at this one.
+        """Replicate `command`, and return the result of `StateMachine.apply` at this replica.
 
         `reads` and `writes` are the keys that the command touches. Without any it conflicts with every other command.
         Raises Rejected if the command was not applied and never will be, and Unknown if that is not known. The outcome
@@ -117,7 +117,7 @@ class Replica:
         await self.propose(payload, writes=() if key is None else (key,))
 
     async def read(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
-        """Return what `StateMachine.apply` returns for `query`, which must change nothing. The read is linearizable.
+        """Return the result of `StateMachine.apply` for `query`, which must change nothing. The read is linearizable.
 
         Raises Refused if `apply` raises any exception, and otherwise as `propose`.
         """
@@ -190,9 +190,9 @@ class Replica:
         return status_of(self._driver)
 
     def finish_upgrade(self) -> str:
-        """Have the cluster use what is new in this release; no replica can go back to an earlier one then.
+        """Enable this release's features in the cluster. Afterwards no replica can be downgraded.
 
-        Return why not yet and what to do, or an empty text. The cluster version in the status rises a moment later.
+        Return an empty string, or the obstacle and its remedy. The cluster version in the status rises a moment later.
         """
         return self._driver.witness.version.finish_upgrade()
 
@@ -201,7 +201,7 @@ class Replica:
         self._driver.metrics.reset()
 
     def prometheus(self) -> str:
-        """Return all figures in Prometheus's text format."""
+        """Return all metrics in Prometheus's text format."""
         return self._driver.metrics.prometheus(self.status())
 
 

@@ -58,11 +58,11 @@ cdef class Lanes:
         cdef int lane
         cdef int64_t slot
         if not isinstance(order, tuple) or PyTuple_GET_SIZE(order) != self.n:
-            raise ValueError(f"{order} is no vector of {self.n} slots")
+            raise ValueError(f"{order} is not a vector of {self.n} slots")
         for lane in range(self.n):
             slot = number(<object>PyTuple_GET_ITEM(order, lane))
             if slot < 0:
-                raise ValueError(f"{order} is no vector of {self.n} slots")
+                raise ValueError(f"{order} is not a vector of {self.n} slots")
             self.vector[lane] = slot
         return 0
 

@@ -94,7 +94,7 @@ def time_us(cell: str, mark: str, unit_us: int) -> int:
     found = _TIME.fullmatch(cell) if is_time(cell) else None
     number = _DIGITS[mark].fullmatch(found[1]) if found else None
     if found is None or number is None:
-        raise ConfigError(f"{cell!r} is no round trip: expected a number such as 72, 72.5 or 72 ms")
+        raise ConfigError(f"{cell!r} is not a round trip: expected a number such as 72, 72.5 or 72 ms")
     whole = re.sub(r"[^0-9]", "", number[1])
     us = float(f"{whole or 0}.{number[2] or 0}{number[3] or ''}") * UNITS_US.get(found[2].lower(), unit_us)
     if us > MAX_RTT_MS * 1_000:

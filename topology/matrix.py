@@ -95,7 +95,7 @@ def place(sites: Sequence[str], i: int, j: int) -> str:
 
 def _check_sites(sites: Sequence[str]) -> None:
     if not 1 <= len(sites) <= MAX_SITES:
-        raise ConfigError(f"sites: 1 to {MAX_SITES} are wanted, not {len(sites)}")
+        raise ConfigError(f"sites: 1 to {MAX_SITES} are allowed, not {len(sites)}")
     seen: set[str] = set()
     for site in sites:
         if not _NAME.fullmatch(site):

@@ -46,7 +46,7 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
     show_default=True,
     help="Run these seeds, both ends included.",
 )
-@click.option("--seed", type=click.IntRange(min=0), metavar="N", help="Run one seed and show what it drew.")
+@click.option("--seed", type=click.IntRange(min=0), metavar="N", help="Run one seed and show its setup.")
 @click.option("--trace", is_flag=True, help="With --seed: print every event.")
 @click.option(
     "--shrink",
@@ -69,13 +69,13 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
     type=click.Choice(["keys", "transactions", "lifetimes", "locks"]),
     default="keys",
     show_default=True,
-    help="What clients do.",
+    help="The workload. lifetimes: keys with TTLs.",
 )
 @click.option(
     "--jobs",
     type=click.IntRange(min=1),
     default=lambda: os.cpu_count() or 1,
-    show_default="one for each processor",
+    show_default="one for each CPU",
     help="With --seeds: the number of processes.",
 )
 @json_option
@@ -159,7 +159,7 @@ def model(
     out: Path,
     as_json: bool,
 ) -> int:
-    """Visit every state of small scopes (two commands, three replicas), or take random walks through larger ones.
+    """Model-check EPaxos: every state of small scopes, or random walks through larger ones.
 
     A violation is written as a scenario file, and the command fails.
 
@@ -184,10 +184,10 @@ def model(
 @click.option("--quick", is_flag=True, help="Only the mutants that every change is checked with.")
 @click.option("--protocol", type=click.Choice(list(PROTOCOLS)), help="Only the mutants of this protocol.")
 @click.option(
-    "--times", type=click.IntRange(min=1), default=3, show_default=True, help="The number of hunts of each mutant."
+    "--times", type=click.IntRange(min=1), default=3, show_default=True, help="The number of runs for each mutant."
 )
 @click.option(
-    "--seeds-max", type=click.IntRange(min=1), default=5000, show_default=True, help="The most seeds of a hunt."
+    "--seeds-max", type=click.IntRange(min=1), default=5000, show_default=True, help="The most seeds of a run."
 )
 @click.option("--jobs", type=click.IntRange(min=1), default=2, show_default=True, help="The number of processes.")
 @click.option(
@@ -204,7 +204,7 @@ def mutants(
     tell: bool,
     as_json: bool,
 ) -> int:
-    """Put known bugs into the code, one at a time. Fail if the simulator does not find one.
+    """Run mutation tests: inject known bugs, one at a time. Fail if the simulator does not find one.
 
     Example: epaxos mutants --quick
     """
@@ -221,10 +221,10 @@ def mutants(
 @click.argument(
     "files", nargs=-1, required=True, metavar="FILE...", type=click.Path(exists=True, dir_okay=False, path_type=Path)
 )
-@click.option("--rewrite", is_flag=True, help="Write what happens into the files. Read them before you keep them.")
+@click.option("--rewrite", is_flag=True, help="Write the actual output into the files. Review it afterwards.")
 @json_option
 def scenario(files: Sequence[Path], rewrite: bool, as_json: bool) -> int:
-    """Run scenario files: sequences of events, with everything that should come of each.
+    """Run scenario files: sequences of events with their expected output.
 
     Example: epaxos scenario tests/scenarios/epaxos/*.txt
     """

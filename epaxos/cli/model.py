@@ -20,7 +20,7 @@ def describe(console: Console) -> int:
     """List the scopes."""
     rows = [[name, scope.story] for name, scope in SCOPES.items()]
     value = [{"scope": name, "story": story} for name, story in rows]
-    console.result(value, render([Column("scope", right=False), Column("what is in it", right=False)], rows))
+    console.result(value, render([Column("scope", right=False), Column("contents", right=False)], rows))
     return EXIT_DONE
 
 

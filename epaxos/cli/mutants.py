@@ -38,7 +38,7 @@ def tell(mutants: tuple[Mutant, ...], *, seeds_max: int, console: Console) -> in
     found = hunt(mutant, first=0, seeds_max=seeds_max)
     value = {"mutant": mutant.name, "story": mutant.story, "seeds": found.seeds, "killed_by": found.killed_by}
     if found.killed_by is None:
-        scenario, text = None, f"{mutant.name} lives through {found.seeds} seeds or walks"
+        scenario, text = None, f"{mutant.name} survives {found.seeds} seeds or walks"
     else:
         console.progress(f"{mutant.name} died in {found.seeds} seeds or walks; looking for the fewest steps")
         scenario, text = _retold(found)
@@ -61,7 +61,7 @@ def show(mutants: tuple[Mutant, ...], *, times: int, seeds_max: int, jobs: int, 
     with console.until_interrupted():
         for mutant, of_it in hunts(mutants, times=times, seeds_max=seeds_max, jobs=jobs):
             found.append((mutant, of_it))
-            console.progress(f"{len(found)} of {len(mutants)} mutants hunted")
+            console.progress(f"{len(found)} of {len(mutants)} mutants tested")
     console.progress_done()
     columns = [
         Column("mutant", right=False),

@@ -13,6 +13,8 @@ import epaxos
 from epaxos import testing
 from epaxos.client.commands import Key
 from epaxos.client.link import Word
+from epaxos.client.lock import Held
+from epaxos.observe.log import Log
 from epaxos.sessions.session import Session
 
 _FOR_FRONT_ENDS: Final = frozenset(
@@ -23,7 +25,15 @@ _FOR_FRONT_ENDS: Final = frozenset(
 )
 """Methods of `Replica` that front ends call, and programs do not."""
 
+_INTERNAL: Final[dict[type, frozenset[str]]] = {
+    epaxos.Replica: _FOR_FRONT_ENDS,
+    Held: frozenset({"lasts", "lose"}),
+    Log: frozenset({"note"}),
+}
+"""Methods that the page omits."""
+
 _RETURNED: Final = (
+    Held,
     epaxos.LogEntry,
     epaxos.Replica,
     epaxos.SyncReplica,
@@ -53,6 +63,7 @@ def python_page(generated: str) -> str:
             lines += _entry(name, getattr(epaxos, name))
             if name == "Replica":
                 lines += _entry("Session", Session)
+    lines += [*_entry("client.lock.Held", Held), *_entry("observe.log.Log", Log)]
     lines += ["## `__version__`\n", "The release, as a string.\n"]
     for name in testing.__all__:
         lines += _entry(f"testing.{name}", getattr(testing, name))
@@ -101,7 +112,7 @@ def _members(cls: type) -> Iterator[str]:
         value = inspect.getattr_static(cls, name)
         function = getattr(value, "fget", None) or getattr(value, "__func__", value)
         ours = isinstance(function, FunctionType) and function.__module__.startswith("epaxos.")
-        if name[0] != "_" and ours and not (cls is epaxos.Replica and name in _FOR_FRONT_ENDS):
+        if name[0] != "_" and ours and name not in _INTERNAL.get(cls, ()):
             head = name if isinstance(value, property) else _signature(getattr(cls, name), name)
             yield f"- `{head}`: {' '.join((function.__doc__ or '').split())}"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 import click
 
 from epaxos.cli.app import cli
+from epaxos.cli.options import config_option, json_option, set_option
 from epaxos.config.keys import key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages
 
@@ -25,7 +27,7 @@ def config_page() -> str:
         _GENERATED,
         "One file describes the cluster, and is the same on every machine. Each replica is started with its name. The",
         "command line can override any key: `--set limits.window=512`, `--set replica.CA.client=127.0.0.1:6379`.",
-        "`epaxos config check FILE` says whether a file is right.\n",
+        "`epaxos config check FILE` validates a file.\n",
         "An unknown key and a value out of range are errors, with the line and what is allowed. A `[tls]` table is",
         "refused: links between replicas are not encrypted.\n",
     ]
@@ -52,25 +54,43 @@ def cli_page() -> str:
         "| 2 | the command line or the configuration is wrong |",
         "| 3 | the outcome is unknown: it may or may not have been applied |",
         "| 130 | interrupted |\n",
-        "With `--json` stdout carries JSON only, and words for people go to stderr. A failure prints an object with",
+        "With `--json` stdout carries JSON only, and messages go to stderr. A failure prints an object with",
         "`error`, `kind` and `exit`.\n",
     ]
-    for path, command in _commands(cli, ("epaxos",)):
+    lines += ["Many commands share these options:\n", _OPTIONS_HEAD, *map(_option, _options(_shared)), ""]
+    for path, command in commands(cli, ("epaxos",)):
         lines += [f"## {' '.join(path)}\n", *_command(path, command)]
     return "\n".join(lines)
 
 
-def _commands(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+_OPTIONS_HEAD: Final = "| option | default | |\n|---|---|---|"
+
+
+@click.command()
+@config_option
+@set_option
+@json_option
+def _shared() -> None:
+    """Hold the options that the page explains once."""
+
+
+def _options(command: click.Command) -> list[click.Option]:
+    return [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
+
+
+def commands(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], click.Command]]:
     """Yield (words, command) of a command and of all below it."""
     yield path, command
     if isinstance(command, click.Group):
-        for name in sorted(command.commands):
-            yield from _commands(command.commands[name], (*path, name))
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            if below := command.get_command(context, name):
+                yield from commands(below, (*path, name))
 
 
 def _command(path: tuple[str, ...], command: click.Command) -> Iterator[str]:
     """Yield one command in Markdown. The layout of click differs from release to release."""
-    options = [each for each in command.params if isinstance(each, click.Option)]
+    options = _options(command)
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
     words = [
         *path,
@@ -79,12 +99,20 @@ def _command(path: tuple[str, ...], command: click.Command) -> Iterator[str]:
     ]
     yield f"`{' '.join(words)}{' COMMAND' if isinstance(command, click.Group) else ''}`\n"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
-        about, example, line = " ".join(paragraph.split()).partition("Example: ")
-        yield f"{about}{example}`{line}`\n" if example else f"{about}\n"
-    if options:
-        yield "| option | default | |\n|---|---|---|"
-        yield from map(_option, options)
-        yield ""
+        if about := " ".join(paragraph.replace("\b", "").partition("Example: ")[0].split()):
+            yield f"{about}\n"
+    yield from (f"Example: `{line}`\n" for line in examples(command))
+    shared = [each for each in options if _option(each) in map(_option, _options(_shared))]
+    if own := [each for each in options if each not in shared]:
+        yield from (_OPTIONS_HEAD, *map(_option, own), "")
+    if shared:
+        yield f"Shared options: {', '.join(f'`{each.opts[0]}`' for each in shared)}.\n"
+
+
+def examples(command: click.Command) -> list[str]:
+    """Return the example lines of a command's help."""
+    found = re.findall(r"Example: (.+?)(?:\n\n|\Z)", inspect.cleandoc(command.help or ""), re.DOTALL)
+    return [line.strip() for text in found for line in text.splitlines()]
 
 
 def _option(option: click.Option) -> str:
@@ -130,15 +158,15 @@ def redis_page() -> str:
         _GENERATED,
         "Types of reply, error texts and argument checks are those of Redis, in RESP2, RESP3 and inline;",
         "[redis-differences.md](redis-differences.md) lists what differs. Commands that touch keys are replicated, and",
-        "take effect in one order for each key at all replicas. The replica at hand answers the others by itself. A",
-        "watched key is written when the watch begins and when it ends: it has a mark in between.\n",
+        "take effect in one order for each key at all replicas. The client's replica answers the others locally. A",
+        "watched key is written when the watch begins and when it ends: the watch is replicated state.\n",
     ]
     groups: dict[str, list[Spec]] = {}
     for spec in TABLE.values():
         groups.setdefault(spec.group, []).append(spec)
     for group, specs in groups.items():
-        title = "Publish and subscribe" if group == "pubsub" else group.capitalize().replace("-", " ")
-        lines += [f"## {title}\n", "| command | words | touches | does |", "|---|---|---|---|"]
+        title = "Pub/sub" if group == "pubsub" else group.capitalize().replace("-", " ")
+        lines += [f"## {title}\n", "| command | arity | touches | does |", "|---|---|---|---|"]
         for spec in specs:
             words = str(spec.arity) if spec.arity > 0 else f"{-spec.arity} or more"
             lines.append(f"| `{spec.name.upper()}` | {words} | {spec.footprint} | {spec.summary} |")
@@ -154,8 +182,8 @@ def scenarios_page() -> str:
         "# Commands of scenario files\n",
         _GENERATED,
         "SITE is a letter in lane order, SITES are letters with commas or `*`, FROM->TO likewise. TIME is a number",
-        "with `us`, `ms` or `s`. MESSAGE is the name of a [message](messages.md) or `*`; each WORD behind it must",
-        "stand in the message as `flights` shows it. How to write a file is in",
+        "with `us`, `ms` or `s`. MESSAGE is the name of a [message](messages.md) or `*`; each WORD after it must",
+        "appear in the message as `flights` shows it. How to write a file is in",
         "[write a scenario](../how-to/write-a-scenario.md).\n",
         "| command | does |",
         "|---|---|",

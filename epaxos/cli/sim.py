@@ -47,7 +47,7 @@ def one(
     shrunk: bool,
     console: Console,
 ) -> int:
-    """Run one seed and show what it drew. With `shrunk`, make a failing one as small as possible.
+    """Run one seed and show its setup. With `shrunk`, make a failing one as small as possible.
 
     Raises ConfigError for an unknown kind of fault.
     """
@@ -98,7 +98,7 @@ def _described(result: SeedResult) -> str:
     return "\n".join(
         [
             f"seed {result.seed}, {result.protocol} n={result.n}: {', '.join(result.faults)}",
-            f"{result.commands} commands, {result.lives} lives, {result.steps} protocol steps, "
+            f"{result.commands} commands, {result.lives} incarnations, {result.steps} protocol steps, "
             f"{result.messages} messages, {result.sim_us / 1e6:.1f} simulated seconds; trace {result.trace_hash}",
             *(result.violations or ("no violation",)),
         ]

@@ -23,7 +23,7 @@ WAIT_EVERY_S: Final = 0.2
 
 _CLOCK_OFF_US: Final = 1_000_000
 """From this error on, the clock of a replica is reported."""
-_NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it is linked to more peers"
+_NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"
 
 Status = dict[str, Any]
 """What a replica reports of itself, or its `name` and the `error` if it does not answer."""

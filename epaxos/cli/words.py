@@ -1,4 +1,4 @@
-"""A client for the hand: `do`, which sends any command, and one command for each frequent one on strings."""
+"""A command-line client: `do`, which sends any command, and one command for each frequent one on strings."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _WORDS: Final = (
     ("decrby", "KEY NUMBER", "Subtract from an integer.", "epaxos decrby visits 3"),
     ("append", "KEY VALUE", "Append to a value. Prints its new length.", "epaxos append greeting '!'"),
     ("strlen", "KEY", "Print the length of a value in bytes.", "epaxos strlen greeting"),
-    ("mget", "KEY...", "Print the values of keys, read at one moment.", "epaxos mget greeting visits"),
-    ("mset", "KEY VALUE [KEY VALUE]...", "Set the values of keys at one moment.", "epaxos mset a 1 b 2"),
+    ("mget", "KEY...", "Print the values of keys, read atomically.", "epaxos mget greeting visits"),
+    ("mset", "KEY VALUE [KEY VALUE]...", "Set the values of keys atomically.", "epaxos mset a 1 b 2"),
 )
 """(name, arguments, what it does, example) of the commands on strings."""
-_ANY: Final = """Send any command of docs/reference/redis.md, given by its words.
+_ANY: Final = """Send any command of docs/reference/redis.md, with its arguments.
 
-Put `--` before words that are options of `epaxos do` itself, as in `epaxos do -- SET key --json`. Transactions take
-several commands, and so a Redis client."""
+Put `--` before arguments that are options of `epaxos do` itself, as in `epaxos do -- SET key --json`.
+For transactions, use a Redis client."""
 
 
 def _command(name: str, words: str, about: str, example: str, *, begin: tuple[str, ...]) -> click.Command:

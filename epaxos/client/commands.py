@@ -19,7 +19,7 @@ K = TypeVar("K", str, bytes)
 
 
 class Stale(NamedTuple, Generic[T]):
-    """What one replica read from its own state, and how old that may be."""
+    """The result of a stale read, with a bound on its age."""
 
     value: T
     age_ms: int | None
@@ -58,7 +58,7 @@ class Commands(abc.ABC):
         expect(bytes, await self.execute("PING"))
 
     async def stale(self, *words: Word) -> Stale[Any]:
-        """Send a command that only reads, to be answered by the nearest replica alone. Return its reply and its age.
+        """Send a stale read, which the nearest replica answers locally. Return its reply and its age.
 
         It takes no round trip to other replicas and needs no quorum. It may lack the newest writes, also those of this
         client.
@@ -115,7 +115,7 @@ class Commands(abc.ABC):
     ) -> bool | bytes | None:
         """Set the value of `key`. With `nx` only if there is none, with `xx` only if there is one.
 
-        With `ttl` the key ends after so many seconds, otherwise it has no end. Return True if the value was set. With
+        With `ttl` the key expires after `ttl` seconds, otherwise never. Return True if the value was set. With
         `get`, return the earlier value instead.
         """
         options: list[Word] = [word for word, chosen in (("NX", nx), ("XX", xx), ("GET", get)) if chosen]
@@ -133,7 +133,7 @@ class Commands(abc.ABC):
         return _expect_value(await self.execute("GETSET", key, value))
 
     async def delete(self, *keys: Key) -> int:
-        """Delete keys, all at one moment. Return how many existed."""
+        """Delete keys atomically. Return how many existed."""
         return expect(int, await self.execute("DEL", *keys))
 
     async def exists(self, *keys: Key) -> int:
@@ -141,7 +141,7 @@ class Commands(abc.ABC):
         return expect(int, await self.execute("EXISTS", *keys))
 
     async def expire(self, key: Key, ttl: float) -> bool:
-        """Let `key` end after so many seconds. Return False if there is no such key."""
+        """Make `key` expire after `ttl` seconds. Return False if there is no such key."""
         return expect(int, await self.execute("PEXPIRE", key, _ms(ttl))) == 1
 
     async def persist(self, key: Key) -> bool:
@@ -149,12 +149,12 @@ class Commands(abc.ABC):
         return expect(int, await self.execute("PERSIST", key)) == 1
 
     async def ttl(self, key: Key) -> float | None:
-        """Return the seconds until `key` ends, or None if it has no end. A key that does not exist ends after 0 s."""
+        """Return the TTL of `key` in seconds: None if it never expires, and 0 if it does not exist."""
         left_ms = expect(int, await self.execute("PTTL", key))
         return None if left_ms == -1 else max(left_ms, 0) / 1e3
 
     async def leader(self, name: Key) -> bytes | None:
-        """Return what the holder of a lock, or the leader of an election, says of itself. None if there is none."""
+        """Return the name of a lock's holder or an election's leader, or None if there is none."""
         value = await self.get(name)
         return None if value is None else value.partition(b" ")[2]
 
@@ -183,10 +183,10 @@ class Commands(abc.ABC):
         return expect(int, await self.execute("STRLEN", key))
 
     async def mget(self, *keys: Key) -> list[bytes | None]:
-        """Return the values of these keys at one moment."""
+        """Return the values of these keys, read atomically."""
         return [_expect_value(value) for value in expect(list, await self.execute("MGET", *keys))]
 
     async def mset(self, values: Mapping[K, Word]) -> None:
-        """Set the values of all these keys at one moment."""
+        """Set the values of all these keys atomically."""
         words = [word for pair in values.items() for word in pair]
         expect(bytes, await self.execute("MSET", *words))

@@ -66,7 +66,7 @@ def _host(text: str) -> str:
             socket.inet_aton(host)
         if _HOST.fullmatch(host):
             return host
-    raise ValueError(f"{text!r} is no host; an IP address or a name such as ca.example.org is")
+    raise ValueError(f"{text!r} is not a host: use an IP address or a name such as ca.example.org")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,7 +108,7 @@ class LeaderConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """The whole configuration, checked. The position of a replica in `replicas` is its id."""
+    """The validated configuration of a cluster. The position of a replica in `replicas` is its id."""
 
     cluster: str
     replicas: tuple[ReplicaConfig, ...]
@@ -201,7 +201,7 @@ class Config:
         return self.replicas[self.id_of(name)]
 
     def only(self, name: str) -> Config:
-        """Return what a client needs that talks to this replica and no other. Raises ConfigError as `id_of`."""
+        """Return the configuration for a client of this replica only. Raises ConfigError as `id_of`."""
         return dataclasses.replace(self, replicas=(self.replica(name),), leader=LeaderConfig(), raft=LeaderConfig())
 
 

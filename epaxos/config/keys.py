@@ -47,7 +47,7 @@ _KEYS: Final = (
         "password",
         "a non-empty string",
         "none",
-        "clients must give it with AUTH or HELLO before any other command; the native client does so by itself; "
+        "clients must give it with AUTH or HELLO before any other command; the native client does so automatically; "
         "it is sent in clear text",
     ),
     KeyDoc(
@@ -69,16 +69,16 @@ _KEYS: Final = (
         "replica.peer_listen",
         "host:port or [v6]:port",
         "`replica.peer`",
-        "where it listens for other replicas, when `replica.peer` is not an address of its machine: in a container or "
+        "the listen address for peers, when `replica.peer` is not an address of its machine: in a container or "
         "behind NAT, such as `0.0.0.0:7400`; only the replica itself reads it",
     ),
-    KeyDoc("replica.client_listen", "host:port or [v6]:port", "`replica.client`", "the same for clients"),
+    KeyDoc("replica.client_listen", "host:port or [v6]:port", "`replica.client`", "the listen address for clients"),
     KeyDoc(
         "leader.preferred",
         "the name of a replica",
         "none",
         "the preferred leader, if the protocol has one; another leader hands over to it once it has nearly all "
-        "entries; the best one has its nearest majority close to most clients (`python -m topology bounds`)",
+        "entries; the best one has its nearest majority close to most clients (`epaxos topology bounds`)",
     ),
     KeyDoc("raft.preferred", "the name of a replica", "none", "an alias of `leader.preferred`, which takes precedence"),
     KeyDoc(

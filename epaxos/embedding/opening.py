@@ -65,9 +65,9 @@ def open_replica(
     When the block ends, every waiting call has its outcome, acknowledged commands are on disk, and no task or thread is
     left.
 
-    Raises TypeError if `machine` is none, ConfigError for an unknown name, peer or address, and StorageError if the
-    directory cannot be used. The block raises StorageError or MachineError if the replica had to stop. Without a
-    factory it raises StateFetched when the replica needs a new machine for the snapshot of a peer.
+    Raises TypeError if `machine` is not a state machine, ConfigError for an unknown name, peer or address, and
+    StorageError if the directory cannot be used. The block raises StorageError or MachineError if the replica had to
+    stop. Without a factory it raises StateFetched when the replica needs a new machine for the snapshot of a peer.
     """
 
     @asynccontextmanager

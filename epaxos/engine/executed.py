@@ -96,7 +96,7 @@ class ExecutedLog:
         if value is not None:
             version, *fields = cbor2.loads(value)
             if version != CUT_VERSION:
-                raise newer("the record of what was deleted", version, CUT_VERSION)
+                raise newer("the compaction record", version, CUT_VERSION)
             self.gone = Gone(*fields)
         self._is_cut = False
         """True if `gone` is not written yet."""
@@ -140,7 +140,7 @@ class ExecutedLog:
         for key, value in self._log.scan(group_key(APPLIED, begin), APPLIED_END):
             version, groups, voids = cbor2.loads(value)
             if version != VERSION:
-                raise newer("the record of what was executed", version, VERSION)
+                raise newer("the applied record", version, VERSION)
             last = _number(key)
             first = max(begin, last - len(groups) + 1)
             decoded = [[InstanceId(*id_) for id_ in group] for group in groups[first - last - 1 :]]

@@ -176,7 +176,7 @@ class PyGraphExecutor:
     def _vector(self, order: Order) -> Vector:
         """Return `order` if it is a vector. Raises ValueError otherwise."""
         if not isinstance(order, tuple) or len(order) != self._n or min(order) < 0 or max(order) > MAX_SLOT:
-            raise ValueError(f"{order} is no vector of {self._n} slots")
+            raise ValueError(f"{order} is not a vector of {self._n} slots")
         return order
 
     def _take(self, id_: InstanceId, batch: Batch, deps: Vector, node: Node | None) -> bool:

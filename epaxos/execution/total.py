@@ -46,7 +46,7 @@ class TotalExecutor:
         for id_, _, order in decisions:
             lane, slot = self._executed.place(id_)
             if not isinstance(order, int) or order < 1:
-                raise ValueError(f"{order} is no log index")
+                raise ValueError(f"{order} is not a log index")
             if self._executed.has(lane, slot):
                 continue
             holder = self._held.get(order) or ids.setdefault(order, id_)
@@ -97,7 +97,7 @@ class TotalExecutor:
         """True if everything up to index `order` has executed. Index 0 is before all. Raises ValueError for any other
         value."""
         if not isinstance(order, int) or order < 0:
-            raise ValueError(f"{order} is no log index")
+            raise ValueError(f"{order} is not a log index")
         return order <= self._index
 
     def entangled(self, run: bytes) -> bytes:

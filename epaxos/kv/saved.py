@@ -262,7 +262,7 @@ def _score(packed: bytes) -> float:
 
 def _end(content: bytes) -> int:
     if len(content) != _END_MS.size:
-        raise StorageError("the saved state holds an unsound end of a key")
+        raise StorageError("the saved state holds an invalid expiry time")
     return int.from_bytes(content, "little")
 
 

@@ -41,8 +41,8 @@ class StateMachine(abc.ABC):
     def save(self) -> Iterable[bytes]:
         """Return the whole state in chunks, in a canonical form: equal states give equal chunks.
 
-        Called at checkpoints. Commands wait until all chunks are there. Without `save` and `load` the log is never
-        compacted.
+        Called at checkpoints. Commands are blocked until the last chunk is returned. Without `save` and `load` the log
+        is never compacted.
         """
         raise MachineError(f"{type(self).__name__} has no `save`")
 
@@ -66,7 +66,7 @@ def has_snapshots(machine: StateMachine) -> bool:
 
 
 class DurableStateMachine(StateMachine):
-    """A state machine with a database of its own, such as SQLite. A start continues where the database ends.
+    """A state machine with a database of its own, such as SQLite. A restart applies only missing commands.
 
     The database may lose its last commits in a power cut, so it need not sync each of them: the log has them.
     """
@@ -77,16 +77,16 @@ class DurableStateMachine(StateMachine):
 
     @abc.abstractmethod
     def committed(self) -> bytes:
-        """Return the position of the last `commit`, or `b""` if there was none. Undo what was applied after it.
+        """Return the position of the last `commit`, or `b""` if there was none. Roll back later commands.
 
         Called once, before the first command.
         """
 
     @abc.abstractmethod
     def commit(self, position: bytes) -> None:
-        """Store `position` in the place of the last one, and commit it in one transaction with all that was applied.
+        """Store `position` in the place of the last one, and commit it in one transaction with the applied commands.
 
-        Called when the log has synced that. Callers may have the results before.
+        Called once those commands are durable in the log. Callers may get their results earlier.
         """
 
     @abc.abstractmethod

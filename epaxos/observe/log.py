@@ -28,7 +28,7 @@ def instance_name(id_: InstanceId, names: Sequence[str]) -> str:
 
 
 class Log:
-    """Writes the events of the replica `name`.
+    """The event log of the replica `name`.
 
     It never waits for its reader: lines that a full pipe or a paused terminal does not take are dropped and counted.
     """
@@ -43,7 +43,7 @@ class Log:
         trace: bool = False,
         wall_s: Callable[[], float] = time.time,
     ) -> None:
-        """`names` are the replicas' by id, `out` is stderr by default; `trace` writes the protocol's notes too."""
+        """`names` are the replica names by id, `out` is stderr by default; `trace` writes the protocol's notes too."""
         self._names = names
         self._trace = trace
         self._out = unwaited(sys.stderr if out is None else out)
@@ -54,7 +54,7 @@ class Log:
 
     @property
     def dropped(self) -> int:
-        """Lines that were not written."""
+        """The number of dropped lines."""
         return self._out.dropped if isinstance(self._out, Outlet) else 0
 
     def close(self) -> None:

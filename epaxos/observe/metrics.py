@@ -108,7 +108,7 @@ class Metrics:
         )
         yield from _family("epaxos_up_seconds", "gauge", "time since the start", [({}, status["up_s"])])
         yield from _family(
-            "epaxos_quorum", "gauge", "1 if this replica is linked to a majority", [({}, status["quorum"])]
+            "epaxos_quorum", "gauge", "1 if this replica is connected to a majority", [({}, status["quorum"])]
         )
         yield from _family(
             "epaxos_cluster_version",

@@ -64,7 +64,7 @@ class Session:
     async def propose(
         self, command: bytes, *, reads: Iterable[bytes] = (), writes: Iterable[bytes] = (), number: int | None = None
     ) -> bytes:
-        """Have `command` applied, as `Replica.propose`. Of all calls with one number and one command, one takes effect.
+        """Replicate `command`, as `Replica.propose`. Of all calls with one number and one command, one takes effect.
 
         All of them get its result. After Unknown or a cancelled call, call it again with the same number, or `give_up`
         the number. Raises Rejected also with the reasons session_closed and, in a FIFO session, out_of_order. This call

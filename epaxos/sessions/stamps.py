@@ -75,7 +75,7 @@ class SessionId(NamedTuple):
 def check_number(number: int, first: int = 1) -> int:
     """Return `number` if it may be one of a session. Raises ValueError."""
     if not first <= number < 1 << 63:
-        raise ValueError(f"{number} is no number of a session: they begin at 1")
+        raise ValueError(f"{number} is not a sequence number: they begin at 1")
     return number
 
 

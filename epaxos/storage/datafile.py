@@ -56,7 +56,7 @@ def check_length(directory: Path) -> None:
         if file.size_bytes and not file.is_whole():
             raise StorageError(
                 f"{directory}: {DATA_FILE} was cut short: it has {file.size_bytes} bytes and needs "
-                f"{file.needed_bytes}. Put the whole file back, if it was cut while it was moved; otherwise {LOST}"
+                f"{file.needed_bytes}. Restore the whole file, if a copy was interrupted; otherwise {LOST}"
             )
     finally:
         os.close(fd)

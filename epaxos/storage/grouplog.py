@@ -173,7 +173,7 @@ def unapplied(
     found = {group.sequence: group for group in groups(data, position.life, page_bytes)}
     if max(found, default=-1) < position.applied:
         raise StorageError(
-            f"{path}: this is not the log that belongs to the records beside it: it is missing, an older copy, or that "
+            f"{path}: this is not the write-ahead log of the records beside it: it is missing, an older copy, or that "
             f"of another replica. Put back the one that was there when the replica stopped; without it, {LOST}"
         )
     records: Records = {}

@@ -480,7 +480,7 @@ def overrun(path: object, backlog_bytes: int, backlog_bytes_max: int) -> Storage
     """Return the failure of a store for which more waits than is allowed."""
     return StorageError(
         f"{path}: {backlog_bytes} bytes wait for the disk and {backlog_bytes_max} are allowed: the disk hangs, or it "
-        "is too slow for what is asked of it. See what holds it up, then start the replica again; nothing acknowledged "
+        "is too slow for the load. Find out what blocks it, then start the replica again; nothing acknowledged "
         "is lost"
     )
 
@@ -493,8 +493,10 @@ def advice(error: lmdb.Error | OSError) -> str:
         return f"The files are damaged, and {LOST}"
     code = error.errno if isinstance(error, OSError) else error.code
     if code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-        return "The disk, the quota or the file size limit is exhausted: make room, then start again"
+        return "The disk, the quota or the file size limit is exhausted: free some space, then restart"
     if code == errno.EIO:
         # LMDB says this of a write that was cut short, too, and that is how most disks fill up.
-        return f"If the disk is full, make room, then start again; if the kernel's log says that it is failing, {LOST}"
-    return "Check the path, the permissions and what the kernel's log says of the disk, then start again"
+        return (
+            f"If the disk is full, free some space, then restart; if the kernel's log says that it is failing, {LOST}"
+        )
+    return "Check the path, the permissions and the kernel's log for disk errors, then start again"

@@ -373,7 +373,7 @@ class ByHand:
     def crash(self, i: ReplicaId, keep: int = 0, *, lose: bool = True) -> None:
         """Crash a site. Of its unsynced groups only the first `keep` survive. No other site is told.
 
-        With `lose`, messages in flight to the site are lost. Otherwise they may still reach its next life.
+        With `lose`, messages in flight to the site are lost. Otherwise they may still reach its next incarnation.
         """
         site = self.sites[i]
         site.disk = site.disk.crash(keep)

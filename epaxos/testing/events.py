@@ -80,7 +80,7 @@ class DiskBehind(NamedTuple):
 
 
 class DiskRoom(NamedTuple):
-    """The disk of `site` has that much room left."""
+    """The disk of `site` has that much free space."""
 
     site: ReplicaId
     megabytes: int

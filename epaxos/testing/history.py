@@ -274,6 +274,6 @@ class Load:
 
 
 def read(keys: Sequence[bytes]) -> Action:
-    """Return a read of these keys at one moment."""
+    """Return a read of these keys, read atomically."""
     verb = b"GET" if len(keys) == 1 else b"MGET"
     return Action((verb, *keys), tuple(Part(key, "get") for key in keys), pure=True)

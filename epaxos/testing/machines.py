@@ -44,7 +44,7 @@ _SHOWN_BYTES: Final = 200
 
 
 class MachineFault(AssertionError):
-    """A state machine cannot be replicated, or reached an invalid state. `check` names what failed."""
+    """A state machine cannot be replicated, or reached an invalid state. `check` names the failed check."""
 
     def __init__(self, check: str, text: str) -> None:
         super().__init__(f"{check}: {text}")
@@ -78,7 +78,7 @@ class Proposal(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MachineReport:
-    """What was tried."""
+    """The counts of the checks that `check_machine` ran."""
 
     commands: int
     pairs: int
@@ -99,10 +99,10 @@ class MachineReport:
 def check_machine(
     machine: Make, commands: Commands, *, seed: int = 0, count: int = COUNT, invariant: Check | None = None
 ) -> MachineReport:
-    """Try a state machine with `count` commands that `commands` draws from a generator with that seed.
+    """Test a state machine with `count` commands that `commands` draws from a generator with that seed.
 
-    `invariant` is called after each command. Raises MachineFault with what is wrong and how to see it, and TypeError if
-    a hook does not return what it should.
+    `invariant` is called after each command. Raises MachineFault with the fault and how to reproduce it, and TypeError
+    if a hook returns the wrong type.
     """
     drawn = draw(commands, Random(seed), count)
     replies, chunks = run(machine, drawn, invariant)
@@ -267,7 +267,7 @@ def _check_saves(make: Make, drawn: Sequence[Proposal], expected: tuple[list[byt
             assert twin is not None
             reply, other = apply(machine, proposal.command), apply(twin, proposal.command)
             if reply != expected[0][at]:
-                text = f"loading what was saved changed the saved machine: {_short(proposal.command)} is now answered"
+                text = f"loading a snapshot changed the saved machine: {_short(proposal.command)} is now answered"
                 raise MachineFault("save and load", f"{text} {_short(reply)}, not {_short(expected[0][at])}")
             if other != reply:
                 text = f"is answered {_short(reply)}, and by a loaded machine {_short(other)}"

@@ -49,7 +49,7 @@ _TAG: Final = b"\x00call "
 
 @dataclass(slots=True)
 class Simulated(Summary):
-    """What was tried without a fault."""
+    """The totals of a simulation that found no fault."""
 
     pairs: int = 0
     """The number of pairs of commands without a conflict that were tried in both orders."""
@@ -58,7 +58,7 @@ class Simulated(Summary):
         return "\n".join(
             [
                 f"{self.seeds} seeds, {self.sim_us / 1e6:.0f} simulated seconds: {self.commands} commands,"
-                f" {self.lives} lives of replicas, {self.messages} messages, {self.recoveries} recoveries",
+                f" {self.lives} incarnations, {self.messages} messages, {self.recoveries} recoveries",
                 f"{self.pairs} pairs of commands in both orders",
                 "struck: " + ", ".join(f"{kind} {count}" for kind, count in sorted(self.struck.items())),
             ]

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.field
     [
         (("sim", "--seeds", "1..100000", "--jobs", "2"), b" of 100000 seeds", "ms of computing a seed"),
         (("model", "--walks", "10000000", "--jobs", "2"), b" of 10000000 walks", "recoveries before the reckoning"),
-        (("mutants", "--quick", "--times", "1"), b" mutants hunted", "dead"),
+        (("mutants", "--quick", "--times", "1"), b" mutants tested", "dead"),
     ],
     ids=("sim", "model", "mutants"),
 )

@@ -34,7 +34,7 @@ _TAIL: Final = """
 - Give a Redlock the address of one replica. All replicas have the same keys, so a second one would refuse the lock.
 - dramatiq, and `RedisChannelLayer` of channels-redis, run a script for each message that [conflicts with all other
   commands](scripts.md#what-a-script-touches). `RedisPubSubChannelLayer` runs none.
-- A package may [send a command again](../how-to/use-any-redis-client.md#a-lost-reply) when a reply is lost.
+- A package may [retry a command](../how-to/use-any-redis-client.md#a-lost-reply) when a reply is lost.
 """
 
 

@@ -96,7 +96,7 @@ async def test_what_is_resumed_is_a_session_and_its_last_number(
     alone: Config, tmp_path: Path, resume: tuple[str, int]
 ) -> None:
     async with epaxos.open_replica(alone, "CA", Total(), data=tmp_path) as replica:
-        with pytest.raises(ValueError, match=r"names no session|is no number"):
+        with pytest.raises(ValueError, match=r"names no session|is not a sequence number"):
             async with replica.session(resume=resume):
                 raise AssertionError("opened")
 
@@ -104,7 +104,7 @@ async def test_what_is_resumed_is_a_session_and_its_last_number(
 @pytest.mark.parametrize("number", [0, -1, 1 << 63])
 async def test_numbers_begin_at_one(alone: Config, tmp_path: Path, number: int) -> None:
     async with epaxos.open_replica(alone, "CA", Total(), data=tmp_path) as replica, replica.session() as session:
-        with pytest.raises(ValueError, match=f"{number} is no number of a session: they begin at 1"):
+        with pytest.raises(ValueError, match=f"{number} is not a sequence number: they begin at 1"):
             await session.propose(b"5", writes=[b"t"], number=number)
 
 

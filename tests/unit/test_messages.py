@@ -299,7 +299,7 @@ def test_the_payload_must_be_what_the_message_may_carry() -> None:
 
 def test_bytes_that_no_field_names_are_refused() -> None:
     for message in (Nack(id=InstanceId(0, 1, 0), ballot=6), Commit(id=InstanceId(0, 1, 0), payload=NOP, dep=(0,) * N)):
-        with pytest.raises(ProtocolError, match="carries 4 bytes behind it"):
+        with pytest.raises(ProtocolError, match="carries 4 trailing bytes"):
             decode(encode(message)[0], b"more", N)
 
 

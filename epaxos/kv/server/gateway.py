@@ -415,7 +415,7 @@ class Gateway:
         now_s = trio.current_time()
         if self._log is not None and now_s - self._told_s >= TELL_EVERY_S:
             self._told_s = now_s
-            text = "as many clients as there is room for are connected"
+            text = "the connection limit is reached"
             self._log.event("clients_refused", text, connected=self.connections, refused=self.traffic.turned_away)
 
     def _widened(self, name: bytes) -> None:

@@ -56,7 +56,7 @@ class Forgetting:
             return
         version, *vectors = cbor2.loads(value)
         if version != VERSION:
-            raise newer("the record of what was forgotten", version, VERSION)
+            raise newer("the garbage collection record", version, VERSION)
         self.state.forgotten, self._saved, erased = map(tuple, vectors)
         self.state.deleted, self._erased = self._saved, list(erased)
 

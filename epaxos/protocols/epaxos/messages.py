@@ -106,7 +106,7 @@ class Recover(Message):
 @message(7)
 class RecoverOK(Message):
     """Replica to recoverer: its latest vote and its registration. The payload is that of the vote or the registered
-    one. `nop` marks a vote for NOP. `registered` says whether `init_dep` and the fields behind it count."""
+    one. `nop` marks a vote for NOP. `registered` says whether `init_dep` and the fields after it count."""
 
     id: InstanceId = wire(ID)
     ballot: Ballot = wire(BALLOT)
@@ -180,7 +180,7 @@ class CommitQuery(Message):
 @message(16, since=2)
 class HighestSlots(Message):
     """Any replica to all: which is the highest slot that you know in each lane? A replica that has executed all that a
-    quorum names is as fresh as this question."""
+    quorum names is as fresh as this probe."""
 
     epoch: int = wire(EPOCH)
     incarnation: int = wire(NUMBER)

@@ -74,10 +74,10 @@ class Log:
         for key, value in view.scan(first, b"m"):
             index = int.from_bytes(key[1:], "big")
             if index != self.last + 1:
-                raise damaged(f"the log has entry {index} behind entry {self.last}: entries between are missing")
+                raise damaged(f"the log has entry {index} after entry {self.last}: entries between are missing")
             term = _term(key, value)
             if term < self._terms[-1]:
-                raise damaged(f"log entry {index} is of term {term}, behind one of {self._terms[-1]}: terms never fall")
+                raise damaged(f"log entry {index} is of term {term}, after one of {self._terms[-1]}: terms never fall")
             self._extend(index, term)
         self._lowest = self.last + 1
         """Entries below this index are not in memory."""
@@ -96,7 +96,7 @@ class Log:
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, which is between `base` and `last`."""
-        assert index >= self.base, f"the log begins behind entry {self.base}, and somebody asks for {index}"
+        assert index >= self.base, f"the log begins behind entry {self.base}, but the request is for {index}"
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def holds(self, index: int, term: int) -> bool:

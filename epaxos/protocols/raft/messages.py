@@ -37,7 +37,7 @@ class Vote(Message):
 
 @message(34)
 class AppendEntries(Message):
-    """Leader to follower: the entry behind the one named, and the commit index. Without a payload it is a heartbeat or
+    """Leader to follower: the entry after the one named, and the commit index. Without a payload it is a heartbeat or
     a new commit index. `round` 0 asks for no answer except a refusal."""
 
     term: int = wire(TERM)

@@ -365,7 +365,7 @@ VERBS: Final[dict[str, Verb]] = {
     ),
     "end": Verb(Usage("end SITE NAME SESSION", "a client of SITE ends a session, by a Barrier called NAME"), _end),
     "checkpoint": Verb(
-        Usage("checkpoint SITE NAME", "SITE proposes a checkpoint called NAME: behind it each replica keeps its state"),
+        Usage("checkpoint SITE NAME", "SITE proposes a checkpoint called NAME: after it each replica takes a snapshot"),
         _checkpoint,
     ),
     "stale": Verb(
@@ -376,7 +376,7 @@ VERBS: Final[dict[str, Verb]] = {
         ),
         _stale,
     ),
-    "cancel": Verb(Usage("cancel SITE NAME", "the client of that command goes away"), _cancel),
+    "cancel": Verb(Usage("cancel SITE NAME", "the client of that command disconnects"), _cancel),
     "deliver": Verb(
         Usage(
             f"deliver {_MESSAGE_WORDS} [once] [if-any]",
@@ -429,12 +429,12 @@ VERBS: Final[dict[str, Verb]] = {
         ),
         _backlog,
     ),
-    "room": Verb(Usage("room SITE MEGABYTES", "the disk of SITE has that much room left"), _room),
+    "room": Verb(Usage("room SITE MEGABYTES", "the disk of SITE has that much free space"), _room),
     "crash": Verb(
         Usage(
             "crash SITE [keep=N]",
             "SITE loses power; only the first N unsynced writes survive, or none; messages in flight"
-            " to SITE may still reach its next life",
+            " to SITE may still reach its next incarnation",
             ("keep",),
         ),
         _crash,
@@ -455,11 +455,11 @@ VERBS: Final[dict[str, Verb]] = {
         _clock,
     ),
     "name": Verb(Usage("name ID NAME", "give a name to an id that has none"), _name),
-    "state": Verb(Usage("state [NAME]...", "what every replica knows, or the rows of these names"), _state),
-    "disk": Verb(Usage("disk SITE", "what is durable there"), _disk),
+    "state": Verb(Usage("state [NAME]...", "the state of every replica, or the rows of these names"), _state),
+    "disk": Verb(Usage("disk SITE", "the durable records of SITE"), _disk),
     "flights": Verb(Usage("flights", "the messages in flight"), _flights),
     "timers": Verb(Usage("timers SITE", "the timers that are set there"), _timers),
-    "log": Verb(Usage("log SITE", "what ran there, in order, group by group"), _log),
+    "log": Verb(Usage("log SITE", "the execution order at SITE, by strongly connected component"), _log),
     "history": Verb(Usage("history", "the commands of the clients and their outcomes"), _history),
     "agreement": Verb(
         Usage("agreement", "all decisions, orders and states, and whether the replicas agree"), _agreement
@@ -483,7 +483,7 @@ USUAL: Final[Mapping[str, Any]] = {"retry_us": RETRY_US, "preferred": None, "eag
 
 ACTION: Final = Usage(
     "ACTION SITE ID [quorum=SITES] [late=SITES]",
-    "what the protocol would do by itself sooner or later; with `quorum`, only these sites get its messages and answer,"
+    "a step that the protocol would eventually take; with `quorum`, only these sites get its messages and answer,"
     " and SITE does not wait for others; messages to `late` stay in flight, and those to the rest are lost",
     ("quorum", "late"),
 )

@@ -67,7 +67,7 @@ class Summary:
         self.violations += [(result.seed, what) for what in result.violations]
 
     def never_visited(self) -> dict[str, list[str]]:
-        """Return, by protocol, the cells that a hostile run can reach and none of these runs did."""
+        """Return, by protocol, the reachable transitions that none of these runs covered."""
         return {
             protocol: sorted(map(str, PROTOCOLS[protocol].view().cells - visited.keys()))
             for protocol, visited in sorted(self.cells.items())
@@ -97,16 +97,16 @@ class Summary:
             f"{self.seeds} seeds ({_listed(self.settings)}), {self.counted} of them with {COMMANDS_MIN} commands and"
             f" {faults.KINDS_MIN} kinds of fault; {each:.0f} ms of computing a seed",
             f"{self.commands} commands, {self.steps} protocol steps in {self.turns} turns, {self.messages} messages,"
-            f" {self.lives} lives, {self.recoveries} recoveries",
+            f" {self.lives} incarnations, {self.recoveries} recoveries",
             f"{self.instances} instances decided, {100 * self.nops / max(1, self.instances):.1f} % of them Nop",
-            f"{self.snapshots} snapshots kept, {self.resumed} lives began from one, {self.installed} from a peer's;"
-            f" {self.forgotten} times a replica forgot what others keep",
+            f"{self.snapshots} snapshots kept, {self.resumed} restarts from one, {self.installed} from a peer's;"
+            f" {self.forgotten} garbage collections",
             f"{self.sim_us / 3.6e9:.2f} simulated hours, {speed:.0f} for each hour of computing",
             f"struck: {_listed(self.struck)}",
             *map(self._covered, sorted(self.cells)),
         ]
         if self.undecided:
-            lines.append(f"{self.undecided} histories too entangled to be judged from outside")
+            lines.append(f"{self.undecided} histories too contended for the linearizability checker")
         lines.append(f"{len(self.violations)} violations")
         return "\n".join(lines)
 

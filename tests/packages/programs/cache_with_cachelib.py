@@ -1,4 +1,4 @@
-"""cachelib: cache a value at one site, read it at another, and see one end."""
+"""cachelib: cache a value at one site, read it at another, and see one expire."""
 
 import sys
 import time

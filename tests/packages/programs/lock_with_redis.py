@@ -1,4 +1,4 @@
-"""redis: hold a lock that another site wants, extend it, and lose it at its end."""
+"""redis: hold a lock that another site wants, extend it, and lose it when it expires."""
 
 import sys
 import threading

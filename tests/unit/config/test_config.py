@@ -279,7 +279,7 @@ def test_an_address_is_read_as_people_paste_it(written: str, address: Address) -
 
 @pytest.mark.parametrize("host", ["a..b", ".a", "a b", "*", "a" * 64, "10.0.0.256", "1.2.3.4.5", "[::zz]", "h\0"])
 def test_a_host_that_could_never_be_looked_up_is_refused(host: str) -> None:
-    with pytest.raises(ValueError, match="is no host"):
+    with pytest.raises(ValueError, match="is not a host"):
         Address.parse(f"{host}:7400")
 
 

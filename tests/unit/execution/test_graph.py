@@ -426,11 +426,11 @@ def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(twin: A
 @pytest.mark.parametrize("order", [(0,), (0, 0, 0), (0, -1), (0, MAX_SLOT + 1), (0, 1 << 64), 1, ()])
 def test_an_order_that_is_no_vector_is_refused_before_anything_is_taken(twin: Any, order: Any) -> None:
     executor = twin(2)
-    with pytest.raises(ValueError, match="no vector of 2"):
+    with pytest.raises(ValueError, match="not a vector of 2"):
         executor.decide([(A1, write(7), zero(2)), (B1, write(7), order)])
-    with pytest.raises(ValueError, match="no vector of 2"):
+    with pytest.raises(ValueError, match="not a vector of 2"):
         executor.decide([(A1, NOP, order)])
-    with pytest.raises(ValueError, match="no vector of 2"):
+    with pytest.raises(ValueError, match="not a vector of 2"):
         executor.reached(order, write(7))
     assert executor.decide([(A1, write(7), zero(2))]) == [[A1]]
 
@@ -477,9 +477,9 @@ def test_nothing_is_resumed_after_the_first_restored_id_or_decision(twin: Any) -
 @pytest.mark.parametrize(
     ("frontier", "match"),
     [
-        (Frontier((1,), frozenset()), "no vector of 2"),
-        (Frontier((1, -1), frozenset()), "no vector of 2"),
-        (Frontier((1, MAX_SLOT + 1), frozenset()), "no vector of 2"),
+        (Frontier((1,), frozenset()), "not a vector of 2"),
+        (Frontier((1, -1), frozenset()), "not a vector of 2"),
+        (Frontier((1, MAX_SLOT + 1), frozenset()), "not a vector of 2"),
         (Frontier((1, 1), frozenset({id_at(2, 3)})), "no place"),
     ],
 )

@@ -73,7 +73,7 @@ def test_the_ids_of_a_frontier_are_the_first_of_the_log() -> None:
     assert executor.decide([(B2, NOP, 3), (A1, write(2), 4)]) == [[B2], [A1]]
     with pytest.raises(ValueError, match="after the first restored id or decision"):
         executor.resume(frontier)
-    with pytest.raises(ValueError, match="no vector of 3"):
+    with pytest.raises(ValueError, match="not a vector of 3"):
         TotalExecutor(3).resume(frontier)
 
 
@@ -93,7 +93,7 @@ def test_no_command_is_entangled() -> None:
 @pytest.mark.parametrize("order", [0, -1, (1, 1), None, "1"])
 def test_an_order_that_is_no_index_is_refused_before_anything_is_taken(order: Any) -> None:
     executor = TotalExecutor(2)
-    with pytest.raises(ValueError, match="no log index"):
+    with pytest.raises(ValueError, match="not a log index"):
         executor.decide([DECISIONS[0], (B1, write(1), order)])
     assert executor.waiting() == 0
     assert executor.decide(DECISIONS[:1]) == ORDER[:1]

@@ -251,9 +251,9 @@ def age_log(path: Path, earlier: Path) -> None:
 @pytest.mark.parametrize(
     ("harm", "complaint"),
     [
-        (lose_log, "not the log that belongs"),
-        (empty_log, "not the log that belongs"),
-        (age_log, "not the log that belongs"),
+        (lose_log, "not the write-ahead log"),
+        (empty_log, "not the write-ahead log"),
+        (age_log, "not the write-ahead log"),
         (tear_log, "are an older copy"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
@@ -483,7 +483,7 @@ def test_a_write_that_was_cut_short_by_a_full_disk_is_over_once_there_is_room(
 ) -> None:
     with monkeypatch.context() as patch, used(stopped) as mounted:
         BrokenDisk(patch, sync_error)
-        assert "make room, then start again" in failure(mounted)
+        assert "free some space, then restart" in failure(mounted)
     with used(stopped) as mounted:
         assert votes(mounted) == 3
 

@@ -182,7 +182,7 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
         if wrong is not None:
             (copy / "log").write_bytes(wrong)
         for look in (StagedStore.open, LmdbStore.open, StoredRecords):
-            with pytest.raises(StorageError, match="not the log that belongs"):
+            with pytest.raises(StorageError, match="not the write-ahead log"):
                 look(copy)
         (copy / "log").write_bytes(right)
     store = StagedStore.open(copy)
@@ -217,7 +217,7 @@ def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path
                 settle(store)
     finally:
         bench.mend()
-    assert "make room" in str(store.failure) and "Nothing acknowledged is lost" in str(store.failure)
+    assert "free some space" in str(store.failure) and "Nothing acknowledged is lost" in str(store.failure)
     acknowledged = store.durable
     store.close()
     store = bench.open()
@@ -264,7 +264,7 @@ def test_a_disk_that_is_full_for_the_table_loses_nothing_that_the_log_has(tmp_pa
         acknowledged = fill(store, 10_000)
     finally:
         bench.mend()
-    assert "make room" in str(store.failure)
+    assert "free some space" in str(store.failure)
     store.close()
     store = bench.open()
     assert len(contents(store)) in (acknowledged, acknowledged + 1)
@@ -315,7 +315,7 @@ def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(
     monkeypatch.setattr(os, "posix_fallocate", full)
     store.write(group(10, [(b"large", bytes(1 << 22))]))
     store.close()
-    assert "make room" in str(store.failure)
+    assert "free some space" in str(store.failure)
     monkeypatch.undo()
     store = StagedStore.open(tmp_path / "records")
     assert contents(store) == expected

@@ -117,7 +117,7 @@ def test_a_log_torn_at_any_byte_keeps_the_whole_groups_before_it(behind: bytes) 
             assert newest == expected
             assert records == {b"gone": None} | {b"k%d" % n: bytes(PAGE) for n in range(2, newest + 1)} or newest == 1
         else:
-            with pytest.raises(StorageError, match="not the log that belongs"):
+            with pytest.raises(StorageError, match="not the write-ahead log"):
                 unapplied("log", torn, Position(3, 1), PAGE)
 
 

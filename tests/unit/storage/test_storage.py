@@ -388,7 +388,7 @@ def test_a_full_disk_is_named_with_what_to_do(tmp_path: Path, room_bytes: int) -
         settle(store)
     finally:
         bench.mend()
-    assert "make room" in str(store.failure)
+    assert "free some space" in str(store.failure)
     assert "Nothing acknowledged is lost" in str(store.failure)
     assert (store.durable, store.counters.syncs) == (0, 0)
     store.close()

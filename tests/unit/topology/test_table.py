@@ -172,7 +172,7 @@ def test_thousands_are_told_from_decimals_by_the_other_cells(cells: list[str], r
     [
         (
             SQUARE.replace("72.5,151", "7x2,151"),
-            "line 2, CA to VA: '7x2' is no round trip: expected a number such as 72, 72.5 or 72 ms",
+            "line 2, CA to VA: '7x2' is not a round trip: expected a number such as 72, 72.5 or 72 ms",
         ),
         (
             SQUARE.replace("VA,72.5", "VA,27.5"),

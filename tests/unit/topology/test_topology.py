@@ -89,7 +89,7 @@ def test_a_missing_file_and_an_unknown_name_say_what_there_is(tmp_path) -> None:
         ('["A", "A"]', "[[0, 1], [1, 0]]", "sites: 'A' is there twice"),
         ('["A", "B c"]', "[[0, 1], [1, 0]]", "sites: 'B c' is not a name: 1 to 64 letters, digits, '-' or '_'"),
         ('["A", 2]', "[[0, 1], [1, 0]]", "sites: expected a list of names"),
-        ("[]", "[]", "sites: 1 to 64 are wanted, not 0"),
+        ("[]", "[]", "sites: 1 to 64 are allowed, not 0"),
         ('["A", "B"]', "[[0, 1]]", "rtt_ms: 1 rows for 2 sites"),
         ('["A", "B"]', "[[0, 1], [1]]", "rtt_ms: row B has 1 values for 2 sites"),
         ('["A", "B"]', "[[0, 1, 5], [1, 0]]", "rtt_ms: row A has 3 values for 2 sites"),
