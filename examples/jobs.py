@@ -80,7 +80,7 @@ async def surely(propose: Callable[..., Awaitable[bytes]]) -> str:
 
 async def main(name: str, verb: str, *words: str) -> None:
     config = epaxos.Config.load("cluster.toml")
-    async with epaxos.open_replica(config, name, Jobs(), data=name) as replica:
+    async with epaxos.open_replica(config, name, Jobs, data=name) as replica:
         if verb == "work":
             await work(replica, *words)
         for job in words:

@@ -1,6 +1,7 @@
 """A replicated ledger. In three terminals: `python ledger.py CA alice 30`, the same for VA and IR."""
 
 import json
+import re
 import sys
 from collections.abc import Iterable
 
@@ -18,6 +19,8 @@ class Ledger(epaxos.StateMachine):
     def apply(self, command: bytes) -> bytes:
         account, *amount = command.decode().split()
         if amount:
+            if not re.fullmatch(r"-?[0-9]{1,18}", amount[0]):
+                raise epaxos.Refused(f"{amount[0]} is no amount")
             self.balances[account] = self.balances.get(account, 0) + int(amount[0])
         return str(self.balances.get(account, 0)).encode()
 
@@ -30,11 +33,11 @@ class Ledger(epaxos.StateMachine):
 
 async def main(name: str, account: str, amount: str) -> None:
     config = epaxos.Config.load("cluster.toml")
-    async with epaxos.open_replica(config, name, Ledger(), data=name) as replica:
+    async with epaxos.open_replica(config, name, Ledger, data=name, admin=True) as replica:
         key, command = account.encode(), f"{account} {amount}".encode()
         after = await replica.propose(command, writes=[key])  # applied, in one order everywhere
         print(account, "has", after.decode(), flush=True)
-        await trio.sleep_forever()  # this replica goes on voting and executing
+        await replica.serve_forever()  # this replica goes on voting and executing
 
 
 if __name__ == "__main__":

@@ -61,7 +61,7 @@ async def watch(replica: epaxos.Replica, position: Position) -> None:
 
 async def main(name: str, verb: str, *words: str) -> None:
     config = epaxos.Config.load("cluster.toml")
-    async with epaxos.open_replica(config, name, Settings(), data=name) as replica:
+    async with epaxos.open_replica(config, name, Settings, data=name) as replica:
         if verb == "watch":
             await watch(replica, Position(Path(f"{name}.position")))
         key, command = words[0].encode(), " ".join((verb, *words)).encode()

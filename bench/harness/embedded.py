@@ -6,18 +6,16 @@ answers with a line of JSON on stdout. It ends at the end of stdin.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Awaitable, Callable
 from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
-
-import trio
 
 import epaxos
 from epaxos.bench.load.closed_loop import VALUE, ClosedLoad, keys
@@ -71,51 +69,41 @@ def asked(line: str) -> ClosedLoad | None:
 # ---------------------------------------------------------------------------------------------------------------- ours
 
 
-class _Table(epaxos.StateMachine):
-    """A command is a key of 17 bytes and its value."""
-
+class _Table(epaxos.Replicated):
     def __init__(self) -> None:
-        self._values: dict[bytes, bytes] = {}
+        self.values: dict[bytes, bytes] = {}
 
-    def apply(self, command: bytes) -> bytes:
-        self._values[command[:17]] = command[17:]
-        return b""
-
-    def save(self) -> Iterable[bytes]:
-        raise NotImplementedError("this table lives for one measurement")
-
-    def load(self, chunks: Iterable[bytes]) -> None:
-        raise NotImplementedError("this table lives for one measurement")
+    @epaxos.writes("key")
+    def put(self, key: bytes, value: bytes) -> None:
+        self.values[key] = value
 
 
 async def run_epaxos(number: int, ports: list[int], directory: Path) -> None:
-    """Serve as one replica."""
+    """Serve as one replica of a replicated object, under asyncio."""
     lines = ['cluster = "embedded"']
     for at, port in enumerate(ports):
         lines += ["[[replica]]", f'name = "r{at}"', f'peer = "{HERE}:{port}"', f'client = "{HERE}:{at + 1}"']
     file = directory / f"r{number}.toml"
     file.write_text("\n".join(lines), encoding="utf-8")
-    async with epaxos.open_replica(file, f"r{number}", _Table(), data=directory / f"r{number}") as replica:
-        while line := await trio.to_thread.run_sync(sys.stdin.readline):
+    async with epaxos.replicate(_Table, file, f"r{number}", data=directory / f"r{number}", admin=False) as table:
+        while line := await asyncio.to_thread(sys.stdin.readline):
             load = asked(line)
             if load is None:
-                await replica.barrier()
+                await table.put(b"", b"")
                 answer({})
                 continue
             count = Count(number, load)
-            async with trio.open_nursery() as nursery:
-                for _ in range(load.window):
-                    nursery.start_soon(_propose, replica, count)
+            await asyncio.gather(*(_call(table.put, count) for _ in range(load.window)))
             answer(count.said())
 
 
-async def _propose(replica: epaxos.Replica, count: Count) -> None:
+async def _call(put: Callable[[bytes, bytes], Awaitable[None]], count: Count) -> None:
     going = True
     while going:
         key, error = next(count.keys), None
         sent_ns = time.perf_counter_ns()
         try:
-            await replica.propose(key + VALUE, writes=(key,))
+            await put(key, VALUE)
         except (epaxos.Rejected, epaxos.Unknown) as caught:
             error = str(caught)
         going = count.answered(sent_ns, error)
@@ -176,7 +164,7 @@ def main(library: str, number: str, ports: str, directory: str) -> None:
     if library == "pysyncobj":
         run_pysyncobj(*place)
     else:
-        trio.run(partial(run_epaxos, *place))
+        asyncio.run(run_epaxos(*place))
 
 
 if __name__ == "__main__":
