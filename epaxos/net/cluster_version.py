@@ -7,7 +7,8 @@ which is also the lowest schema of the data from then on. It rises in three step
    agrees: it writes the version down, and no earlier release can start on its data again.
 2. Its peers hear of that, and agree as well.
 3. A replica that has heard that all members have agreed writes that down, and uses the features. So no member can meet
-   them with a release that does not know them, and no crash makes a replica forget that it may use them.
+   them with a release that does not know them, and no crash makes a replica forget that it may use them. A peer
+   that uses a version is proof enough: the last member to agree may have been down ever since.
 
 Before step 1 each replica can go back to the earlier release. New data directories agree to the newest version, so a
 new cluster has it from the start.
@@ -32,6 +33,8 @@ class ClusterVersion:
         self._known_there: dict[str, int] = {}
         """The highest version that the release of a peer knows, for those that were met in this life."""
         self._wanted = FIRST_VERSION
+        self._announced = acquaintances.in_use
+        """The highest version that some member is known to use."""
         self.news = Signal()
         """Set when there is something to write down."""
         self.number = self._lowest()
@@ -40,6 +43,20 @@ class ClusterVersion:
     def met(self, peer: str, newest: int) -> None:
         """Take note of a hello. The peer is written down already."""
         self._known_there[peer] = newest
+        self.heard()
+
+    def objection(self, peer: str, newest: int) -> str:
+        """Return why a peer whose release knows versions up to `newest` is refused, or an empty text."""
+        if newest >= self._announced:
+            return ""
+        return (
+            f"{peer} had agreed to cluster version {self._announced}, which its release does not know: it runs on an "
+            "old copy of its data, which must not be used"
+        )
+
+    def adopt(self, version: int) -> None:
+        """Take note that a peer uses this version."""
+        self._announced = max(self._announced, version)
         self.heard()
 
     def heard(self) -> None:
@@ -53,7 +70,7 @@ class ClusterVersion:
             await self._acquaintances.agree(self._proposed)
         lowest = self._lowest()
         if lowest > self.number:
-            await self._acquaintances.remember({})
+            await self._acquaintances.use(lowest)
             self.number = lowest
 
     @property
@@ -74,7 +91,8 @@ class ClusterVersion:
         return ""
 
     def _lowest(self) -> int:
-        return min(self._acquaintances.agreed, *map(self._agreed, self._peers), self.newest)
+        theirs = min(map(self._agreed, self._peers), default=self.newest)
+        return min(self._acquaintances.agreed, max(theirs, self._announced), self.newest)
 
     def _agreed(self, peer: str) -> int:
         known = self._acquaintances.known(peer)

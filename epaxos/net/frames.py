@@ -9,18 +9,27 @@ the link's own: `raw` is then `u8 kind | u64 token`. By `PING` and `PONG` a link
 that the other end has gone. `REACHED` says how far the sender's disk has got, `AGREED` which cluster version it has
 agreed to (`Acquaintance`), and `CLOCK` what its wall clock shows, in microseconds since 1970. Only a peer whose hello
 says the first two of itself is sent them. Frames begin behind the handshake (`handshake.py`).
+
+A peer that knows cluster version 3 is also sent `IN_USE`, the cluster version that the sender uses.
+
+If both hellos have a checksum, each frame is followed by its CRC-32 (u32). TCP's own sum has 16 bits, and a proxy
+computes it anew. A flipped bit that it misses would be stored with a sound checksum, and served.
 """
 
 from __future__ import annotations
 
 import struct
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from epaxos.errors import ProtocolError
 from epaxos.messages import MAX_HEADER_BYTES, Message, encode
 
 PREFIX: Final = struct.Struct("<IH")
 LENGTH_BYTES: Final = 4
+CHECKSUM_BYTES: Final = 4
+_RESIDUE: Final = 0x2144DF1C
+"""The CRC-32 of any bytes that end with the CRC-32 of the rest."""
 _CONTROL: Final = struct.Struct("<BQ")
 
 PING: Final = 1
@@ -28,6 +37,9 @@ PONG: Final = 2
 REACHED: Final = 3
 AGREED: Final = 4
 CLOCK: Final = 5
+IN_USE: Final = 6
+LATER_SINCE: Final = 3
+"""A release whose newest cluster version is lower breaks the link at a kind above `CLOCK`."""
 
 
 class Frame(NamedTuple):
@@ -57,12 +69,23 @@ def encode_control(kind: int, token: int) -> bytes:
     return PREFIX.pack(PREFIX.size - LENGTH_BYTES + _CONTROL.size, 0) + _CONTROL.pack(kind, token)
 
 
+def with_checksum(data: bytes) -> bytes:
+    """Return `data`, followed by its checksum."""
+    return data + crc32(data).to_bytes(CHECKSUM_BYTES, "little")
+
+
+def verify(data: bytes | memoryview, what: str) -> None:
+    """Raise ProtocolError unless `data` is a result of `with_checksum`."""
+    if crc32(data) != _RESIDUE:
+        raise ProtocolError(f"{what} fails its checksum: the network, a proxy or faulty memory has changed it")
+
+
 def control(frame: Frame) -> Control:
     """What `frame`, which has no header, says. Raises ProtocolError."""
     if len(frame.raw) != _CONTROL.size:
         raise ProtocolError(f"a link frame of {len(frame.raw)} bytes, not {_CONTROL.size}")
     found = Control(*_CONTROL.unpack(frame.raw))
-    if found.kind not in (PING, PONG, REACHED, AGREED, CLOCK):
+    if found.kind not in (PING, PONG, REACHED, AGREED, CLOCK, IN_USE):
         raise ProtocolError(f"link frame of unknown kind {found.kind}")
     return found
 
@@ -70,7 +93,8 @@ def control(frame: Frame) -> Control:
 class FrameReader:
     """Cuts a stream of bytes into frames. Holds at most one unfinished frame of `max_bytes`."""
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, *, checksums: bool = False) -> None:
+        self._trailer_bytes = CHECKSUM_BYTES if checksums else 0
         self._max_bytes = max_bytes
         self._buffer = bytearray()
 
@@ -78,7 +102,7 @@ class FrameReader:
         """Take what was received; return the frames that it completes.
 
         Raises ProtocolError for a frame longer than the bound, as soon as its length is read, and for one whose
-        header does not fit it. Nothing is to be fed after that.
+        header does not fit it or whose checksum is wrong. Nothing is to be fed after that.
         """
         if self._buffer:
             self._buffer += data
@@ -91,11 +115,14 @@ class FrameReader:
         while len(data) - at >= PREFIX.size:
             length, header_bytes = self._prefix(data, at)
             end = at + LENGTH_BYTES + length
-            if end > len(data):
+            after = end + self._trailer_bytes
+            if after > len(data):
                 break
+            if after > end:
+                verify(memoryview(data)[at:after], "a frame")
             middle = at + PREFIX.size + header_bytes
             frames.append(Frame(data[at + PREFIX.size : middle], data[middle:end]))
-            at = end
+            at = after
         self._buffer += data[at:]
         return frames
 
@@ -109,7 +136,9 @@ class FrameReader:
 
     def _is_whole(self) -> bool:
         """True if the buffer holds its first frame. A large one comes in many pieces, and is looked at once."""
-        return len(self._buffer) >= PREFIX.size and len(self._buffer) >= LENGTH_BYTES + self._prefix(self._buffer, 0)[0]
+        if len(self._buffer) < PREFIX.size:
+            return False
+        return len(self._buffer) >= LENGTH_BYTES + self._prefix(self._buffer, 0)[0] + self._trailer_bytes
 
     @property
     def unfinished(self) -> bool:

@@ -7,7 +7,8 @@ still tell each other so::
     hello   = 8 bytes magic | u16 lowest version | u16 highest version | u16 body length | body    (little-endian)
     verdict = u16 text length | text                        (no text: accepted; otherwise UTF-8, why not)
 
-The body is a CBOR map from names to values; names that a release does not know are ignored by it.
+The body is a CBOR map from names to values; names that a release does not know are ignored by it. If it has the
+name `checksum`, that is the last one, and its value is the CRC-32 of all bytes of the hello before it.
 
 Each end also says how it has seen the disks of all members. So a replica learns from any peer that its own data is an
 older copy (`outdated`). It says which cluster versions it knows, too (`cluster_version.py`). 0.1.0 says neither, and
@@ -26,6 +27,7 @@ from epaxos import cbor
 from epaxos.errors import ProtocolError
 from epaxos.ids import ReplicaId
 from epaxos.messages import MAX_U64, WIRE_VERSION
+from epaxos.net.frames import CHECKSUM_BYTES, verify, with_checksum
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.storage.identity import FIRST_VERSION, LOST, Acquaintance, Past, is_disk
 
@@ -71,6 +73,8 @@ class Hello:
     """The highest cluster version that its release knows."""
     agreed: int = FIRST_VERSION
     """`Acquaintance.agreed`."""
+    checksums: bool = False
+    """True if the hello has a checksum, and so offers checksums for frames."""
 
     @property
     def disk_seen(self) -> Acquaintance:
@@ -89,8 +93,10 @@ def fingerprint(secret: bytes) -> bytes:
 def encode_hello(hello: Hello) -> bytes:
     """The first bytes of a link."""
     later = _LATER if hello.life else ()
-    body = cbor.dumps({name: getattr(hello, name) for name in (*_CHECKS, *later)})
-    return PREFIX.pack(MAGIC, hello.lowest, hello.highest, len(body)) + body
+    table = {name: getattr(hello, name) for name in (*_CHECKS, *later)}
+    body = cbor.dumps({**table, "checksum": bytes(CHECKSUM_BYTES)} if hello.checksums else table)
+    data = PREFIX.pack(MAGIC, hello.lowest, hello.highest, len(body)) + body
+    return with_checksum(data[:-CHECKSUM_BYTES]) if hello.checksums else data
 
 
 def body_length(prefix: bytes) -> int:
@@ -111,6 +117,8 @@ def decode_hello(prefix: bytes, body: bytes) -> Hello:
     table = cbor.loads(body)
     if type(table) is not dict:
         raise ProtocolError("hello: not a map")
+    if "checksum" in table:
+        verify(prefix + body, "the hello")
     for name, allowed in _CHECKS.items():
         if name not in table or not allowed(table[name]):
             raise ProtocolError(f"hello: {name} is {table.get(name)!r:.80}")
@@ -118,7 +126,7 @@ def decode_hello(prefix: bytes, body: bytes) -> Hello:
     for name, allowed in _LATER.items():
         if name in said and not allowed(said[name]):
             raise ProtocolError(f"hello: {name} is {said[name]!r:.80}")
-    return Hello(lowest=lowest, highest=highest, **said)
+    return Hello(lowest=lowest, highest=highest, checksums="checksum" in table, **said)
 
 
 def encode_seen(seen: Iterable[Acquaintance | None]) -> bytes:
@@ -132,13 +140,13 @@ def encode_seen(seen: Iterable[Acquaintance | None]) -> bytes:
 
 
 def _seen_of(theirs: Hello, past: Past, me: ReplicaId) -> Acquaintance | None:
-    """How `theirs` has seen the disk with this past, which is replica `me`'s; None when it never did."""
+    """How `theirs` has seen replica `me`; None when it never did. A disk other than `past.disk` has a short id."""
     if len(theirs.seen) < (me + 1) * _SEEN.size:
         return None
     disk, life, incarnation, reached = _SEEN.unpack_from(theirs.seen, me * _SEEN.size)
-    if not incarnation or disk != bytes.fromhex(past.disk)[:_DISK_SHOWN]:
+    if not incarnation:
         return None
-    return Acquaintance(past.disk, incarnation, life, reached)
+    return Acquaintance(past.disk if past.disk.startswith(disk.hex()) else disk.hex(), incarnation, life, reached)
 
 
 def encode_verdict(why_not: str = "") -> bytes:
@@ -242,11 +250,17 @@ def outdated(past: Past, reached: int, theirs: Hello, me: ReplicaId) -> str:
     """Why replica `me` must stop, although nothing is wrong with `theirs`; empty when it may go on.
 
     `past` and `reached` are those of its own disk. A peer that has seen more of this disk proves that votes were cast
-    which this copy of the data does not remember.
+    which this copy of the data does not remember. So does a peer that knows the replica by another disk.
     """
     seen = _seen_of(theirs, past, me)
     if seen is None or past.holds(seen, reached):
         return ""
+    if seen.disk != past.disk:
+        return (
+            f"{theirs.name} knows this replica by another disk ({seen.disk}...): this directory is new, and lacks "
+            f"acknowledged writes. Mount or put back the directory that the replica had; without it, {LOST}. To create "
+            "a new cluster instead, stop all replicas before you empty all their directories"
+        )
     return (
         f"{theirs.name} has seen this replica at commit {seen.reached} of incarnation {seen.incarnation}, which its "
         "data does not remember: the data is an older copy, or was used by two replicas at once. Acknowledged writes "

@@ -22,7 +22,7 @@ from epaxos.errors import ProtocolError
 from epaxos.ids import ReplicaId
 from epaxos.messages import decode
 from epaxos.net.endpoint import BROKEN, CLOSED, Carry, Endpoint, carry, reason
-from epaxos.net.frames import CLOCK, PING, PONG, Control, Frame, FrameReader, control, encode_control
+from epaxos.net.frames import CLOCK, PING, PONG, Control, Frame, FrameReader, control, encode_control, with_checksum
 from epaxos.net.greeting import Greeting, Refused, greet
 from epaxos.net.handshake import version
 from epaxos.net.inbox import Inbox
@@ -73,6 +73,8 @@ class LinkLimits(NamedTuple):
     queue_bytes: int
     handshake_us: int
     reconnect_max_us: int
+    lookup_us: int = 0
+    """What `Dial` may take beyond `handshake_us`, to look up a name."""
 
 
 class PeerStatus(TypedDict):
@@ -93,6 +95,8 @@ class _Peer:
         self.name = name
         self.outbox = outbox
         self.up = False
+        self.checksums = False
+        """True if frames on the link to it have checksums."""
         self.listening = 0
         """Connections from it on which its next word is waited for: none while this replica has no time for it."""
         self.words = 0
@@ -106,6 +110,11 @@ class _Peer:
         """Of the link to it that is in use."""
         self.hearing: trio.CancelScope | None = None
         """Of the link from it that is in use."""
+
+    def tell(self, news: Control) -> None:
+        """Queue a frame of the link's own, however full the queue is."""
+        frame = encode_control(*news)
+        self.outbox.put(now_us(), with_checksum(frame) if self.checksums else frame, always=True)
 
     def meet(self, incarnation: int) -> None:
         """It was met in this incarnation: links to an earlier one are given up."""
@@ -153,8 +162,10 @@ class Links:
     def send(self, peers: Iterable[ReplicaId], frame: bytes) -> None:
         """Queue one frame for some peers. Never waits; it may be lost."""
         now = now_us() if self._delays_us else 0
+        checked = with_checksum(frame)
         for id_ in peers:
-            self._peers[id_].outbox.put(now, frame)
+            peer = self._peers[id_]
+            peer.outbox.put(now, checked if peer.checksums else frame)
 
     def status(self) -> dict[str, PeerStatus]:
         """By the name of the peer."""
@@ -194,7 +205,7 @@ class Links:
     async def _call(self, peer: _Peer) -> int | None:
         """One connection, from the attempt to its end; how long it was in use, if it came to that."""
         try:
-            with trio.fail_after(self._limits.handshake_us / 1e6):
+            with trio.fail_after((self._limits.lookup_us + self._limits.handshake_us) / 1e6):
                 stream = await self._dial(peer.id)
         except LINK_ERRORS as error:
             self._complain("peer_unreachable", peer.name, reason(error))
@@ -211,7 +222,8 @@ class Links:
         return now_us() - began_us
 
     async def _talk(self, peer: _Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
-        pulse = _Pulse(peer, self._witness.news if greeting.theirs.life else None)
+        peer.checksums = greeting.theirs.checksums
+        pulse = _Pulse(peer, partial(self._witness.news, greeting.theirs))
         link = _Calling(self._inbox, peer, pulse)
         peer.up = True
         self._log.event("peer_up", peer.name, version=version(self._witness.me, greeting.theirs))
@@ -242,9 +254,9 @@ class Links:
             finally:
                 self._strangers -= 1
             if greeting is not None:
-                await self._hear(self._peers[greeting.theirs.replica], stream, greeting.rest)
+                await self._hear(self._peers[greeting.theirs.replica], stream, greeting)
 
-    async def _hear(self, peer: _Peer, stream: trio.abc.Stream, rest: bytes) -> None:
+    async def _hear(self, peer: _Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
         await self._witness.introduced()
         if peer.hearing is not None:
             peer.hearing.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
@@ -256,11 +268,12 @@ class Links:
             n=len(self._names),
             frame_bytes=self._limits.frame_bytes,
             delay_us=self._delays_us.get(peer.id, 0),
+            checksums=greeting.theirs.checksums,
         )
         with trio.CancelScope() as scope:
             peer.hearing = scope
             try:
-                why = await _first_to_end(partial(self._carry, stream, link, rest), link.until_silent)
+                why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), link.until_silent)
             finally:
                 link.close()
                 if peer.hearing is scope:
@@ -307,7 +320,7 @@ class _Calling(Endpoint):
         self._peer = peer
         self._outbox = peer.outbox
         self._pulse = pulse
-        self._reader = FrameReader(_CONTROL_BYTES)
+        self._reader = FrameReader(_CONTROL_BYTES, checksums=peer.checksums)
         self._unsent_bytes = 0
         self._sent_frames = 0
         self._outbox.open(lambda: self.carrier.wake())
@@ -347,14 +360,23 @@ class _Hearing(Endpoint):
     """The link that a peer made: messages come in, answers to pings go back."""
 
     def __init__(
-        self, inbox: Inbox, peer: _Peer, tell: Callable[[Control], None], *, n: int, frame_bytes: int, delay_us: int
+        self,
+        inbox: Inbox,
+        peer: _Peer,
+        tell: Callable[[Control], None],
+        *,
+        n: int,
+        frame_bytes: int,
+        delay_us: int,
+        checksums: bool,
     ) -> None:
         """`tell` is given what the peer says of itself."""
         self._inbox = inbox
         self._peer = peer
         self._tell = tell
         self._n = n
-        self._reader = FrameReader(frame_bytes)
+        self._reader = FrameReader(frame_bytes, checksums=checksums)
+        self._checksums = checksums
         self._pongs = Outbox(max_bytes=_PONG_QUEUE_BYTES, delay_us=delay_us)
         self._pongs.open(lambda: self.carrier.wake())
         self._listening = True
@@ -381,7 +403,8 @@ class _Hearing(Endpoint):
         if found.kind == PONG:
             raise ProtocolError("a pong that nobody asked for")
         if found.kind == PING:
-            self._pongs.put(now_us(), encode_control(PONG, found.token))
+            pong = encode_control(PONG, found.token)
+            self._pongs.put(now_us(), with_checksum(pong) if self._checksums else pong)
         elif found.kind == CLOCK:
             sent_us = now_us() - (self._peer.rtt_us or 0) // 2
             self._inbox.put(Clock(self._peer.id, found.token - sent_us))
@@ -437,7 +460,7 @@ class _Pulse:
     it says anything on its own link.
     """
 
-    def __init__(self, peer: _Peer, news: Callable[[], Iterable[Control]] | None) -> None:
+    def __init__(self, peer: _Peer, news: Callable[[], Iterable[Control]]) -> None:
         """`news` is told with each ping: what the replica says of itself."""
         self._peer = peer
         self._outbox = peer.outbox
@@ -459,9 +482,8 @@ class _Pulse:
         """Ping until no answer comes."""
         while True:
             self._asked = now = now_us()
-            for each in () if self._news is None else self._news():
-                self._outbox.put(now, encode_control(*each), always=True)
-            self._outbox.put(now, encode_control(PING, now), always=True)
+            for each in (*self._news(), Control(PING, now)):
+                self._peer.tell(each)
             self._queued = self._outbox.queued
             self._silent_us = self._quiet_us = 0
             while self._asked is not None:

@@ -8,6 +8,9 @@ a start is therefore:
 3. Take part.
 
 A peer that does not answer is waited for at most `INTRODUCE_US`. It is checked as soon as there is a link to it.
+
+A replica that has met no peer may have lost its disk. A majority of such replicas would found an empty cluster. So it
+waits longer in step 1, and stops for good if any peer knows it by another disk.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ import trio
 from epaxos.errors import StorageError
 from epaxos.ids import ReplicaId
 from epaxos.net.cluster_version import ClusterVersion
-from epaxos.net.frames import AGREED, CLOCK, REACHED, Control
+from epaxos.net.frames import AGREED, CLOCK, IN_USE, LATER_SINCE, REACHED, Control
 from epaxos.net.greeting import Refused
 from epaxos.net.handshake import Hello, encode_seen, objection, outdated
 from epaxos.net.signal import wall_us
@@ -31,6 +34,8 @@ from epaxos.storage.identity import Acquaintance, Acquaintances, Past
 INTRODUCE_US: Final = 1_000_000
 """How long a start waits for peers. Too short: a distant peer learns of the life after votes were cast in it. Too long:
 a replica whose peer is down serves late."""
+FOUNDING_US: Final = 45_000_000
+"""The same for a replica that has met no peer. It covers a whole call, whose own timeouts usually end the wait."""
 NOTE_EVERY_US: Final = 10_000_000
 """How often it is written down how far the disks have got. Too short: syncs for nothing. Too long: an old copy that is
 younger than this is noticed only by peers that have run since."""
@@ -58,9 +63,9 @@ class Witness:
         self._judging = trio.Lock()
         """A peer is written down before the next hello is judged."""
         peers = [id_ for id_ in range(len(names)) if id_ != hello.replica]
-        self._heard = _Muster(peers)
+        self._heard = _Muster(peers, INTRODUCE_US if any(self._known()) else FOUNDING_US)
         """The peers that said hello when they were called, or cannot be reached."""
-        self._introduced = _Muster(peers)
+        self._introduced = _Muster(peers, INTRODUCE_US)
         """The peers that have answered this replica's hello, or cannot be reached."""
         self._outdated = ""
         self._ended = trio.Event()
@@ -95,6 +100,7 @@ class Witness:
             reached=own.reached,
             seen=encode_seen(self._known()),
             agreed=self._acquaintances.agreed,
+            checksums=True,
         )
 
     async def look(self, theirs: Hello) -> None:
@@ -113,7 +119,7 @@ class Witness:
             why_not = objection(self.me, theirs, names=self._names, expected=expected, known=known)
             if not why_not:
                 self._check_past(theirs)
-                why_not = self._outdated
+                why_not = self._outdated or self.version.objection(theirs.name, theirs.newest)
             met = theirs.disk_seen if known is None else theirs.disk_seen.later(agreed=known.agreed)
             if not why_not and met != known:
                 try:
@@ -132,15 +138,19 @@ class Witness:
         self._heard.arrive(peer)
         self._introduced.arrive(peer)
 
-    def news(self) -> tuple[Control, ...]:
-        """Return what linked peers are told with each ping: the input of their `heard`."""
-        agreed = self._acquaintances.agreed
-        return Control(REACHED, self._reached()), Control(AGREED, agreed), Control(CLOCK, wall_us())
+    def news(self, theirs: Hello) -> tuple[Control, ...]:
+        """Return what a linked peer is told with each ping: the input of its `heard`."""
+        if not theirs.life:
+            return ()
+        news = Control(REACHED, self._reached()), Control(AGREED, self._acquaintances.agreed), Control(CLOCK, wall_us())
+        return (*news, Control(IN_USE, self.version.number)) if theirs.newest >= LATER_SINCE else news
 
     def heard(self, peer: ReplicaId, news: Control) -> None:
         """Take note of what a linked peer says of itself."""
         if news.kind == REACHED:
             self._acquaintances.saw(self._names[peer], reached=news.token)
+        elif news.kind == IN_USE:
+            self.version.adopt(news.token)
         else:
             self._acquaintances.saw(self._names[peer], agreed=news.token)
             self.version.heard()
@@ -177,9 +187,10 @@ class Witness:
 
 
 class _Muster:
-    """Waits until each peer has arrived once, and at most `INTRODUCE_US` after the wait has begun."""
+    """Waits until each peer has arrived once, and at most `patience_us` after the wait has begun."""
 
-    def __init__(self, peers: Iterable[ReplicaId]) -> None:
+    def __init__(self, peers: Iterable[ReplicaId], patience_us: int) -> None:
+        self._patience_us = patience_us
         self.missing = set(peers)
         self._complete = trio.Event()
         self._deadline_s = math.inf
@@ -192,7 +203,7 @@ class _Muster:
 
     async def complete(self) -> None:
         """Return when the wait is over."""
-        self._deadline_s = min(self._deadline_s, trio.current_time() + INTRODUCE_US / 1e6)
+        self._deadline_s = min(self._deadline_s, trio.current_time() + self._patience_us / 1e6)
         if self.missing:
             with trio.move_on_at(self._deadline_s):
                 await self._complete.wait()

@@ -32,7 +32,7 @@ from epaxos.net.link import LinkLimits, Links
 from epaxos.net.loop import Loop
 from epaxos.net.nursery import bare_nursery
 from epaxos.net.signal import WALL, wall_us
-from epaxos.net.tcp import Network
+from epaxos.net.tcp import LOOKUP_US, Network, TcpNetwork
 from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
 from epaxos.observe.metrics import Metrics
@@ -108,6 +108,7 @@ class Driver:
                 queue_bytes=limits.link_queue_bytes,
                 handshake_us=limits.handshake_timeout_ms * 1_000,
                 reconnect_max_us=limits.reconnect_max_ms * 1_000,
+                lookup_us=LOOKUP_US if isinstance(network, TcpNetwork) else 0,
             ),
             inbox=self._inbox,
             log=log,

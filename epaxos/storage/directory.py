@@ -76,6 +76,8 @@ class Identity(Owner):
     """The commits that the records had counted when this file was written."""
     agreed: int = FIRST_VERSION
     """The cluster version that the replica has agreed to: the lowest schema that this file has from then on."""
+    in_use: int = FIRST_VERSION
+    """A cluster version that all members have agreed to."""
 
     @property
     def seen(self) -> Acquaintance:
@@ -159,6 +161,15 @@ class DataDirectory:
         """As `Acquaintances.agree`."""
         identity = self._now({})
         await self._write(replace(identity, agreed=version, schema=max(version, identity.schema)))
+
+    @property
+    def in_use(self) -> int:
+        """As `Acquaintances.in_use`."""
+        return self.identity.in_use
+
+    async def use(self, version: int) -> None:
+        """As `Acquaintances.use`."""
+        await self._write(replace(self._now({}), in_use=version))
 
     async def remember(self, met: Mapping[str, Acquaintance]) -> None:
         """As `Acquaintances.remember`."""

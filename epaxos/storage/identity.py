@@ -178,6 +178,13 @@ class Acquaintances(Interface):
     async def agree(self, version: int) -> None:
         """Agree to a higher cluster version; durable on return. As `remember`, one call at a time of both."""
 
+    @property
+    def in_use(self) -> int:
+        """The cluster version that `use` was given last."""
+
+    async def use(self, version: int) -> None:
+        """Write down that all members have agreed to a cluster version. Otherwise as `remember`."""
+
     def known(self, peer: str) -> Acquaintance | None:
         """How the disk of that peer was seen last, if it was."""
 

@@ -19,7 +19,7 @@ from epaxos.engine.turn import Input
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.net import link, witness
-from epaxos.net.frames import PING, PONG, FrameReader, control, encode_control, encode_frame
+from epaxos.net.frames import PING, PONG, FrameReader, control, encode_control, encode_frame, with_checksum
 from epaxos.net.greeting import greet
 from epaxos.net.handshake import MAGIC, PREFIX, Hello, encode_seen, fingerprint
 from epaxos.net.inbox import Inbox
@@ -131,6 +131,12 @@ class Node:
         return [line.split(" ", 2)[2] for line in self.out.getvalue().splitlines()]
 
 
+@pytest.fixture(autouse=True)
+def short_founding(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Many nodes here call no peer, so no call ends their wait."""
+    monkeypatch.setattr(witness, "FOUNDING_US", witness.INTRODUCE_US)
+
+
 @pytest.fixture
 async def network(nursery: trio.Nursery) -> LinkNetwork:
     return LinkNetwork(NAMES, nursery)
@@ -210,7 +216,7 @@ async def test_peers_tell_their_clocks(
 async def test_a_full_queue_drops_the_newest_and_counts(
     autojump_clock: MockClock, network: LinkNetwork, nursery: trio.Nursery
 ) -> None:
-    size = len(encode_frame(nack(1)))
+    size = len(with_checksum(encode_frame(nack(1))))
     ca = Node(network, CA, limits=LIMITS._replace(queue_bytes=10 * size), delays_us={VA: 1_000_000})
     va = Node(network, VA)
     for node in (ca, va):
@@ -645,3 +651,17 @@ async def test_pings_without_reading_pongs_cost_a_bounded_queue(
     with trio.fail_after(2):
         pongs = FrameReader(64).feed(await stream.receive_some(1 << 20))
     assert 0 < len(pongs) * len(encode_control(PONG, 0)) <= 1024
+
+
+async def test_a_changed_frame_breaks_the_link_and_is_not_delivered(
+    autojump_clock: MockClock, network: LinkNetwork
+) -> None:
+    va = Node(network, VA)
+    stream = await call(network, CA, VA, checksums=True)
+    sound = with_checksum(encode_frame(nack(1)))
+    await stream.send_all(sound)
+    assert await va.messages(1) == [nack(1)]
+    await stream.send_all(encode_frame(nack(3)) + sound[-4:])
+    await closed(stream)
+    assert not va.inbox.take()
+    assert any(line.startswith("peer_error CA: a frame fails its checksum") for line in va.log())

@@ -97,32 +97,6 @@ async def test_a_replica_whose_disk_is_stuck_can_be_stopped(autojump_clock: Mock
     assert tasks() == before
 
 
-async def test_a_replica_that_lost_its_disk_does_not_vote_under_its_name_again(
-    autojump_clock: MockClock, cluster: Cluster
-) -> None:
-    assert await cluster.replicas["CA"].propose(b"before", writes=[b"k"])
-    await cluster.stop()
-    lost, cluster.disks["CA"] = cluster.disks["CA"], VirtualDisk()
-    await cluster.start()
-    await trio.sleep(10)
-    assert not any(peer["up"] for peer in cluster.replicas["CA"].status()["peers"].values())
-    with pytest.raises(epaxos.Unknown):
-        await cluster.replicas["CA"].propose(b"forgetful", writes=[b"k"])
-    for name in ("VA", "IR"):
-        assert cluster.replicas[name].status()["peers"]["CA"]["up"] is False
-        said = [event["text"] for event in cluster.events(name, "peer_refused")]
-        assert any("CA is refused: CA came with another disk than the one known here" in text for text in said)
-    said = [event["text"] for event in cluster.events("CA", "peer_refused")]
-    assert any("VA refuses us: CA came with another disk" in text and "leave it down" in text for text in said)
-    assert await cluster.replicas["VA"].propose(b"beside", writes=[b"k"]) == b"2"
-    await cluster.stop("CA")
-    cluster.disks["CA"] = lost
-    await cluster.start("CA")
-    await linked(cluster)
-    await caught_up(cluster)
-    assert [machine.commands for machine in cluster.machines.values()] == [[b"before", b"beside"]] * 3
-
-
 async def test_replicas_that_never_met_take_each_other_at_their_word(autojump_clock: MockClock, idle: Cluster) -> None:
     await idle.start("CA", "VA")
     await linked(idle)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import trio
@@ -12,6 +13,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config import Config
+from epaxos.net.link import Links
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
@@ -166,3 +168,49 @@ async def test_a_log_of_another_machine_is_refused(autojump_clock: MockClock, cl
     with pytest.raises(epaxos.StorageError, match="for the state machine 'ledger', and the replica runs 'till'"):
         async with epaxos.open_replica(cluster.config, "CA", Till(), data=disk):
             raise AssertionError("started")
+
+
+@pytest.mark.parametrize("wiped", [("VA",), ("VA", "IR")])
+@pytest.mark.parametrize("survivor_is_slow", [False, True])
+async def test_wiped_replicas_found_no_cluster_while_a_survivor_objects(
+    autojump_clock: MockClock,
+    cluster: Cluster,
+    wiped: tuple[str, ...],
+    survivor_is_slow: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def slowly(self: Links, peer: Any) -> int | None:
+        await trio.sleep(3 if "CA" in (peer.name, self._witness.me.name) else 0)
+        return await call(self, peer)
+
+    await cluster.replicas["CA"].propose(b"before", writes=[b"k"])
+    await cluster.stop(*wiped)
+    if survivor_is_slow:
+        call = Links._call
+        monkeypatch.setattr(Links, "_call", slowly)
+    lost = dict(cluster.disks)
+    async with trio.open_nursery() as nursery:
+        for name in wiped:
+            cluster.disks[name] = VirtualDisk()
+            nursery.start_soon(refused, cluster, name)
+    for name in wiped:
+        assert "knows this replica by another disk" in cluster.disks[name].unusable
+        assert not any(map(cluster.disks[name].known, cluster.config.names)), "it has accepted no link"
+    cluster.disks.update(lost)
+    await cluster.start(*wiped)
+    await linked(cluster)
+    assert await cluster.replicas["VA"].propose(b"after", writes=[b"k"]) == b"2"
+
+
+async def test_a_survivor_that_returns_ends_the_cluster_of_wiped_replicas(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    await cluster.stop()
+    cluster.disks.update(VA=VirtualDisk(), IR=VirtualDisk())
+    await cluster.start("VA", "IR")
+    await linked(cluster)
+    await cluster.start("CA")
+    for name in ("VA", "IR"):
+        await cluster.ended(name)
+        assert "CA knows this replica by another disk" in str(cluster.failures.pop(name))
+    assert not cluster.disks["CA"].unusable

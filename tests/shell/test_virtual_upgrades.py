@@ -17,6 +17,7 @@ from epaxos.kv.commands.operations import Operation
 from epaxos.kv.machine import OPERATIONS, PyKv
 from epaxos.packing import encode_run
 from epaxos.replica import Replica
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.compat.later import SHOUT, shout
 from tests.conftest import ClusterText
@@ -111,6 +112,28 @@ async def test_a_new_cluster_has_the_newest_version(autojump_clock: MockClock, c
     await linked(cluster)
     await trio.sleep(RISEN_S)
     assert versions(cluster) == [NEWEST] * 3
+
+
+async def test_a_replica_adopts_the_version_that_a_peer_uses(
+    autojump_clock: MockClock, cluster: Cluster, releases: Releases
+) -> None:
+    """VA never meets IR, so only CA has heard that all have agreed."""
+    old_copy = cluster.disks["IR"].image()
+    for disk in cluster.disks.values():
+        disk.agreed = NEWEST_VERSION
+    for names in (("CA", "IR"), ("VA",)):
+        await releases.start(*names, newest=NEWEST_VERSION)
+        await linked(cluster)
+        await cluster.stop("IR")
+    await trio.sleep(RISEN_S)
+    assert versions(cluster) == [NEWEST_VERSION] * 2
+    await cluster.stop()
+    await cluster.start("VA")
+    assert versions(cluster) == [NEWEST_VERSION], "it is durable"
+    cluster.disks["IR"] = old_copy
+    await releases.start("IR", newest=1)
+    await trio.sleep(RISEN_S)
+    assert "IR had agreed to cluster version" in cluster.events("VA", "peer_refused")[0]["text"]
 
 
 async def test_the_version_rises_when_the_last_replica_is_upgraded_and_somebody_asks(

@@ -47,6 +47,8 @@ class VirtualDisk:
         self._owner: Owner | None = None
         self.agreed = SCHEMA_VERSION
         """As `Acquaintances.agreed`."""
+        self.in_use = FIRST_VERSION
+        """As `Acquaintances.in_use`."""
         self._met: dict[str, Acquaintance] = {}
         self._seen: dict[str, Acquaintance] = {}
         """The same with what is not durable yet."""
@@ -68,7 +70,7 @@ class VirtualDisk:
         """Return an image of the disk as of now: everything that is durable."""
         twin = VirtualDisk(sync_us=self.sync_us, backlog_bytes_max=self.backlog_bytes_max)
         twin.past, twin._owner, twin._met = self.past, self._owner, self._met.copy()
-        twin.agreed = self.agreed
+        twin.agreed, twin.in_use = self.agreed, self.in_use
         twin._disk = self._disk.copy().crash()
         return twin
 
@@ -110,6 +112,11 @@ class VirtualDisk:
         """As `Acquaintances.agree`."""
         await self.sync()
         self.agreed = version
+
+    async def use(self, version: int) -> None:
+        """As `Acquaintances.use`."""
+        await self.remember({})
+        self.in_use = version
 
     async def remember(self, met: Mapping[str, Acquaintance]) -> None:
         """As `Acquaintances.remember`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 
 import pytest
@@ -11,7 +12,18 @@ from epaxos.command import Batch, Entry
 from epaxos.errors import ProtocolError
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.messages import Invalidator, Message, decode, encode
-from epaxos.net.frames import PING, PONG, PREFIX, Control, Frame, FrameReader, control, encode_control, encode_frame
+from epaxos.net.frames import (
+    PING,
+    PONG,
+    PREFIX,
+    Control,
+    Frame,
+    FrameReader,
+    control,
+    encode_control,
+    encode_frame,
+    with_checksum,
+)
 from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import Nack, PreAccept, ValidateOK
 
@@ -85,7 +97,7 @@ def test_ping_and_pong() -> None:
     assert [control(frame) for frame in frames] == [Control(PING, 0), Control(PONG, (1 << 64) - 1)]
 
 
-@pytest.mark.parametrize("raw", [b"", b"\x01" * 8, b"\x01" * 10, b"\x00" * 9, b"\x06" * 9])
+@pytest.mark.parametrize("raw", [b"", b"\x01" * 8, b"\x01" * 10, b"\x00" * 9, b"\xff" * 9])
 def test_an_unknown_link_frame_is_refused(raw: bytes) -> None:
     with pytest.raises(ProtocolError, match="link frame"):
         control(Frame(b"", raw))
@@ -95,3 +107,20 @@ def test_a_message_that_the_format_cannot_hold_is_not_sent() -> None:
     message = ValidateOK(id=ID, ballot=1, invalid=(Invalidator(ID, True),) * 20_000)
     with pytest.raises(ValueError, match="ValidateOK needs a header"):
         encode_frame(message)
+
+
+def test_frames_with_checksums_come_out_wherever_the_stream_is_cut() -> None:
+    stream = b"".join(with_checksum(encode_frame(each)) for each in MESSAGES)
+    for cut in range(len(stream)):
+        reader = FrameReader(4096, checksums=True)
+        assert [decode(*frame, 3) for frame in reader.feed(stream[:cut]) + reader.feed(stream[cut:])] == MESSAGES
+        assert not reader.unfinished
+
+
+def test_no_frame_with_a_flipped_bit_comes_out() -> None:
+    sound = with_checksum(encode_frame(MESSAGES[1]))
+    for bit in range(8 * len(sound)):
+        flipped = bytearray(sound * 3)
+        flipped[bit // 8] ^= 1 << bit % 8
+        with contextlib.suppress(ProtocolError):
+            assert FrameReader(4096, checksums=True).feed(bytes(flipped)) == []

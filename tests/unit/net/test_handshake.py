@@ -192,3 +192,11 @@ def test_the_fingerprint_tells_secrets_apart_and_does_not_show_them() -> None:
     assert fingerprint(b"a" * 16) == fingerprint(b"a" * 16) != fingerprint(b"b" * 16)
     assert len(SECRET) == handshake.FINGERPRINT_BYTES
     assert SECRET not in b"secret"
+
+
+def test_a_changed_hello_fails_its_checksum() -> None:
+    """It could otherwise prove to a sound replica that its data is old."""
+    sound = hello(0, life=7, checksums=True)
+    assert decode(encode_hello(sound)) == sound
+    with pytest.raises(ProtocolError, match="the hello fails its checksum"):
+        decode(encode_hello(sound).replace(b"incarnation\x04", b"incarnation\x05"))
