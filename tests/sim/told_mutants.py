@@ -10,7 +10,7 @@ from typing import Final
 from epaxos.testing.mutants import MUTANTS, Mutant
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
-_RAFT: Final = "epaxos.protocols.raft."
+_LEADER: Final = "epaxos.protocols.leader."
 
 _KNOWN: Final = (
     ("epaxos/s01-newest-vote", "own-record-first"),
@@ -444,7 +444,7 @@ _NEW: Final = (
         Mutant(
             name="raft-transfer-to-one-far-behind",
             story="a leader stops taking proposals for one who lacks any number of entries",
-            edits=((_RAFT + "transfer", "if alive and progress.match >= self._ends[0]:", "if alive:"),),
+            edits=((_LEADER + "transfer", "if alive and progress.match >= self._ends[0]:", "if alive:"),),
             protocol="raft",
         ),
     ),
@@ -453,7 +453,7 @@ _NEW: Final = (
         Mutant(
             name="raft-transfer-for-ever",
             story="a leader that has begun to hand over takes no proposals until the other leads, if ever",
-            edits=((_RAFT + "transfer", "            if now_us >= self._until_us:\n", "            if False:\n"),),
+            edits=((_LEADER + "transfer", "            if now_us >= self._until_us:\n", "            if False:\n"),),
             protocol="raft",
         ),
     ),

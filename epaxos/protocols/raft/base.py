@@ -2,7 +2,7 @@
 
 Once enough members keep the state at a checkpoint on their disks, nobody reads the entries before it again (`Delete` in
 `protocols/interface.py`). The last of them becomes the *base*, and the log begins behind it. The term of the base is
-still needed, to compare logs. So is what `Once` has learned from the entries, since it cannot be learned again. One
+still needed, to compare logs. So is what `Dedup` has learned from the entries, since it cannot be learned again. One
 record has all three. It is saved with the first deletion. A member that still lacks such entries gets a snapshot, and
 the record with it (`Install`).
 """
@@ -15,7 +15,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.protocols.interface import LogView
-from epaxos.protocols.raft.once import NOTHING_DECIDED, Decided
+from epaxos.protocols.leader.dedup import NOTHING_DECIDED, Decided
 from epaxos.storage.damage import newer
 
 BASE_KEY: Final = b"f"

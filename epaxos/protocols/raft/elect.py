@@ -44,7 +44,7 @@ class Elect:
 
     def start(self) -> None:
         """Begin the first election timeout. A replica that is a majority by itself leads at once."""
-        if self.state.majority == 1:
+        if self.state.quorum == 1:
             self._campaign(pre=False)
         else:
             self._rest()
@@ -66,7 +66,7 @@ class Elect:
 
     def due(self) -> None:
         """Begin an election if the leader was not heard since the timer was set."""
-        if self.state.role is Role.LEADER or self.state.majority == 1:
+        if self.state.role is Role.LEADER or self.state.quorum == 1:
             return
         if self.state.now.mono_us < self._since_us + self._timeout_us:
             self._set_timer()
@@ -170,7 +170,7 @@ class Elect:
         elif message.pre:
             if state.role is Role.PRECANDIDATE and message.term == state.term + 1:
                 self._votes.add(peer)
-                if len(self._votes) >= state.majority:
+                if len(self._votes) >= state.quorum:
                     self._campaign(pre=False)
         elif state.role is Role.CANDIDATE and message.term == state.term:
             return self._count(peer)
@@ -178,7 +178,7 @@ class Elect:
 
     def _count(self, voter: ReplicaId) -> bool:
         self._votes.add(voter)
-        return len(self._votes) >= self.state.majority
+        return len(self._votes) >= self.state.quorum
 
     # -- the voter
 

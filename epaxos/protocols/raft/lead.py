@@ -12,85 +12,26 @@ replica leads a term only in the life that was elected. So no other entry can ge
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import BatchNumber, ReplicaId
 from epaxos.protocols.interface import NOTHING, SetTimer
+from epaxos.protocols.leader.leadership import Leadership, Progress
 from epaxos.protocols.raft.log import Entry
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.state import Role, State
 
 SPREAD: Final = "spread"
-FLIGHT_MAX: Final = 256
-"""The most entries in flight to one follower. Small: long links stand idle. Large: more is repeated after a loss."""
-FLIGHT_BYTES_MAX: Final = 16 << 20
-"""The same in bytes. One entry may always be in flight."""
 
 
-class Progress:
-    """What the leader knows of one follower."""
-
-    __slots__ = ("match", "next", "probing", "flight", "flight_bytes", "heard_us", "round", "told")
-
-    def __init__(self, next_: int, now_us: int) -> None:
-        self.match = 0
-        """The follower's log equals the leader's up to here, on disk."""
-        self.next = next_
-        """The index of the next entry to send."""
-        self.probing = False
-        """True after a refusal. Only a question about `next - 1` is sent until the follower agrees."""
-        self.flight: deque[tuple[int, int]] = deque()
-        """(index, bytes) of the entries that were sent and not answered."""
-        self.flight_bytes = 0
-        self.heard_us = now_us
-        self.round = 0
-        """The latest round that it answered. It still followed when that round began."""
-        self.told = 0
-        """The commit index that it was told, as far as its log goes."""
-
-    def is_open(self) -> bool:
-        """True if one more entry may be sent."""
-        return not self.probing and len(self.flight) < FLIGHT_MAX and self.flight_bytes < FLIGHT_BYTES_MAX
-
-    def sent(self, index: int, size: int) -> None:
-        """Take note that the entry `next` was sent."""
-        self.next = index + 1
-        self.flight.append((index, size))
-        self.flight_bytes += size
-
-    def acknowledged(self, index: int) -> None:
-        """Take note that the follower holds everything up to `index`."""
-        self.match = max(self.match, index)
-        self.next = max(self.next, index + 1)
-        while self.flight and self.flight[0][0] <= self.match:
-            self.flight_bytes -= self.flight.popleft()[1]
-
-    def rewind(self, next_: int) -> None:
-        """Go back to `next_`, and ask first whether the logs agree there."""
-        self.next = next_
-        self.probing = True
-        self.flight.clear()
-        self.flight_bytes = 0
-
-    def state(self) -> tuple[object, ...]:
-        """Return the state for digests."""
-        fields = (self.match, self.next, self.probing, self.heard_us, self.round, self.told)
-        return (*fields, list(self.flight))
-
-
-class Lead:
+class Lead(Leadership):
     """What a replica does while it leads."""
 
+    state: State
+
     def __init__(self, state: State) -> None:
-        self.state = state
-        self.progress: dict[ReplicaId, Progress] = {}
-        self.round = 0
-        """The number of rounds in this term. Each message names the latest, and an answer confirms that it had begun.
-        """
-        self.accepting = True
-        """False while leadership is being handed over."""
+        super().__init__(state)
         self._names: set[BatchNumber] = set()
         """The batches in the log that are not committed. A copy of one is not appended again."""
 
@@ -110,7 +51,7 @@ class Lead:
 
     def append(self, batch: Batch) -> None:
         """Append a batch unless the log has it. Its origin is answered when the batch executes there."""
-        if batch.name not in self._names and not self.state.once.knows(batch.name):
+        if batch.name not in self._names and not self.state.dedup.knows(batch.name):
             self._names.add(batch.name)
             self._append(batch)
 
@@ -121,7 +62,7 @@ class Lead:
         self._send_entry(ready, log.last)
 
     def committed(self, name: BatchNumber) -> None:
-        """Forget a committed batch. `Once` knows it from here on."""
+        """Forget a committed batch. `Dedup` knows it from here on."""
         self._names.discard(name)
 
     # -- sending
@@ -178,12 +119,6 @@ class Lead:
         for next_, group in by_next.items():
             self._send(tuple(group), next_ - 1, None, round_)
 
-    def open_round(self) -> int:
-        """Begin a round. A follower that answers it still followed at this moment."""
-        self.round += 1
-        self.beat()
-        return self.round
-
     # -- answers
 
     def on_append_ok(self, peer: ReplicaId, message: AppendOK) -> None:
@@ -225,7 +160,7 @@ class Lead:
         entry of this term behind it commits it.
         """
         state = self.state
-        index = sorted(self.copies(), reverse=True)[state.majority - 1]
+        index = sorted(self.copies(), reverse=True)[state.quorum - 1]
         if index > state.commit and state.log.term(index) == state.term:
             state.commit_upto(index)
             # at the end of this turn, once for all its commits
@@ -235,19 +170,6 @@ class Lead:
         """Return, for each replica, up to which entry its disk is known to have this log."""
         state = self.state
         return [state.log.durable if p == state.me else self.progress[p].match for p in range(state.n)]
-
-    # -- is it still the leader?
-
-    def confirmed(self) -> int:
-        """Return the latest round that a majority has answered, the leader included."""
-        return sorted((self.round, *(p.round for p in self.progress.values())), reverse=True)[self.state.majority - 1]
-
-    def is_cut_off(self) -> bool:
-        """True if no majority was heard for an election timeout (CheckQuorum). The others may have elected a new
-        leader."""
-        heard = (p.heard_us for p in self.progress.values())
-        latest = sorted((self.state.now.mono_us, *heard), reverse=True)[self.state.majority - 1]
-        return latest + self.state.election_us() <= self.state.now.mono_us
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""

@@ -34,16 +34,16 @@ from epaxos.protocols.interface import (
     Start,
     Wake,
 )
+from epaxos.protocols.leader.forward import Forwarding
 from epaxos.protocols.leader.messages import Forward, ReadIndex, ReadIndexOK, TimeoutNow
+from epaxos.protocols.leader.reads import Reads
+from epaxos.protocols.leader.transfer import Transfer
 from epaxos.protocols.raft import follow
 from epaxos.protocols.raft.base import Base, decode_base, encode_base
 from epaxos.protocols.raft.elect import ELECTION, Elect
 from epaxos.protocols.raft.lead import SPREAD, Lead
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK, RequestVote, Vote
-from epaxos.protocols.raft.reads import Reads
-from epaxos.protocols.raft.state import Role, State
-from epaxos.protocols.raft.submit import Submit
-from epaxos.protocols.raft.transfer import Transfer
+from epaxos.protocols.raft.state import State
 from epaxos.storage.damage import damaged
 
 TICK = "tick"
@@ -59,15 +59,15 @@ class Raft(Protocol):
         self.elect = Elect(self.state)
         self.lead = Lead(self.state)
         self.transfer = Transfer(self.state, self.lead)
-        self.submit = Submit(self.state, self.lead)
+        self.forward = Forwarding(self.state, self.lead)
         self.reads = Reads(self.state, self.lead)
         self._started = False
         self._ticking = False
         self._led: tuple[int, ReplicaId | None] = (0, None)
-        """The term and the leader that `submit` and `reads` were told."""
+        """The term and the leader that `forward` and `reads` were told."""
         self._events: dict[type, Callable[[Any], None]] = {
             Start: self._start,
-            Propose: lambda e: self.submit.propose(e.batch, e.deadline_us),
+            Propose: lambda e: self.forward.propose(e.batch, e.deadline_us),
             Read: lambda e: self.reads.read(e.batch.name, e.deadline_us),
             Receive: self._receive,
             Durable: self._durable,
@@ -88,7 +88,7 @@ class Raft(Protocol):
             TimeoutNow: self.elect.on_timeout_now,
             AppendEntries: self._append_entries,
             AppendOK: self._append_ok,
-            Forward: self.submit.on_forward,
+            Forward: self.forward.on_forward,
             ReadIndex: self.reads.on_read_index,
             ReadIndexOK: lambda peer, m: self.reads.on_read_index_ok(m),
         }
@@ -104,19 +104,19 @@ class Raft(Protocol):
         return effects
 
     def _follow_up(self) -> None:
-        """Tell `submit` and `reads` what changed in this step: decisions, the leader, a term that is settled."""
+        """Tell `forward` and `reads` what changed in this step: decisions, the leader, a term that is settled."""
         state = self.state
         fresh, state.fresh = state.fresh, []
         for index, batch, effective in fresh:
             self.lead.committed(batch.name)
             if effective:
-                self.submit.decided(index, batch)
+                self.forward.decided(index, batch)
         if self._led != (state.term, state.leader):
             self._led = (state.term, state.leader)
             if state.leader is not None:
-                self.submit.leader_known()
+                self.forward.leader_known()
                 self.reads.leader_known()
-        self.submit.renew()
+        self.forward.renew()
 
     # -- life
 
@@ -130,12 +130,12 @@ class Raft(Protocol):
             state.decided(state.executed)
         state.commit = state.executed
         self._started = True
-        self.submit.start()
+        self.forward.start()
         self.elect.start()
 
     def _has_to_tick(self) -> bool:
         """True if ticks are needed: there are peers, or there is something to send again."""
-        return self.state.role is Role.LEADER or bool(self.submit.open or self.reads.open)
+        return self.state.is_leader or bool(self.forward.open or self.reads.open)
 
     def _tick_later(self) -> None:
         self._ticking = True
@@ -148,31 +148,31 @@ class Raft(Protocol):
         elif event.timer == ELECTION:
             self.elect.due()
         elif event.timer == SPREAD:
-            if self.state.role is Role.LEADER:
+            if self.state.is_leader:
                 self.lead.spread()
         else:
             assert isinstance(event.timer, tuple)
             kind, name = event.timer
-            (self.reads if kind == "read" else self.submit).deadline(name)
+            (self.reads if kind == "read" else self.forward).deadline(name)
 
     def _tick(self) -> None:
         """Do the periodic work, once a heartbeat interval."""
         self._ticking = False
-        if self.state.role is Role.LEADER:
+        if self.state.is_leader:
             if self.lead.is_cut_off():
                 self.elect.follow(self.state.term)
             else:
                 self.transfer.tick()
                 self.lead.beat()
-        self.submit.tick()
+        self.forward.tick()
         self.reads.tick()
 
     def _peer_up(self, event: PeerUp) -> None:
-        if self.state.role is Role.LEADER:
+        if self.state.is_leader:
             self.lead.link_up(event.peer)
         else:
             self.elect.peer_up()
-            self.submit.link_up(event.peer)
+            self.forward.link_up(event.peer)
             self.reads.link_up(event.peer)
 
     def _rtt(self, event: Rtt) -> None:
@@ -185,7 +185,7 @@ class Raft(Protocol):
         state.durable = event.mark
         state.log.synced(event.mark)
         self._maybe_elected(self.elect.own_vote_durable())
-        if state.role is Role.LEADER:
+        if state.is_leader:
             self.lead.advance()
             self.reads.proceed()
         state.log.evict(state.executed)
@@ -196,7 +196,7 @@ class Raft(Protocol):
         state.log.evict(state.executed)
         if state.shorten(len(event.ids)):
             self.lead.shortened()
-        self.submit.executed(event.ids)
+        self.forward.executed(event.ids)
 
     def _delete(self, event: Delete) -> None:
         """Remember what can go. It goes when something executes, in one write with the engine's record that says so."""
@@ -228,7 +228,7 @@ class Raft(Protocol):
         state = self.state
         if message.term > state.term:
             self.elect.follow(message.term)
-        elif message.term == state.term and state.role is Role.LEADER:
+        elif message.term == state.term and state.is_leader:
             self.lead.on_append_ok(peer, message)
             self.transfer.check(peer)
             self.reads.proceed()
@@ -247,7 +247,7 @@ class Raft(Protocol):
     def memory(self, floor: Order, executed: Frontier) -> bytes:
         """Return the record of a log that begins behind the last executed entry."""
         index = executed.watermark[0]
-        return encode_base(Base(index, self.state.log.term(index), self.state.once.decided()))
+        return encode_base(Base(index, self.state.log.term(index), self.state.dedup.decided()))
 
     def status(self) -> Mapping[str, object]:
         state = self.state
@@ -259,16 +259,16 @@ class Raft(Protocol):
             "known": state.log.last,
             "base": state.log.base,
             "durable": state.log.durable,
-            "copies": self.lead.copies() if state.role is Role.LEADER else [],
+            "copies": self.lead.copies() if state.is_leader else [],
             "executed": state.executed,
-            "open": len(self.submit.open),
-            "commits": self.submit.commits,
-            "forwarded": self.submit.forwarded,
+            "open": len(self.forward.open),
+            "commits": self.forward.commits,
+            "forwarded": self.forward.forwarded,
             "reads": self.reads.served,
             "elections": self.elect.held,
-            "repeated": len(state.once.refused),
+            "repeated": len(state.dedup.refused),
         }
 
     def digest(self) -> bytes:
         roles = (self.elect.digest(), self.lead.digest(), self.transfer.digest())
-        return self.state.digest_of(roles, self.submit.digest(), self.reads.digest())
+        return self.state.digest_of(roles, self.forward.digest(), self.reads.digest())

@@ -1,7 +1,7 @@
 """What a replica knows, its records in the log, and helpers that all rules use.
 
-Names are those of Ongaro's dissertation. The rules are in `elect`, `lead`, `follow`, `submit` and `reads`. They share
-one `State`, which also collects the effects of the current step.
+Names are those of Ongaro's dissertation. The rules are in `elect`, `lead`, `follow` and `protocols/leader`. They
+share one `State`, which also collects the effects of the current step.
 
 **What must be durable before what.** Term and vote are on disk before a vote is asked for, given or counted. Entries
 are on disk before a follower sends AppendOK and before the leader counts itself. These `Save`s are urgent, and later
@@ -16,25 +16,18 @@ import hashlib
 import struct
 from typing import Final
 
-from epaxos.command import NOP, Batch, Payload
-from epaxos.ids import EPOCH, InstanceId, ReplicaId
-from epaxos.messages import Message
+from epaxos.command import Payload
+from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import (
-    NEWEST,
-    NOTHING,
-    Decide,
-    Effect,
     LogView,
-    Note,
-    Now,
     ProtocolConfig,
     Random,
     Save,
-    Send,
 )
+from epaxos.protocols.leader.dedup import Dedup
+from epaxos.protocols.leader.member import Member
 from epaxos.protocols.raft.base import BASE_KEY, Base, encode_base, load_base
 from epaxos.protocols.raft.log import Entry, Log, encode_entry, entry_key
-from epaxos.protocols.raft.once import Once
 from epaxos.quorums import quorums
 from epaxos.storage.damage import newer
 
@@ -60,44 +53,23 @@ class Role(enum.Enum):
     LEADER = "leader"
 
 
-def index_id(index: int) -> InstanceId:
-    """Return the id of a log entry. The log is one sequence whichever replica appends to it, so it is one lane."""
-    return InstanceId(EPOCH, index, 0)
-
-
-class State:
-    """All that one replica knows, and the effects of the current step."""
+class State(Member):
+    """All that one replica knows. Its quorum is a majority, for elections and for commits."""
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
-        self.me = config.me
-        self.n = config.n
-        self.window = config.window
-        self.retry_us = config.retry_us
-        self.preferred = config.preferred
-        self.majority = quorums(config.n).majority
-        self.others = tuple(p for p in range(config.n) if p != config.me)
-        self.rng = rng
         base = load_base(log)
+        super().__init__(config, quorums(config.n).majority, Dedup(base.decided))
+        self.rng = rng
         self.log = Log(log, base)
-        self.once = Once(base.decided)
         self.term, self.vote = load_term(log)
         self.role = Role.FOLLOWER
-        self.leader: ReplicaId | None = None
-        """The leader of this term, if it is known."""
-        self.commit = 0
-        """Entries up to this index are committed and decided here. It never decreases."""
         self.executed = 0
         self.unread = 0
         """No entry up to this index will be read again. The log will begin behind it."""
-        self.fresh: list[tuple[int, Batch, bool]] = []
-        """(index, batch, True if it takes effect there) of the entries committed in this step."""
-        self.rtt_us = [0] * config.n
         self.measured: set[ReplicaId] = set()
         """The peers whose round trip was measured. The others have an estimate."""
         self.mark = 0
         self.durable = 0
-        self.now = Now(0, 0)
-        self.effects: list[Effect] = []
 
     # -- what is saved
 
@@ -133,8 +105,8 @@ class State:
             index = self.unread
             assert index < min(self.executed, self.log.durable), f"entry {index} is to be deleted, and still needed"
             self.log.begin_behind(index)
-            self.once.forget(index)
-            puts = ((BASE_KEY, encode_base(Base(index, self.log.term(index), self.once.decided()))),)
+            self.dedup.forget(index)
+            puts = ((BASE_KEY, encode_base(Base(index, self.log.term(index), self.dedup.decided()))),)
         drops = tuple(map(entry_key, self.log.erase(min(ERASED_FOR_EACH * executed, ERASED_MAX))))
         if puts or drops:
             self._save(puts, drops, urgent=False)
@@ -155,7 +127,7 @@ class State:
         self.effects.append(Save(puts=puts, drops=drops, mark=self.mark, urgent=urgent))
         return self.mark
 
-    # -- what is decided
+    # -- as a `Member`
 
     @property
     def settled(self) -> bool:
@@ -163,61 +135,22 @@ class State:
         committed too."""
         return self.log.term(self.commit) == self.term
 
-    def decided(self, index: int) -> Payload:
-        """Return the decision at a committed index: its entry, or NOP for a batch that was decided before."""
-        while self.once.upto < index:
-            self.once.decide(self.log.entry(self.once.upto + 1).payload)
-        return NOP if index in self.once.refused else self.log.entry(index).payload
+    @property
+    def is_leader(self) -> bool:
+        return self.role is Role.LEADER
 
-    def commit_upto(self, index: int) -> None:
-        """Commit and decide the entries up to `index`, in order. A lower index than before is ignored.
+    @property
+    def last(self) -> int:
+        return self.log.last
 
-        This replica's disk need not hold them, since a majority's disks do and every later leader has them. If a power
-        cut takes the copies here, it also takes the apply mark, which is saved behind them, and the entries are sent
-        again.
-        """
-        for each in range(self.commit + 1, index + 1):
-            payload, held = self.decided(each), self.log.entry(each).payload
-            self.effects.append(Decide(id=index_id(each), payload=payload, order=each, after=NOTHING))
-            if isinstance(held, Batch):
-                self.fresh.append((each, held, payload is held))
-        self.commit = max(self.commit, index)
-
-    # -- effects
-
-    def send(self, peers: tuple[ReplicaId, ...], message: Message, after: int = NEWEST) -> None:
-        """Send a message to some peers, or to none."""
-        if peers:
-            self.effects.append(Send(peers=peers, message=message, after=after))
-
-    def note(self, event: str, detail: str = "", *, index: int = 0, batch: Batch | None = None) -> None:
-        """Report an event for traces and counters. `index` 0 stands for no entry."""
-        self.effects.append(Note(event=event, id=index_id(index) if index else None, detail=detail, batch=batch))
-
-    # -- time
-
-    def round_trip_us(self) -> int:
-        """Return the longest measured round trip to a peer, and at least `retry_us`."""
-        return max(self.retry_us, *self.rtt_us)
-
-    def heartbeat_us(self) -> int:
-        """Return the interval of heartbeats: two in a round trip."""
-        return self.round_trip_us() // 2 + 1
-
-    def election_us(self) -> int:
-        """Return how long a leader may be silent: ten heartbeats, or five of the longest round trips.
-
-        Timeouts are drawn between one and two times this, so candidates are spread over five round trips, and one needs
-        one to win. Round trips count as at least `retry_us`: pauses of a machine and syncs of a disk do not shrink with
-        the network.
-        """
-        return 10 * self.heartbeat_us()
+    def payload(self, index: int) -> Payload:
+        return self.log.entry(index).payload
 
     def digest_of(self, *roles: object) -> bytes:
         """Return a hash of the whole state, with the volatile state of the roles."""
         terms = (self.term, self.vote, self.role.value, self.leader, self.commit, self.executed, self.unread)
         marks = (self.mark, self.durable, self.rtt_us)
-        whole = (terms, marks, self.log.state(), self.once.state(), roles)
+        whole = (terms, marks, self.log.state(), self.dedup.state(), roles)
         return hashlib.blake2b(repr(whole).encode(), digest_size=16).digest()
 
 

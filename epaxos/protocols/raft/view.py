@@ -9,10 +9,11 @@ from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import LogView, Protocol
+from epaxos.protocols.leader.member import index_id
 from epaxos.protocols.raft.base import load_base
 from epaxos.protocols.raft.log import Log
 from epaxos.protocols.raft.protocol import Raft
-from epaxos.protocols.raft.state import Role, index_id, load_term
+from epaxos.protocols.raft.state import Role, load_term
 from epaxos.protocols.view import Action, Cell, Row, Words
 
 

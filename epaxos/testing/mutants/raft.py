@@ -6,14 +6,14 @@ from typing import Final
 
 from epaxos.testing.mutants.base import Mutant
 
-_RAFT: Final = "epaxos.protocols.raft."
-
 
 def _raft(
     name: str, story: str, *edits: tuple[str, str, str], n: int = 5, quick: bool = False, inside: bool = False
 ) -> Mutant:
-    """A mutant of `protocols/raft`; edits name their module without the package."""
-    whole = tuple((_RAFT + module, old, new) for module, old, new in edits)
+    """Return a mutant of Raft. Edits name a module of `protocols/raft`, or `leader.MODULE`."""
+    whole = tuple(
+        ("epaxos.protocols." + ("" if "." in module else "raft.") + module, old, new) for module, old, new in edits
+    )
     return Mutant(name=name, story=story, edits=whole, protocol="raft", n=n, quick=quick, inside=inside)
 
 
@@ -51,22 +51,22 @@ RAFT: Final[tuple[Mutant, ...]] = (
     _raft(
         "raft-read-unconfirmed",
         "a leader that was deposed and does not know it still answers reads",
-        ("reads", "confirmed = self.lead.confirmed()", "confirmed = self.lead.round"),
-        ("reads", "            if self.state.majority == 1:\n", "            if True:\n"),
+        ("leader.reads", "confirmed = self.lead.confirmed()", "confirmed = self.lead.round"),
+        ("leader.reads", "            if self.state.quorum == 1:\n", "            if True:\n"),
         ("protocol", "if self.lead.is_cut_off():", "if False:"),
         n=3,
     ),
     _raft(
         "raft-read-before-its-term",
         "a new leader answers reads at the commit index it came with",
-        ("reads", "if self._waiting and self.state.settled and", "if self._waiting and"),
+        ("leader.reads", "if self._waiting and self.state.settled and", "if self._waiting and"),
         n=3,
     ),
     _raft(
         "raft-read-joins-a-round",
         "a read shares a round of heartbeats that left before the read came, and its commit index",
         (
-            "reads",
+            "leader.reads",
             "        confirmed = self.lead.confirmed()\n",
             "        confirmed = self.lead.confirmed()\n"
             "        if self._rounds:\n"
@@ -78,7 +78,7 @@ RAFT: Final[tuple[Mutant, ...]] = (
     _raft(
         "raft-commit-goes-back",
         "an AppendEntries that was overtaken takes the commit index back",
-        ("state", "        self.commit = max(self.commit, index)\n", "        self.commit = index\n"),
+        ("leader.member", "        self.commit = max(self.commit, index)\n", "        self.commit = index\n"),
     ),
     _raft(
         "raft-commit-unproved",
@@ -143,11 +143,11 @@ RAFT: Final[tuple[Mutant, ...]] = (
         "raft-batch-twice",
         "a batch that was forwarded twice takes effect twice",
         (
-            "once",
+            "leader.dedup",
             "        if self.knows(name):\n            self.refused",
             "        if False:\n            self.refused",
         ),
-        ("lead", "if batch.name not in self._names and not self.state.once.knows(batch.name):", "if True:"),
+        ("lead", "if batch.name not in self._names and not self.state.dedup.knows(batch.name):", "if True:"),
         quick=True,
     ),
     _raft(

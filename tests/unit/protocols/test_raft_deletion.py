@@ -12,11 +12,12 @@ import pytest
 from epaxos import cbor
 from epaxos.errors import StorageError
 from epaxos.protocols.interface import Delete, Event, Forget, Now
+from epaxos.protocols.leader.member import index_id
 from epaxos.protocols.raft.base import BASE_KEY, Base, encode_base
 from epaxos.protocols.raft.log import entry_key
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import TICK
-from epaxos.protocols.raft.state import ERASED_FOR_EACH, index_id
+from epaxos.protocols.raft.state import ERASED_FOR_EACH
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import ByHand, append
@@ -30,7 +31,7 @@ KNOWN = ("raft-begin-unsaid", "raft-begin-said-later", "raft-deletes-what-is-rea
 
 
 def _rare(name: str, story: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name=name, story=story, edits=((f"epaxos.protocols.raft.{module}", old, new),), protocol="raft")
+    return Mutant(name=name, story=story, edits=((f"epaxos.protocols.{module}", old, new),), protocol="raft")
 
 
 BUGS = (
@@ -38,13 +39,13 @@ BUGS = (
     _rare(
         "base-without-term",
         "a replica that deleted the begin of its log does not know the last term before it after a restart",
-        *("log", "        self._terms = [base.term]\n", "        self._terms = [0]\n"),
+        *("raft.log", "        self._terms = [base.term]\n", "        self._terms = [0]\n"),
     ),
     _rare(
         "once-deleted",
         "which batches the log had is deleted with its begin, and a late copy takes effect after a restart",
         *(
-            "once",
+            "leader.dedup",
             "return Decided(self.upto, sorted(self.refused), rows)",
             "return Decided(self.upto, self.refused, [])",
         ),
@@ -52,17 +53,21 @@ BUGS = (
     _rare(
         "refusals-deleted",
         "a copy of a batch that the log still has is not known as one after a restart, and takes effect",
-        *("once", "return Decided(self.upto, sorted(self.refused), rows)", "return Decided(self.upto, [], rows)"),
+        *(
+            "leader.dedup",
+            "return Decided(self.upto, sorted(self.refused), rows)",
+            "return Decided(self.upto, [], rows)",
+        ),
     ),
     _rare(
         "back-before-the-begin",
         "a late refusal takes a leader back to entries that it has deleted",
-        *("lead", "held = max(progress.match, log.base)", "held = progress.match"),
+        *("raft.lead", "held = max(progress.match, log.base)", "held = progress.match"),
     ),
     _rare(
         "sends-the-deleted",
         "a leader deletes entries that it was about to send to a follower again",
-        *("protocol", "            self.lead.shortened()\n", "            pass\n"),
+        *("raft.protocol", "            self.lead.shortened()\n", "            pass\n"),
     ),
 )
 """The others need late copies of messages, which the simulator has too rarely."""

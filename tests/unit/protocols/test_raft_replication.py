@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from epaxos.protocols.leader import leadership
 from epaxos.protocols.leader.messages import Forward
-from epaxos.protocols.raft import lead as lead_module
 from epaxos.protocols.raft.elect import ELECTION
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import TICK
@@ -78,7 +78,7 @@ def _ok(term: int, index: int) -> AppendOK:
 
 
 def test_entries_leave_without_waiting_for_answers_as_far_as_the_window_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lead_module, "FLIGHT_MAX", 4)
+    monkeypatch.setattr(leadership, "FLIGHT_MAX", 4)
     cluster = led()
     waiters = [cluster.submit(0, set_(f"k{stream}", "v"), stream=stream) for stream in range(8)]
     sent = [f.message.prev_index + 1 for f in cluster.pick(AppendEntries, target=1) if f.message.payload is not None]

@@ -31,15 +31,15 @@ class Decided(NamedTuple):
 
     upto: int
     refused: list[int]
-    """As `Once.refused`."""
+    """As `Dedup.refused`."""
     rows: list[tuple[ReplicaId, int, int, bytes]]
-    """(origin, incarnation, highest number, the bits of `Once`, little-endian) of each origin."""
+    """(origin, incarnation, highest number, the bits of `Dedup`, little-endian) of each origin."""
 
 
 NOTHING_DECIDED: Final = Decided(0, [], [])
 
 
-class Once:
+class Dedup:
     """What the log up to `upto` has decided."""
 
     def __init__(self, decided: Decided = NOTHING_DECIDED) -> None:
@@ -53,7 +53,7 @@ class Once:
         """origin -> (incarnation, highest number, bits of the numbers that were there; bit 0 is the highest)."""
 
     def decided(self) -> Decided:
-        """Return what to give `Once` in the next life, when the log up to `upto` can no longer be read."""
+        """Return what to give `Dedup` in the next life, when the log up to `upto` can no longer be read."""
         rows = [
             (origin, incarnation, highest, seen.to_bytes(seen.bit_length() + 7 >> 3, "little"))
             for origin, (incarnation, highest, seen) in sorted(self._rows.items())

@@ -2,7 +2,7 @@
 
 The leader appends a batch, and the replica that it came from answers it: execution there finds the waiting clients by
 the batch's name. Until then the origin sends it again when the leader changes, when the link broke, and now and then.
-This is safe because a batch takes effect once however often the log holds it (`once`). It is needed because a leader
+This is safe because a batch takes effect once however often the log holds it (`dedup`). It is needed because a leader
 may be lost with everything that was sent to it.
 
 A batch that was never sent, because no leader was known by its deadline, is rejected: it was certainly not applied. A
@@ -19,9 +19,9 @@ from epaxos.command import Batch
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId
 from epaxos.protocols.interface import NOTHING, ClearTimer, Credit, SetTimer, Settle
+from epaxos.protocols.leader.leadership import Leadership
+from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import Forward
-from epaxos.protocols.raft.lead import Lead
-from epaxos.protocols.raft.state import Role, State
 
 
 @dataclass(slots=True)
@@ -36,10 +36,10 @@ class Own:
     """The term in which that was."""
 
 
-class Submit:
+class Forwarding:
     """All own batches."""
 
-    def __init__(self, state: State, lead: Lead) -> None:
+    def __init__(self, state: Member, lead: Leadership) -> None:
         self.state = state
         self.lead = lead
         self.open: dict[BatchNumber, Own] = {}
@@ -66,11 +66,11 @@ class Submit:
     def _offer(self, own: Own) -> None:
         """Append the batch here or send it to the leader. Hold it while no leader is known."""
         state, name = self.state, own.batch.name
-        if state.once.knows(name):
+        if state.dedup.knows(name):
             # an open batch is undecided, so it came too late, and so would every copy of it
             self._settle(own, Rejected("busy", "it was lost on its way, and too many later batches were decided"))
             return
-        if state.leader is None or (state.role is Role.LEADER and not self.lead.accepting):
+        if state.leader is None or (state.is_leader and not self.lead.accepting):
             return
         if own.sent_us is None:
             if state.now.mono_us >= own.deadline_us:
@@ -80,7 +80,7 @@ class Submit:
         own.sent_us, own.term = state.now.mono_us, state.term
         del self.open[name]
         self.open[name] = own
-        if state.role is Role.LEADER:
+        if state.is_leader:
             self.lead.append(own.batch)
         else:
             self.forwarded += 1
@@ -93,7 +93,7 @@ class Submit:
         batch = message.payload
         if batch.name.origin != peer:
             self.state.note("wrong_owner", f"Forward of {batch} from {peer}", batch=batch)
-        elif self.state.role is Role.LEADER and self.lead.accepting:
+        elif self.state.is_leader and self.lead.accepting:
             self.lead.append(batch)
 
     # -- again
@@ -105,7 +105,7 @@ class Submit:
     def renew(self) -> None:
         """Send the open batches of earlier terms again, once in each term.
 
-        Once an entry of this term is committed here, everything that its leader took over is decided. A batch of an
+        Once the term is settled here, everything that its leader took over is decided. A batch of an
         earlier term that is still open is not in the log then.
         """
         state = self.state

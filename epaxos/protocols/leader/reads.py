@@ -1,6 +1,6 @@
-"""Linearizable reads without the log: ReadIndex (dissertation 6.4).
+"""Linearizable reads without the log: ReadIndex (Ongaro's dissertation, 6.4).
 
-The leader notes its commit index, and a majority confirms in one round of heartbeats that it still leads. A read that
+The leader notes its commit index, and a quorum confirms in one round of heartbeats that it still leads. A read that
 waits for the execution of that index sees everything that was answered before the read began. A follower asks the
 leader for an index only, and answers the read itself. While enough rounds are in flight, further reads share the next
 one. There are no leases, so no clock is trusted.
@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, ReplicaId
 from epaxos.protocols.interface import NOTHING, ClearTimer, Serve, SetTimer, Settle
+from epaxos.protocols.leader.leadership import Leadership
+from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
-from epaxos.protocols.raft.lead import Lead
-from epaxos.protocols.raft.state import Role, State
 
 ROUNDS_MAX: Final = 8
 """The most rounds in flight for reads. Small: a read waits for a round to end before its own begins. Large: nearly
@@ -35,7 +35,7 @@ class _Round(NamedTuple):
 class Reads:
     """The reads of this replica's clients, and at the leader those of all replicas."""
 
-    def __init__(self, state: State, lead: Lead) -> None:
+    def __init__(self, state: Member, lead: Leadership) -> None:
         self.state = state
         self.lead = lead
         self.open: dict[BatchNumber, int] = {}
@@ -57,13 +57,13 @@ class Reads:
         for name in names:
             self.open.pop(name, None)
             self.open[name] = 0 if state.leader is None else state.now.mono_us
-            if state.role is Role.LEADER:
+            if state.is_leader:
                 self._waiting.append(name)
             elif state.leader is not None:
                 # a request reveals nothing that must be on disk first
                 ask = ReadIndex(incarnation=name.incarnation, number=name.number)
                 state.send((state.leader,), ask, NOTHING)
-        if state.role is Role.LEADER:
+        if state.is_leader:
             self.proceed()
 
     def leader_known(self) -> None:
@@ -78,7 +78,7 @@ class Reads:
 
     def tick(self) -> None:
         """Ask again for reads that were not answered in two round trips."""
-        if self.state.role is not Role.LEADER:
+        if not self.state.is_leader:
             overdue_us = self.state.now.mono_us - 2 * self.state.round_trip_us()
             self._ask([name for name, asked_us in self.open.items() if asked_us <= overdue_us])
 
@@ -103,14 +103,14 @@ class Reads:
     def on_read_index(self, peer: ReplicaId, message: ReadIndex) -> None:
         """Take a read of a follower's clients. A replica that leads no longer stays silent, and the follower asks the
         next leader."""
-        if self.state.role is Role.LEADER:
+        if self.state.is_leader:
             self._waiting.append(BatchNumber(peer, message.incarnation, message.number))
             self.proceed()
 
     def proceed(self) -> None:
-        """Answer the reads that a majority has confirmed, and begin a round for those that wait.
+        """Answer the reads that a quorum has confirmed, and begin a round for those that wait.
 
-        No round begins before an entry of this term is committed: until then the leader does not know the commit index
+        No round begins before the term is settled: until then the leader does not know the commit index
         (6.4, step 1).
         """
         confirmed = self.lead.confirmed()
@@ -121,14 +121,14 @@ class Reads:
         if self._waiting and self.state.settled and len(self._rounds) < ROUNDS_MAX:
             names, self._waiting = self._waiting, []
             self._rounds.append(_Round(self.lead.open_round(), self.state.commit, names))
-            if self.state.majority == 1:
+            if self.state.quorum == 1:
                 self.proceed()
 
     def _answer(self, name: BatchNumber, index: int) -> None:
         if name.origin == self.state.me:
             self._serve(name, index)
         else:
-            # the index is committed, so a majority has it on disk
+            # the index is committed, so a quorum has it on disk
             ok = ReadIndexOK(incarnation=name.incarnation, number=name.number, index=index)
             self.state.send((name.origin,), ok, NOTHING)
 

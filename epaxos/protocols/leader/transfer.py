@@ -1,4 +1,4 @@
-"""Handing leadership to the preferred replica (dissertation 3.10)."""
+"""Handing leadership to the preferred replica (Ongaro's dissertation, 3.10)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Final
 
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import NOTHING
+from epaxos.protocols.leader.leadership import Leadership
+from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import TimeoutNow
-from epaxos.protocols.raft.lead import Lead
-from epaxos.protocols.raft.state import State
 
 PATIENCE: Final = 10
 """Election timeouts between two attempts. Small: a preferred replica that cannot lead costs an election each time.
@@ -23,7 +23,7 @@ which takes no longer than that."""
 class Transfer:
     """The hand-over of leadership by the leader."""
 
-    def __init__(self, state: State, lead: Lead) -> None:
+    def __init__(self, state: Member, lead: Leadership) -> None:
         self.state = state
         self.lead = lead
         self.target: ReplicaId | None = None
@@ -42,7 +42,7 @@ class Transfer:
         """Begin a hand-over when the preferred replica is nearly caught up. Give up if it does not take
         over in time."""
         state, now_us, preferred = self.state, self.state.now.mono_us, self.state.preferred
-        self._ends.append(state.log.last)
+        self._ends.append(state.last)
         if self.target is not None:
             if now_us >= self._until_us:
                 state.note("transfer_failed", f"to {self.target}")
@@ -55,7 +55,7 @@ class Transfer:
                 self.start(preferred)
 
     def start(self, target: ReplicaId) -> None:
-        """Take no more proposals, so that `target` can catch up. They wait where they are; see `submit`."""
+        """Take no more proposals, so that `target` can catch up. They wait where they are; see `forward`."""
         self.state.note("transfer", f"to {target}")
         self.target, self.lead.accepting = target, False
         self._until_us = self.state.now.mono_us + self.state.election_us()
@@ -63,7 +63,7 @@ class Transfer:
 
     def check(self, peer: ReplicaId) -> None:
         """Tell `peer` to take over if it has the whole log. Repeated with every answer, since messages may be lost."""
-        if peer == self.target and self.lead.progress[peer].match == self.state.log.last:
+        if peer == self.target and self.lead.progress[peer].match == self.state.last:
             # reveals only the term, which was on disk before the election
             self.state.send((peer,), TimeoutNow(term=self.state.term), NOTHING)
 
