@@ -24,10 +24,10 @@ from epaxos.protocols.registry import build
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Record
 from epaxos.testing.invariants import Watch
-from epaxos.testing.invariants.agreement import Agreement
-from epaxos.testing.invariants.order import EqualOrder
+from epaxos.testing.invariants.common.agreement import Agreement
+from epaxos.testing.invariants.common.order import EqualOrder
+from epaxos.testing.invariants.epaxos.promises import Promises
 from epaxos.testing.invariants.probes import WatchedExecutor
-from epaxos.testing.invariants.promises import Promises
 from epaxos.testing.sim.cluster import Stage
 from epaxos.testing.sim.faults import Swarm
 from epaxos.testing.sim.forks import Forks

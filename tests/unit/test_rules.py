@@ -44,7 +44,13 @@ def test_each_cited_scenario_is_in_the_list_of_scenarios() -> None:
 
 
 def test_the_files_and_mutants_that_rules_name_exist() -> None:
-    folders = ("", "epaxos/protocols/epaxos", "epaxos/testing/invariants", "epaxos/testing/model")
+    folders = (
+        "",
+        "epaxos/protocols/epaxos",
+        "epaxos/testing/invariants/common",
+        "epaxos/testing/invariants/epaxos",
+        "epaxos/testing/model",
+    )
     mutants = {mutant.name for mutant in MUTANTS}
     for name in re.findall(r"`([a-z0-9_/.-]+(?:\.py|-[a-z0-9-]+))`", RULES):
         assert name in mutants or any((REPOSITORY / folder / name).is_file() for folder in folders), name

@@ -52,6 +52,16 @@ def _term(key: bytes, value: bytes) -> int:
     return int(term)
 
 
+def load_entry(view: LogView, index: int) -> Entry | None:
+    """Return the entry at `index` from disk, if it is there."""
+    key = entry_key(index)
+    value = view.get(key)
+    if value is None:
+        return None
+    batch = value[ENTRY_HEADER.size :]
+    return Entry(_term(key, value), Batch(batch) if batch else NOP)
+
+
 class Log:
     """The entries behind `base`, up to `last`. The methods change memory only; `State` saves."""
 
@@ -123,12 +133,10 @@ class Log:
         entry = self._entries.get(index)
         if entry is not None:
             return entry
-        key = entry_key(index)
-        value = self._view.get(key)
-        if value is None or not self.base < index <= self.last:
+        entry = load_entry(self._view, index)
+        if entry is None or not self.base < index <= self.last:
             raise damaged(f"log entry {index} is not on the disk, which has those from {self.base + 1} to {self.last}")
-        batch = value[ENTRY_HEADER.size :]
-        return Entry(_term(key, value), Batch(batch) if batch else NOP)
+        return entry
 
     # -- changes
 

@@ -10,8 +10,10 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import LogView, Protocol
 from epaxos.protocols.leader.member import index_id
+from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.protocols.raft.base import load_base
-from epaxos.protocols.raft.log import Log
+from epaxos.protocols.raft.log import Log, load_entry
+from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import Raft
 from epaxos.protocols.raft.state import Role, load_term
 from epaxos.protocols.view import Action, Cell, Row, Words
@@ -29,7 +31,7 @@ _MESSAGES: Final = (
 
 
 class RaftView:
-    """`epaxos.protocols.view.View` for Raft."""
+    """`epaxos.protocols.leader.view.LeaderView` for Raft."""
 
     lanes: Final = False
     actions: Final[Mapping[str, Action]] = {}
@@ -64,6 +66,24 @@ class RaftView:
     def carried(self, protocol: Protocol) -> Iterator[tuple[InstanceId, Batch]]:
         """Yield nothing: another batch may replace the one at an index."""
         return iter(())
+
+    def note(self, message: Message) -> Leads | Holds | None:
+        if isinstance(message, AppendOK):
+            return Holds(message.term, message.index if message.ok else message.hint, message.ok)
+        if not isinstance(message, AppendEntries):
+            return None
+        entries = {message.prev_index: message.prev_term}
+        if message.payload is not None:
+            entries[message.prev_index + 1] = message.entry_term
+        return Leads(message.term, message.commit, entries)
+
+    def stored_term(self, log: LogView) -> int:
+        return load_term(log)[0]
+
+    stored_entry = staticmethod(load_entry)
+
+    def snapshot_index(self, log: LogView) -> int:
+        return load_base(log).behind
 
 
 def _term(term: int, vote: ReplicaId | None, words: Words) -> str:

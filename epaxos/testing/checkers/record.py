@@ -11,13 +11,15 @@ import traceback
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol as Interface
+from typing import Final, NamedTuple, Protocol as Interface, cast
 
 from epaxos.command import BARRIER_OP, HEADER, READ, WHOLE, Batch, Command
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.ids import BatchNumber, ReplicaId
 from epaxos.packing import decode_run
 from epaxos.protocols.interface import Protocol
+from epaxos.protocols.leader.view import LeaderView
+from epaxos.protocols.registry import ProtocolSpec
 from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.memory import MemoryDisk
 
@@ -213,6 +215,8 @@ class Record:
     """The keys that more than one command touches."""
     window: int = DEFAULT_LIMITS.window
     """The most own commands that a coordinator may have in flight."""
+    spec: ProtocolSpec | None = None
+    """The protocol under test, if it is in the registry."""
     replicas: Callable[[], Sequence[Replica]] = tuple
     """Returns all replicas. Empty for a protocol whose records the invariants cannot read."""
     now_us: Callable[[], int] = int
@@ -232,6 +236,11 @@ class Record:
     """Keys whose history was too complex to judge."""
     _unpacked: dict[tuple[BatchNumber, int], Applied] = field(default_factory=dict)
     """By name, and by whether it is the batch as it was ordered or as the machine saw it."""
+
+    def leader_view(self) -> LeaderView:
+        """Return the view of the protocol under test, which must have a leader."""
+        assert self.spec is not None and self.spec.has_leader
+        return cast(LeaderView, self.spec.view())
 
     def unpack(self, batch: Batch) -> Applied:
         """Return the batch in its unpacked form. Raises Violation if its name was seen with other bytes."""

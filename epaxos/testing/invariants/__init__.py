@@ -1,4 +1,7 @@
-"""The invariants of a run: one file for each, with the reason why it must hold.
+"""The invariants of a run, each with the reason why it must hold.
+
+Those in `common/` judge every protocol, those in `leader/` every one with a leader, and others the protocol of their
+folder's name.
 
 `Watch` gives them the events of a run and asks them at its end. Each hook is called only for the invariants that have
 it. An invariant that does not hold raises `Violation`.
@@ -11,41 +14,43 @@ from typing import Any
 
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
+from epaxos.protocols.leader.view import Holds, Leads
+from epaxos.protocols.registry import ProtocolSpec
 from epaxos.testing.checkers.record import Life, Record
-from epaxos.testing.invariants.acknowledged import Acknowledged
-from epaxos.testing.invariants.agreement import Agreement
-from epaxos.testing.invariants.answers import Answers
-from epaxos.testing.invariants.ballots import OneVote
 from epaxos.testing.invariants.base import Final, Invariant
-from epaxos.testing.invariants.commitment import OwnTerm
-from epaxos.testing.invariants.completeness import LeaderCompleteness
-from epaxos.testing.invariants.components import Components
-from epaxos.testing.invariants.convergence import Convergence
-from epaxos.testing.invariants.copies import OwnCopies
-from epaxos.testing.invariants.cycles import NoCycles
-from epaxos.testing.invariants.databases import BehindTheLog
-from epaxos.testing.invariants.delivery import Delivery
-from epaxos.testing.invariants.disks import OnDisks
-from epaxos.testing.invariants.elections import Elections
-from epaxos.testing.invariants.fresh import FreshReads
-from epaxos.testing.invariants.history import HistoryLinearizable
-from epaxos.testing.invariants.known import KnownOperations
-from epaxos.testing.invariants.leaders import OneLeader
-from epaxos.testing.invariants.liveness import Availability, CatchUp
-from epaxos.testing.invariants.matching import LogMatching
-from epaxos.testing.invariants.memory import RegisteredForEver
-from epaxos.testing.invariants.once import AtMostOnce
-from epaxos.testing.invariants.order import EqualOrder
-from epaxos.testing.invariants.promises import Promises
-from epaxos.testing.invariants.proposals import OneProposal
-from epaxos.testing.invariants.registration import Registration
-from epaxos.testing.invariants.room import RefusedForRoom
-from epaxos.testing.invariants.serial import StrictlySerializable
-from epaxos.testing.invariants.stale import StaleBound
-from epaxos.testing.invariants.streams import StreamOrder
-from epaxos.testing.invariants.told import DurableWords
-from epaxos.testing.invariants.visibility import Visibility
-from epaxos.testing.invariants.window import Window
+from epaxos.testing.invariants.common.agreement import Agreement
+from epaxos.testing.invariants.common.answers import Answers
+from epaxos.testing.invariants.common.convergence import Convergence
+from epaxos.testing.invariants.common.cycles import NoCycles
+from epaxos.testing.invariants.common.databases import BehindTheLog
+from epaxos.testing.invariants.common.delivery import Delivery
+from epaxos.testing.invariants.common.history import HistoryLinearizable
+from epaxos.testing.invariants.common.known import KnownOperations
+from epaxos.testing.invariants.common.liveness import Availability, CatchUp
+from epaxos.testing.invariants.common.once import AtMostOnce
+from epaxos.testing.invariants.common.order import EqualOrder
+from epaxos.testing.invariants.common.room import RefusedForRoom
+from epaxos.testing.invariants.common.serial import StrictlySerializable
+from epaxos.testing.invariants.common.stale import StaleBound
+from epaxos.testing.invariants.common.streams import StreamOrder
+from epaxos.testing.invariants.epaxos.components import Components
+from epaxos.testing.invariants.epaxos.disks import VotesOnDisks
+from epaxos.testing.invariants.epaxos.memory import RegisteredForEver
+from epaxos.testing.invariants.epaxos.promises import Promises
+from epaxos.testing.invariants.epaxos.proposals import OneProposal
+from epaxos.testing.invariants.epaxos.registration import Registration
+from epaxos.testing.invariants.epaxos.told import DurableInstances
+from epaxos.testing.invariants.epaxos.visibility import Visibility
+from epaxos.testing.invariants.epaxos.window import Window
+from epaxos.testing.invariants.leader.acknowledged import Acknowledged
+from epaxos.testing.invariants.leader.completeness import LeaderCompleteness
+from epaxos.testing.invariants.leader.disks import DurableEntries, EntriesOnDisks, OwnCopies
+from epaxos.testing.invariants.leader.fresh import FreshReads
+from epaxos.testing.invariants.leader.leaders import OneLeader
+from epaxos.testing.invariants.raft.ballots import DurableVotes, OneVote
+from epaxos.testing.invariants.raft.commitment import OwnTerm
+from epaxos.testing.invariants.raft.elections import Elections
+from epaxos.testing.invariants.raft.matching import LogMatching
 
 ALL: tuple[type[Invariant], ...] = (
     Agreement,
@@ -55,8 +60,11 @@ ALL: tuple[type[Invariant], ...] = (
     OneProposal,
     Promises,
     RegisteredForEver,
-    OnDisks,
-    DurableWords,
+    VotesOnDisks,
+    EntriesOnDisks,
+    DurableInstances,
+    DurableEntries,
+    DurableVotes,
     OwnCopies,
     Acknowledged,
     OneLeader,
@@ -94,11 +102,23 @@ OF_ANY_MACHINE: tuple[type[Invariant], ...] = tuple(kind for kind in ALL if kind
 Hook = Callable[..., None]
 
 
+def _applies(kind: type[Invariant], spec: ProtocolSpec | None) -> bool:
+    """Choose by the folder. For a protocol outside the registry, all apply that need no view."""
+    package, _, folder = kind.__module__.rpartition(".")[0].rpartition(".")
+    if package != __name__ or folder == "common":
+        return True
+    if folder == "leader":
+        return spec is not None and spec.has_leader
+    return spec is None or spec.name == folder
+
+
 class Watch:
     """The invariants of one run."""
 
     def __init__(self, record: Record, kinds: Sequence[type[Invariant]] = ALL) -> None:
-        self._invariants = [kind(record) for kind in kinds]
+        self._invariants = [kind(record) for kind in kinds if _applies(kind, record.spec)]
+        self._note = record.leader_view().note if record.spec and record.spec.has_leader else None
+        self._noted: dict[type, list[Hook]] = {Leads: self._hooks("leads"), Holds: self._hooks("holds")}
         self.began = self._hooks("began")
         self.decided = self._hooks("decided")
         self.executed = self._hooks("executed")
@@ -126,6 +146,9 @@ class Watch:
 
     def sends(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """Take note that `message` leaves a replica for each of `peers`. Raises Violation."""
+        if self._note is not None and (note := self._note(message)):
+            for hook in self._noted[type(note)]:
+                hook(life, note)
         for hook in self._sent.get(type(message), ()):
             hook(life, peers, message)
         for hook in self.sent:

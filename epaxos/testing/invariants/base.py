@@ -10,6 +10,7 @@ from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import Order
+from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.storage.interface import Room
 from epaxos.testing.checkers.record import Applied, Call, Life, Record, Violation
 
@@ -67,6 +68,12 @@ class Invariant:
 
     def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """A message of one of the types in `messages` left this replica for each of `peers`."""
+
+    def leads(self, life: Life, note: Leads) -> None:
+        """A message left this replica that only a leader sends."""
+
+    def holds(self, life: Life, note: Holds) -> None:
+        """A message left this replica that acknowledges entries to a leader."""
 
     def applied(self, life: Life, applied: Applied) -> None:
         """The machine of this life is about to run this batch, for the first time or again after a restart."""

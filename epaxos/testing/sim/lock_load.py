@@ -18,7 +18,7 @@ from epaxos.kv.machine import Kv
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import Final, Invariant
-from epaxos.testing.invariants.serial import StrictlySerializable
+from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.sim.forks import chance, log_between
 from epaxos.testing.sim.world import Play
 

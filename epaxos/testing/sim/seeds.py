@@ -105,10 +105,8 @@ def run_seed(
     without = tuple(without)
     begun = time.process_time()
     trace = Trace(sink)
-    build, view = (
-        (PROTOCOLS[protocol].build, PROTOCOLS[protocol].view()) if isinstance(protocol, str) else (protocol, None)
-    )
-    world = World(seed, build, n=n, play=play, without=frozenset(without), trace=trace, view=view, tape=tape)
+    build, spec = (PROTOCOLS[protocol].build, PROTOCOLS[protocol]) if isinstance(protocol, str) else (protocol, None)
+    world = World(seed, build, n=n, play=play, without=frozenset(without), trace=trace, spec=spec, tape=tape)
     if commands is not None:
         world.clients.limit(commands)
     violations: tuple[str, ...] = ()

@@ -22,8 +22,7 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Message
-from epaxos.protocols.registry import Factory
-from epaxos.protocols.view import View
+from epaxos.protocols.registry import Factory, ProtocolSpec
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Life, Model, Record, Violation
@@ -94,11 +93,12 @@ class World(Stage):
         play: Play,
         without: frozenset[str],
         trace: Trace,
-        view: View | None = None,
+        spec: ProtocolSpec | None = None,
         tape: Tape | None = None,
     ) -> None:
         forks = Forks(seed)
         swarm = faults.draw(forks, n, without)
+        view = None if spec is None else spec.view()
         super().__init__(
             build, forks=forks, swarm=swarm, make_machine=play.make_machine, trace=trace, view=view, tape=tape
         )
@@ -135,7 +135,7 @@ class World(Stage):
         self.clients.on_reply = self._replied
         sessions = pick(forks["workload.sessions"], (0, 1, 2, 3))
         self._session_clients = [SessionClient(self.clients, number) for number in range(sessions)]
-        self.record = Record(play.model, self.clients.commands.keys, swarm.limits.window)
+        self.record = Record(play.model, self.clients.commands.keys, swarm.limits.window, spec)
         self.record.padding = tuple(bytes([at]) * size for at, size in enumerate(swarm.padding))
         self.record.now_us = lambda: self.now_us
         for _ in range(pick(forks["workload.stale"], (0, 0, 1))):

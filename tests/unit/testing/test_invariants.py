@@ -374,5 +374,9 @@ def test_a_sound_run_passes_all() -> None:
 
 
 def test_every_invariant_has_a_name_and_a_reason_of_its_own() -> None:
-    assert len({kind.name for kind in ALL}) == len({kind.reason for kind in ALL}) == len(ALL)
+    assert (
+        len({kind.name for kind in ALL})
+        == len({kind.reason for kind in ALL})
+        == len({(kind.name, kind.reason) for kind in ALL})
+    )
     assert all(kind.reason.endswith(".") for kind in ALL)

@@ -18,12 +18,13 @@ from epaxos.protocols.epaxos.state import Instance, Phase, encode_record, record
 from epaxos.protocols.raft.log import Entry as LogEntry, encode_entry, entry_key
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK, Vote
 from epaxos.protocols.raft.state import RECORD_VERSION, TERM_KEY, TERM_RECORD
+from epaxos.protocols.registry import EPAXOS, RAFT, ProtocolSpec
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Life, Record, Violation
 from epaxos.testing.invariants import Watch
-from epaxos.testing.invariants.acknowledged import Acknowledged
+from epaxos.testing.invariants.leader.acknowledged import Acknowledged
 
 X, Y = InstanceId(0, 1, 0), InstanceId(0, 1, 1)
 NONE: Vector = (0, 0, 0)
@@ -55,8 +56,8 @@ class Replica:
 class Three:
     """Three replicas with disks, and the invariants that watch them."""
 
-    def __init__(self) -> None:
-        self.record = Record(KvModel(), (b"k",))
+    def __init__(self, spec: ProtocolSpec = EPAXOS) -> None:
+        self.record = Record(KvModel(), (b"k",), spec=spec)
         self.replicas = [Replica() for _ in range(3)]
         self.record.replicas = lambda: self.replicas
         self.watch = Watch(self.record)
@@ -146,19 +147,21 @@ def test_a_fast_decision_needs_a_fast_quorum_that_agrees(three: Three) -> None:
         three.decide(batch(1))
 
 
-def test_a_majority_holds_a_log_entry_of_one_term(three: Three) -> None:
+def test_a_majority_holds_a_log_entry_of_one_term() -> None:
+    three = Three(RAFT)
     old, new = (encode_entry(LogEntry(term, batch(1))) for term in (1, 2))
     three.put(0, (entry_key(1), old))
     three.put(1, (entry_key(1), new))
     with pytest.raises(Violation, match="only 1 disks hold the same entry"):
         three.decide(batch(1), 1)
-    equal = Three()
+    equal = Three(RAFT)
     for replica in (0, 2):
         equal.put(replica, (entry_key(1), new))
     equal.decide(batch(1), 1)
 
 
-def test_a_majority_holds_the_batch_that_is_decided(three: Three) -> None:
+def test_a_majority_holds_the_batch_that_is_decided() -> None:
+    three = Three(RAFT)
     for replica in (0, 1):
         three.put(replica, (entry_key(1), encode_entry(LogEntry(1, batch(1)))))
     with pytest.raises(Violation, match="another batch"):
@@ -188,18 +191,21 @@ def test_nothing_is_asked_of_a_protocol_with_other_records(three: Three) -> None
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_a_message_leaves_behind_the_record_it_rests_on(three: Three, message: Message) -> None:
+def test_a_message_leaves_behind_the_record_it_rests_on(message: Message) -> None:
+    three = Three(RAFT if message.code in RAFT.codes else EPAXOS)
     with pytest.raises(Violation, match="durable_words"):
         three.send(0, message)
 
 
-def test_a_later_term_may_have_replaced_what_an_old_answer_tells(three: Three) -> None:
+def test_a_later_term_may_have_replaced_what_an_old_answer_tells() -> None:
+    three = Three(RAFT)
     three.put(0, (TERM_KEY, TERM_RECORD.pack(RECORD_VERSION, 2, -1)))
     three.send(0, AppendOK(term=1, ok=True, index=1, hint=0, hint_term=0, round=1))
     three.send(0, Vote(term=1, granted=True, pre=False))
 
 
-def test_a_follower_counts_only_copies_on_its_disk(three: Three) -> None:
+def test_a_follower_counts_only_copies_on_its_disk() -> None:
+    three = Three(RAFT)
     answer = AppendOK(term=1, ok=True, index=1, hint=0, hint_term=0, round=1)
     three.put(0, (entry_key(1), encode_entry(LogEntry(1, NOP))))
     three.replicas[0].protocol.durable = 1
@@ -209,7 +215,8 @@ def test_a_follower_counts_only_copies_on_its_disk(three: Three) -> None:
         three.send(0, answer)
 
 
-def test_a_leader_counts_what_a_follower_acknowledged_in_the_same_term(three: Three) -> None:
+def test_a_leader_counts_what_a_follower_acknowledged_in_the_same_term() -> None:
+    three = Three(RAFT)
     beat = AppendEntries(term=1, prev_index=1, prev_term=1, entry_term=0, payload=None, commit=0, round=1)
     three.watch = Watch(three.record, [Acknowledged])
     three.send(1, AppendOK(term=1, ok=True, index=1, hint=0, hint_term=0, round=1))

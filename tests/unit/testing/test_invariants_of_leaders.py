@@ -11,6 +11,7 @@ from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
 from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
+from epaxos.protocols.registry import RAFT
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Form, Life, Part, Record, Violation
 from epaxos.testing.invariants import Watch
@@ -50,7 +51,7 @@ def appends(life: Life, term: int, index: int, entry_term: int, *, prev_term: in
 
 
 def watch() -> Watch:
-    return Watch(Record(KvModel(), (b"k",)))
+    return Watch(Record(KvModel(), (b"k",), spec=RAFT))
 
 
 def tell(watching: Watch, sent: Sequence[Sent]) -> None:

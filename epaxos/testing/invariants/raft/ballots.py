@@ -5,9 +5,11 @@ from __future__ import annotations
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
+from epaxos.protocols.raft.state import load_term
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
+from epaxos.testing.invariants.common.disks import DurableWords
 
 
 class OneVote(Invariant):
@@ -49,3 +51,15 @@ class OneVote(Invariant):
         if len(voters) < quorums(self._replicas).majority:
             raise self.no(f"{life} leads term {term} with the votes of {sorted(voters)}")
         self._leaders.add((life, term))
+
+
+class DurableVotes(DurableWords):
+    """A vote is on disk when it leaves, unless a later term has replaced it."""
+
+    messages = (Vote,)
+
+    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+        if isinstance(message, Vote) and message.granted and not message.pre and (replicas := self.record.replicas()):
+            term, vote = load_term(replicas[life.replica].disk)
+            if term <= message.term and (term, vote) != (message.term, *peers):
+                raise self.no(f"{life} sends {message}, and its disk does not hold that vote")

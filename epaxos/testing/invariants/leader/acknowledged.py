@@ -1,12 +1,11 @@
-"""A Raft leader counts a copy of its log only as far as the follower has acknowledged it in the same term."""
+"""A leader counts a copy of its log only as far as the follower has acknowledged it in the same term."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId
-from epaxos.messages import Message
-from epaxos.protocols.raft.messages import AppendEntries, AppendOK
+from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 
@@ -17,18 +16,18 @@ class Acknowledged(Invariant):
     name = "acknowledged"
     reason = "A follower may have dropped what it acknowledged in an earlier term, and would never be sent it again."
     inside = True
-    messages = (AppendEntries, AppendOK)
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
         self._upto: dict[tuple[ReplicaId, object], int] = defaultdict(int)
         """(follower, term) -> the last entry that it acknowledged."""
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
-        if isinstance(message, AppendOK):
-            key = life.replica, message.term
-            self._upto[key] = max(self._upto[key], message.index if message.ok else message.hint)
-        elif replicas := self.record.replicas():
+    def holds(self, life: Life, note: Holds) -> None:
+        key = life.replica, note.term
+        self._upto[key] = max(self._upto[key], note.upto)
+
+    def leads(self, life: Life, note: Leads) -> None:
+        if replicas := self.record.replicas():
             status = replicas[life.replica].protocol.status()
             copies = status["copies"]
             assert isinstance(copies, list)

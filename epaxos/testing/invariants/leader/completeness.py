@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
 
-from epaxos.ids import ReplicaId
-from epaxos.messages import Message
-from epaxos.protocols.raft.messages import AppendEntries
+from epaxos.protocols.leader.view import Leads
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 
@@ -18,7 +15,6 @@ class LeaderCompleteness(Invariant):
     name = "leader_completeness"
     reason = "A leader never looks at others' logs before it overwrites them: what it lacks is lost."
     inside = True
-    messages = (AppendEntries,)
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
@@ -27,15 +23,13 @@ class LeaderCompleteness(Invariant):
         self._led_with: dict[int, dict[int, int]] = defaultdict(dict)
         """index -> term of the entry -> the highest term whose leader has that entry there."""
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
-        if not isinstance(message, AppendEntries):
-            return
-        for index, term in _entries(message):
+    def leads(self, life: Life, note: Leads) -> None:
+        for index, term in note.entries.items():
             leaders = self._led_with[index]
-            leaders[term] = max(message.term, leaders.get(term, 0))
-            if index <= message.commit:
-                known, by = self._committed.get(index, (term, message.term))
-                self._committed[index] = known, min(by, message.term)
+            leaders[term] = max(note.term, leaders.get(term, 0))
+            if index <= note.commits:
+                known, by = self._committed.get(index, (term, note.term))
+                self._committed[index] = known, min(by, note.term)
             if index in self._committed:
                 self._check(index, *self._committed[index])
 
@@ -46,10 +40,3 @@ class LeaderCompleteness(Invariant):
                     f"entry {index} of term {term} is committed in term {by}, and the leader of term {leader} has one"
                     f" of term {other} there"
                 )
-
-
-def _entries(message: AppendEntries) -> Iterator[tuple[int, int]]:
-    if message.prev_index:
-        yield message.prev_index, message.prev_term
-    if message.payload is not None:
-        yield message.prev_index + 1, message.entry_term

@@ -1,0 +1,43 @@
+"""What is decided is on the disks of a quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from epaxos.command import NOP, Batch, Payload
+from epaxos.ids import InstanceId
+from epaxos.protocols.epaxos.state import Instance, Phase
+from epaxos.protocols.interface import LogView, Order
+from epaxos.quorums import quorums
+from epaxos.testing.invariants.common.disks import OnDisks
+from epaxos.testing.invariants.epaxos.stored import has_batch, stored
+
+
+class VotesOnDisks(OnDisks):
+    """A decision needs the votes of a slow quorum, or a fast quorum and the commit record of the coordinator."""
+
+    def lacks(self, disks: Sequence[LogView], id_: InstanceId, payload: Payload, order: Order) -> str | None:
+        sizes = quorums(len(disks))
+        records = [stored(disk, id_, len(disks)) for disk in disks]
+        if isinstance(payload, Batch):
+            records = [
+                record if record is not None and has_batch(disk, id_, payload.data) else None
+                for record, disk in zip(records, disks, strict=True)
+            ]
+        votes = sum(record is not None and _voted(record, payload, order) for record in records)
+        if votes >= sizes.slow:
+            return None
+        agree = sum(record is not None and record.ack_dep == record.init_dep == order for record in records)
+        leader = records[id_.lane]
+        committed = leader is not None and leader.phase is Phase.COM
+        if payload is not NOP and agree >= sizes.fast and committed:
+            return None
+        return (
+            f"{votes} disks hold a vote for it, {agree} agree at ballot 0,"
+            f" and that of its coordinator {'holds' if committed else 'lacks'} the decision"
+        )
+
+
+def _voted(record: Instance, payload: Payload, dep: Order) -> bool:
+    """True if this replica has voted for the value. A vote at a later ballot has replaced an earlier one."""
+    return record.phase >= Phase.ACC and record.nop is (payload is NOP) and record.dep == dep

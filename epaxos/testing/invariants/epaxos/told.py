@@ -1,0 +1,58 @@
+"""What a replica tells of itself is on its disk when the message leaves."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from epaxos.ids import InstanceId, ReplicaId
+from epaxos.messages import Message
+from epaxos.protocols.epaxos.messages import (
+    Accept,
+    AcceptOK,
+    PreAccept,
+    PreAcceptOK,
+    Recover,
+    RecoverOK,
+    Validate,
+    ValidateOK,
+)
+from epaxos.protocols.epaxos.state import Instance, Phase
+from epaxos.testing.checkers.record import Life
+from epaxos.testing.invariants.common.disks import DurableWords
+from epaxos.testing.invariants.epaxos.stored import stored
+
+
+class DurableInstances(DurableWords):
+    """Every request and answer rests on the record of its instance."""
+
+    messages = (PreAccept, PreAcceptOK, Accept, AcceptOK, Recover, RecoverOK, Validate, ValidateOK)
+
+    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+        replicas = self.record.replicas()
+        if not replicas or not peers:
+            return
+        record = stored(replicas[life.replica].disk, _about(message), len(replicas))
+        if record is None or not (record.phase is Phase.COM or _supports(record, message)):
+            raise self.no(f"{life} sends {message}, and its disk does not hold what that rests on")
+
+
+def _about(message: Any) -> InstanceId:
+    """Return the id that the message is about; of a range, the last one."""
+    if isinstance(message, Recover):
+        return InstanceId(message.epoch, message.last, message.lane)
+    id_: InstanceId = message.id
+    return id_
+
+
+def _supports(record: Instance, message: Message) -> bool:
+    match message:
+        case PreAccept(init_dep=dep):
+            return record.init_dep == dep
+        case PreAcceptOK(dep=dep):
+            return record.ack_dep == dep
+        case Accept(ballot=ballot) | AcceptOK(ballot=ballot):
+            return record.phase is Phase.ACC and record.abal >= ballot
+        case Recover(ballot=ballot) | RecoverOK(ballot=ballot):
+            return record.bal >= ballot
+        case _:
+            return record.init_dep is not None

@@ -1,0 +1,62 @@
+"""An entry is on a disk before it is acknowledged, counted or committed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from epaxos.command import Batch, Payload
+from epaxos.ids import InstanceId
+from epaxos.protocols.interface import LogView, Order
+from epaxos.protocols.leader.view import Holds
+from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.invariants.base import Invariant
+from epaxos.testing.invariants.common.disks import DurableWords, OnDisks
+
+
+class _OfEntries(Invariant):
+    def __init__(self, record: Record) -> None:
+        super().__init__(record)
+        self.view = record.leader_view()
+
+    def is_stored(self, disk: LogView, index: int) -> bool:
+        """True if the disk has an entry at `index`, or a snapshot in its place."""
+        return self.view.stored_entry(disk, index) is not None or index <= self.view.snapshot_index(disk)
+
+
+class EntriesOnDisks(_OfEntries, OnDisks):
+    """A commit quorum must hold one entry, of one term. A repeated batch is decided as a NOP."""
+
+    def lacks(self, disks: Sequence[LogView], id_: InstanceId, payload: Payload, order: Order) -> str | None:
+        assert isinstance(order, int) and self.record.spec is not None
+        entries = Counter(filter(None, (self.view.stored_entry(disk, order) for disk in disks)))
+        count = max(entries.values(), default=0)
+        if count < self.record.spec.commit_quorum(len(disks)):
+            return f"only {count} disks hold the same entry"
+        if isinstance(payload, Batch) and entries.most_common(1)[0][0][1] != payload:
+            return "a quorum of the disks holds another batch"
+        return None
+
+
+class DurableEntries(_OfEntries, DurableWords):
+    """An acknowledged entry is on disk, unless a later term has replaced it."""
+
+    def holds(self, life: Life, note: Holds) -> None:
+        if note.is_certain and (replicas := self.record.replicas()):
+            disk = replicas[life.replica].disk
+            if not self.is_stored(disk, note.upto) and self.view.stored_term(disk) <= note.term:
+                raise self.no(f"{life} acknowledges entry {note.upto}, which its disk does not hold")
+
+
+class OwnCopies(_OfEntries):
+    """Compare what a follower counts with its disk. It counts the same number when it leads."""
+
+    name = "own_copies"
+    reason = "A leader is one of the quorum that commits an entry, so its own copy has to survive a power cut."
+    inside = True
+
+    def holds(self, life: Life, note: Holds) -> None:
+        if replicas := self.record.replicas():
+            durable = replicas[life.replica].protocol.status()["durable"]
+            if isinstance(durable, int) and not self.is_stored(replicas[life.replica].disk, durable):
+                raise self.no(f"{life} counts its copy of entry {durable}, which its disk does not hold")
