@@ -47,9 +47,9 @@ from bisect import bisect_left, insort
 from os import urandom
 
 from epaxos import command as packed
-from epaxos.kv.keyspace import ends
+from epaxos.kv.commands import operations, registry, strings
 from epaxos.kv import machine as pure
-from epaxos.kv.keyspace import store
+from epaxos.kv.keyspace import ends, events, store
 from epaxos.machines.interface import Unanswered
 from epaxos.packing import check_run
 
@@ -82,9 +82,9 @@ cdef enum:
     FORM_AT = 4
 
 cdef int64_t GRACE_MS = ends.GRACE_MS
-cdef bytes NOT_AN_INTEGER = pure.NOT_AN_INTEGER
-cdef bytes OVERFLOW = pure.OVERFLOW
-cdef bytes TOO_LONG = pure.TOO_LONG
+cdef bytes NOT_AN_INTEGER = store.refuse(operations.NOT_AN_INTEGER).reply
+cdef bytes OVERFLOW = store.refuse(operations.OVERFLOW).reply
+cdef bytes TOO_LONG = store.refuse(strings.TOO_LONG).reply
 cdef bytes WRONG_TYPE = store.WRONG_TYPE
 
 
@@ -251,6 +251,10 @@ cdef class Kv:
         """See `PyKv.channels`."""
         return self.pure.channels
 
+    def freeing(self):
+        """See `PyKv.freeing`."""
+        return self.pure.freeing()
+
     def has_ends(self):
         """See `PyKv.has_ends`."""
         return self.values.ending > 0
@@ -328,7 +332,7 @@ cdef class Kv:
         """See `PyKv._end_written`."""
         cdef int64_t count = 0
         cdef Part at
-        self.pure.store.doing = SWEEP
+        self.pure.store.event = events.ENDED
         for i in range(walk.n):
             if not walk.table[i].flags & (READ | WHOLE):
                 at = part(walk, i)
@@ -374,8 +378,8 @@ cdef class Kv:
     cdef int command(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:
         cdef uint8_t op = walk.table[first].op, options = walk.table[first].flags & OPTIONS
         cdef Part at = part(walk, first)
-        if PyDict_Size(self.followed):
-            self.pure.store.doing = op
+        if PyDict_Size(self.followed) and op in registry.OPERATIONS:
+            self.pure.store.event = registry.OPERATIONS[op].event
         if op == SET and not options & ~SET_OPTIONS:
             return self.set(at, options, out)
         if options:
@@ -472,7 +476,7 @@ cdef class Kv:
         return 0
 
     cdef bint set_until(self, Part at, Buffer *out) except -1:
-        """`lifetimes.set_`, except for its rare forms: those are left to it, and False is returned."""
+        """`lifetimes.setex`, except for its rare forms: those are left to it, and False is returned."""
         cdef Py_ssize_t size = at.payload_bytes - FORM_BYTES - 2 * <Py_ssize_t>sizeof(uint32_t)
         cdef const unsigned char *form = <const unsigned char *>at.payload + at.payload_bytes - FORM_BYTES
         cdef uint32_t value_bytes, form_bytes

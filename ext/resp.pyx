@@ -72,11 +72,11 @@ cdef inline uint64_t name_word(const unsigned char *name, Py_ssize_t size) noexc
 cdef int fill_specs() except -1:
     global spec_count
     cdef bytes name, constant
-    for name, spec in TABLE.items():
-        if spec.shape not in (KEY, KEY_VALUE, KEYS, PAIRS):
+    for name, spec in sorted(TABLE.items(), key=lambda row: row[0] not in (b"get", b"set", b"incr")):  # search order
+        if spec.shape not in (KEY, KEY_VALUE, KEYS, PAIRS) or len(name) > 8:
             continue
         constant = spec.payload
-        if spec_count == MAX_SPECS or len(name) > 8 or len(constant) > MAX_CONSTANT:
+        if spec_count == MAX_SPECS or len(constant) > MAX_CONSTANT:
             raise ValueError(f"the command {spec.name} does not fit the compiled table")
         specs[spec_count].name = name_word(<const unsigned char *>PyBytes_AS_STRING(name), len(name))
         specs[spec_count].name_bytes = len(name)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from epaxos.cli import main
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import Call, Operation
-from epaxos.kv.machine import OPERATIONS
+from epaxos.kv.commands.operations import Call
+from epaxos.kv.commands.registry import operation
 from epaxos.kv.parse.table import TABLE, Shape, Spec
 from epaxos.storage.identity import NEWEST_VERSION
 
-SHOUT = 0x7E
+SHOUT = 0x7F
 
 
 def shout(call: Call) -> bytes:
@@ -20,6 +20,6 @@ def shout(call: Call) -> bytes:
 
 
 if __name__ == "__main__":
-    OPERATIONS[SHOUT] = Operation(shout, since=NEWEST_VERSION)
+    operation(SHOUT, since=NEWEST_VERSION)(shout)
     TABLE[b"shout"] = Spec("shout", 2, ("write",), (1, 1, 1), "string", "2", "Shout", Shape.WORDS, SHOUT)
     main()

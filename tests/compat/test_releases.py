@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.machine import PyKv
 from epaxos.messages import WIRE_VERSION
 from epaxos.protocols.registry import all_messages
@@ -42,8 +42,8 @@ def test_no_replica_meets_an_operation_or_message_that_its_release_does_not_know
     known = codes(
         release, "machines/kv.py" if release.schema == 1 else "machines/codes.py", r"    [A-Z_]+ = (0x[0-9A-F]{2})$"
     )
-    assert known and known <= set(Op)
-    assert all(op in known or PyKv().since().get(op, 1) > release.schema for op in Op)
+    assert known and known <= set(OPERATIONS)
+    assert all(op in known or PyKv().since().get(op, 1) > release.schema for op in OPERATIONS)
     known = codes(release, "messages.py", r"@_message\((\d+)[,)]")
     assert known and known <= set(all_messages())
     assert all(code in known or message.since > release.schema for code, message in all_messages().items())

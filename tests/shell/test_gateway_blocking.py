@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.server.gateway import Gateway
 from epaxos.packing import decode_run
 from tests.shell.fake_replica import FakeReplica, request
@@ -52,7 +52,7 @@ class Site:
     def attempts(self) -> list[str]:
         """The commands that were submitted, in words."""
         return [
-            " ".join((Op(entry.op).name, *(each.key.decode() for each in command)))
+            " ".join((OPERATIONS[entry.op].name, *(each.key.decode() for each in command)))
             for each in self.replica.submitted
             for command in decode_run(each.run)
             for entry in command[:1]

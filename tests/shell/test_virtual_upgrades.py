@@ -13,7 +13,7 @@ import epaxos
 from epaxos.cli.status import table
 from epaxos.command import Command, Entry
 from epaxos.config import Config
-from epaxos.kv.commands.operations import Operation
+from epaxos.kv.commands.registry import Operation
 from epaxos.kv.machine import OPERATIONS, PyKv
 from epaxos.packing import encode_run
 from epaxos.replica import Replica
@@ -45,7 +45,7 @@ async def cluster(
     autojump_clock: MockClock, cluster_text: ClusterText, chance: int, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Cluster]:
     """Three replicas that do not run yet, on data of the earlier release."""
-    monkeypatch.setitem(OPERATIONS, SHOUT, Operation(shout, since=NEWEST))
+    monkeypatch.setitem(OPERATIONS, SHOUT, Operation(SHOUT, shout, since=NEWEST))
     monkeypatch.setattr("epaxos.shell.driver.SCHEMA_VERSION", NEWEST)
 
     def machine() -> PyKv:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from epaxos.kv import replies
 from epaxos.kv.commands.groups import change, is_idle, require, shown
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import STREAM
 from epaxos.kv.commands.streams import entry
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Refusal, refuse
@@ -33,8 +34,9 @@ class _Claim(NamedTuple):
     last_id: int = 0
 
 
+@STREAM.command(0x7B, "xclaim -6 5.0.0 write fast", since=2, timed=True)
 def xclaim(call: Call) -> bytes:
-    """XCLAIM."""
+    """Give pending entries to another consumer (IDLE, TIME, RETRYCOUNT, FORCE, JUSTID, LASTID)."""
     require(call)
     now_ms = call.store.now_ms
     idle_ms = max(call.integer(2, b"Invalid min-idle-time argument for XCLAIM"), 0)
@@ -91,8 +93,12 @@ def _claim_options(call: Call, at: int) -> _Claim:
     return found
 
 
+@STREAM.command(0x7C, "xautoclaim -6 6.2.0 write fast", since=2, timed=True)
 def xautoclaim(call: Call) -> bytes:
-    """XAUTOCLAIM: where the next one begins, the entries, and the ids of pending ones that were deleted."""
+    """Give entries that are pending for long to another consumer (COUNT, JUSTID).
+
+    Return where the next one begins, the entries, and the ids of pending ones that were deleted.
+    """
     now_ms = call.store.now_ms
     idle_ms = max(call.integer(2, b"Invalid min-idle-time argument for XAUTOCLAIM"), 0)
     first_id = stream_ids.parse_first(call.words[3])

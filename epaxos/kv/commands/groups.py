@@ -10,7 +10,8 @@ from itertools import islice
 from typing import Final
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import SYNTAX_ERROR, Call, Misfit
+from epaxos.kv.commands.operations import ANY, SYNTAX_ERROR, Call, Misfit
+from epaxos.kv.commands.registry import STREAM, operation
 from epaxos.kv.commands.streams import LAST, NEW, by_key, entries, entry
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Refusal, Store, refuse
@@ -35,6 +36,7 @@ def counter(value: int) -> bytes:
 # -------------------------------------------------------------------------------------------------------------- XGROUP
 
 
+@operation(0x78, -3, grows=True, since=2, timed=True)
 def xgroup(call: Call) -> bytes:
     """XGROUP: the words are its subcommand as the client wrote it, the group, and the others."""
     function = _SUBCOMMANDS.get(call.words[0].lower())
@@ -156,6 +158,7 @@ def change(store: Store, key: bytes, name: bytes) -> tuple[Stream, Group]:
 # ------------------------------------------------------------------------------------------------------------- reading
 
 
+@operation(0x79, -6, keys=ANY, since=2, timed=True)
 def xreadgroup(call: Call) -> bytes:
     """XREADGROUP: the words are the most entries of each stream, or 0, `0` for NOACK, the group, the consumer, and the
     ids."""
@@ -177,6 +180,7 @@ def xreadgroup(call: Call) -> bytes:
     return by_key(found, typed=call.typed)
 
 
+@operation(0xB2, -6, keys=ANY, since=2, timed=True)
 def xreadgroup_again(call: Call) -> bytes:
     """XREADGROUP for a client that waits, which learns that its group has gone."""
     for key in call.keys:
@@ -231,8 +235,9 @@ def _read_again(stream: Stream, group: Group, name: bytes, after: int, count: in
     return replies.array(found)
 
 
+@STREAM.command(0x7A, "xack -4 5.0.0 write fast", since=2)
 def xack(call: Call) -> bytes:
-    """XACK: how many entries were pending."""
+    """Acknowledge entries, which are no longer pending then. Return how many entries were pending."""
     name = call.words[0]
     stream = call.store.get(call.key, Stream)
     if stream is None or name not in stream.groups:
@@ -245,8 +250,9 @@ def xack(call: Call) -> bytes:
 # ------------------------------------------------------------------------------------------------------------- pending
 
 
+@STREAM.command(0x7D, "xpending -3 5.0.0 readonly", since=2, timed=True)
 def xpending(call: Call) -> bytes:
-    """XPENDING, in both forms."""
+    """Count or list the pending entries of a group (IDLE)."""
     words = call.words[1:]
     if not words:
         return _pending_summary(require(call))

@@ -5,19 +5,22 @@ from __future__ import annotations
 from epaxos.kv import replies
 from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
 from epaxos.kv.commands.operations import OVERFLOW, Call, wrong_arity
+from epaxos.kv.commands.registry import HASH, Undo
 from epaxos.kv.commands.strings import add_decimals, parse_decimal
 from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, parse_i64
 from epaxos.kv.keyspace.store import Hash, refuse
 
 
+@HASH.command(0x20, "hset -4 2.0.0 write denyoom fast", undo=Undo.MEMBERS)
 def hset(call: Call) -> bytes:
-    """HSET: how many fields are new."""
+    """Set fields of a hash. Return how many fields are new."""
     return replies.integer(_put(call, "hset"))
 
 
+@HASH.command(0x21, "hmset -4 2.0.0 write denyoom fast", undo=Undo.MEMBERS, event=b"hset")
 def hmset(call: Call) -> bytes:
-    """HMSET."""
+    """Set fields of a hash: the old form of HSET."""
     _put(call, "hmset")
     return replies.OK
 
@@ -32,8 +35,9 @@ def _put(call: Call, name: str) -> int:
     return len(found) - before
 
 
+@HASH.command(0x22, "hsetnx 4 2.0.0 write denyoom fast", undo=Undo.MEMBERS, event=b"hset")
 def hsetnx(call: Call) -> bytes:
-    """HSETNX."""
+    """Set a field of a hash that does not exist."""
     found = call.store.need(call.key, Hash)
     field, value = call.words
     if field in found:
@@ -43,50 +47,59 @@ def hsetnx(call: Call) -> bytes:
     return replies.integer(1)
 
 
+@HASH.command(0x23, "hget 3 2.0.0 readonly fast")
 def hget(call: Call) -> bytes:
-    """HGET."""
+    """Get a field of a hash."""
     return replies.bulk(call.value(Hash).get(call.words[0]))
 
 
+@HASH.command(0x24, "hmget -3 2.0.0 readonly fast")
 def hmget(call: Call) -> bytes:
-    """HMGET."""
+    """Get fields of a hash."""
     found = call.value(Hash)
     return replies.array(replies.bulk(found.get(field)) for field in call.words)
 
 
+@HASH.command(0x25, "hgetall 2 2.0.0 readonly", typed=True)
 def hgetall(call: Call) -> bytes:
-    """HGETALL."""
+    """Get all fields of a hash and their values."""
     pairs = [(replies.bulk(field), replies.bulk(value)) for field, value in call.value(Hash).items()]
     return replies.mapping(pairs, 3 if call.typed else 2)
 
 
+@HASH.command(0x26, "hkeys 2 2.0.0 readonly")
 def hkeys(call: Call) -> bytes:
-    """HKEYS."""
+    """Get all fields of a hash."""
     return replies.array(map(replies.bulk, call.value(Hash)))
 
 
+@HASH.command(0x27, "hvals 2 2.0.0 readonly")
 def hvals(call: Call) -> bytes:
-    """HVALS."""
+    """Get the values of all fields of a hash."""
     return replies.array(map(replies.bulk, call.value(Hash).values()))
 
 
+@HASH.command(0x28, "hlen 2 2.0.0 readonly fast")
 def hlen(call: Call) -> bytes:
-    """HLEN."""
+    """Count the fields of a hash."""
     return replies.integer(len(call.value(Hash)))
 
 
+@HASH.command(0x29, "hexists 3 2.0.0 readonly fast")
 def hexists(call: Call) -> bytes:
-    """HEXISTS."""
+    """Check whether a field of a hash exists."""
     return replies.integer(call.words[0] in call.value(Hash))
 
 
+@HASH.command(0x2A, "hstrlen 3 3.2.0 readonly fast")
 def hstrlen(call: Call) -> bytes:
-    """HSTRLEN."""
+    """Get the length of a field of a hash."""
     return replies.integer(len(call.value(Hash).get(call.words[0], b"")))
 
 
+@HASH.command(0x2B, "hdel -3 2.0.0 write fast", undo=Undo.MEMBERS)
 def hdel(call: Call) -> bytes:
-    """HDEL: how many fields went."""
+    """Delete fields of a hash. Return how many fields went."""
     found = call.change(Hash)
     gone = sum(found.pop(field, None) is not None for field in call.words)
     if gone:
@@ -94,8 +107,9 @@ def hdel(call: Call) -> bytes:
     return replies.integer(gone)
 
 
+@HASH.command(0x2C, "hincrby 4 2.0.0 write denyoom fast", undo=Undo.MEMBERS)
 def hincrby(call: Call) -> bytes:
-    """HINCRBY."""
+    """Increment the integer value of a field of a hash."""
     field, increment = call.words[0], call.integer(1)
     before = parse_i64(call.value(Hash).get(field, b"0"))
     if before is None:
@@ -108,8 +122,9 @@ def hincrby(call: Call) -> bytes:
     return replies.integer(after)
 
 
+@HASH.command(0x2E, "hincrbyfloat 4 2.6.0 write denyoom fast", since=2, undo=Undo.MEMBERS)
 def hincrbyfloat(call: Call) -> bytes:
-    """HINCRBYFLOAT."""
+    """Increment a field of a hash by a decimal number."""
     field, increment = call.words[0], parse_decimal(call.words[1])
     if increment is None:
         raise refuse(b"value is NaN or Infinity")
@@ -120,8 +135,9 @@ def hincrbyfloat(call: Call) -> bytes:
     return replies.bulk(text)
 
 
+@HASH.command(0x2D, "hscan -3 2.8.0 readonly")
 def hscan(call: Call) -> bytes:
-    """HSCAN: everything in one page, as Redis does for small hashes."""
+    """List the fields of a hash and their values (MATCH, COUNT)."""
     parse_cursor(call.words[0])
     found = call.store.get(call.key, Hash)
     if found is None:

@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import ALL, GENERIC, NONE, SERVER, TWO
+from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.store import NAMES, refuse
@@ -18,20 +20,41 @@ _CURSOR_DIGITS: Final = 21
 """A number with this many digits is beyond every cursor."""
 
 
+@GENERIC.command(Op.DEL, "del -2 1.0.0 write", ALL, raw=True)
+def del_(call: Call) -> bytes:
+    """Delete keys."""
+    return replies.integer(sum(call.store.drop(entry.key) for entry in call.command))
+
+
+GENERIC.alias(del_, "unlink -2 4.0.0 write fast", "Delete keys: the same as DEL", ALL)
+
+
+@GENERIC.command(Op.EXISTS, "exists -2 1.0.0 readonly fast", ALL, raw=True)
+def exists(call: Call) -> bytes:
+    """Count the keys that exist."""
+    return replies.integer(sum(entry.key in call.store.values for entry in call.command))
+
+
+GENERIC.alias(exists, "touch -2 3.2.1 readonly fast", "Count the keys that exist: the same as EXISTS", ALL)
+
+
+@GENERIC.command(0x10, "type 2 1.0.0 readonly fast")
 def type_(call: Call) -> bytes:
-    """TYPE."""
+    """Get the type of the value of a key."""
     value = call.store.values.get(call.key)
     return replies.status(b"none" if value is None else NAMES[type(value)])
 
 
+@GENERIC.command(0x11, "rename 3 1.0.0 write", TWO, event=b"rename_to")
 def rename(call: Call) -> bytes:
-    """RENAME."""
+    """Rename a key."""
     _move(call, replace=True)
     return replies.OK
 
 
+@GENERIC.command(0x12, "renamenx 3 1.0.0 write fast", TWO, event=b"rename_to")
 def renamenx(call: Call) -> bytes:
-    """RENAMENX."""
+    """Rename a key unless the new name exists."""
     return replies.integer(_move(call, replace=False))
 
 
@@ -54,32 +77,39 @@ def _move(call: Call, *, replace: bool) -> bool:
     return True
 
 
+@SERVER.command(0x13, "dbsize 1 1.0.0 readonly fast", NONE)
 def dbsize(call: Call) -> bytes:
-    """DBSIZE."""
+    """Count all keys."""
     return replies.integer(len(call.store.values))
 
 
+@GENERIC.command(0x15, "keys 2 1.0.0 readonly", NONE)
 def keys(call: Call) -> bytes:
-    """KEYS, in the order of the keys."""
+    """List the keys that match a pattern."""
     matches = matcher(call.words[0])
     found = (key for key in sorted(call.store.values) if matches(key) and not call.store.has_ended(key))
     return replies.array(map(replies.bulk, found))
 
 
+@GENERIC.command(0x16, "randomkey 1 1.0.0 readonly", NONE)
 def randomkey(call: Call) -> bytes:
-    """RANDOMKEY: the first in the order of SCAN, since every replica must return the same one."""
+    """Get some key: the first in the order of SCAN."""
     found, next_ = call.store.page(0, 1)
     while next_ and all(map(call.store.has_ended, found)):
         found, next_ = call.store.page(next_, 1)
     return replies.bulk(next((key for key in found if not call.store.has_ended(key)), None))
 
 
+@SERVER.command(0x17, "flushall -1 1.0.0 write", NONE)
 def flush(call: Call) -> bytes:
-    """FLUSHALL, FLUSHDB."""
+    """Delete all keys."""
     if call.words and (len(call.words) > 1 or call.words[0].lower() not in (b"async", b"sync")):
         raise refuse(SYNTAX_ERROR)
     call.store.clear()
     return replies.OK
+
+
+SERVER.alias(flush, "flushdb -1 1.0.0 write", "Delete all keys: the same as FLUSHALL", NONE)
 
 
 # ---------------------------------------------------------------------------------------------------------- scanning
@@ -93,8 +123,9 @@ class Wanted(NamedTuple):
     kind: bytes | None
 
 
+@GENERIC.command(Op.SCAN, "scan -2 2.8.0 readonly", NONE)
 def scan(call: Call) -> bytes:
-    """SCAN: a key that exists all the time is returned, and none twice."""
+    """List all keys page by page (MATCH, COUNT, TYPE). A key that exists all the time is returned, and none twice."""
     cursor = parse_cursor(call.words[0])
     wanted = scan_options(call.words[1:], kinds=True)
     found, next_ = call.store.page(cursor, wanted.keys)

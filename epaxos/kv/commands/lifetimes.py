@@ -14,7 +14,9 @@ import struct
 from typing import Final, NamedTuple
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import Call, Misfit
+from epaxos.kv.commands.operations import ANY, Call, Misfit
+from epaxos.kv.commands.registry import GENERIC, operation
+from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
 from epaxos.kv.keyspace.store import Refusal, refuse
 
@@ -56,23 +58,27 @@ def end_of(name: bytes, clock: Clock, number: int, now_ms: int) -> int:
 # ------------------------------------------------------------------------------------------------------ EXPIRE and kin
 
 
+@GENERIC.command(0x60, "expire -3 1.0.0 write fast", since=2, timed=True)
 def expire(call: Call) -> bytes:
-    """EXPIRE."""
+    """Let a key expire in some seconds (NX, XX, GT, LT)."""
     return _expire(call, b"expire", CLOCKS[b"ex"])
 
 
+@GENERIC.command(0x61, "pexpire -3 2.6.0 write fast", since=2, timed=True, event=b"expire")
 def pexpire(call: Call) -> bytes:
-    """PEXPIRE."""
+    """Let a key expire in some milliseconds (NX, XX, GT, LT)."""
     return _expire(call, b"pexpire", CLOCKS[b"px"])
 
 
+@GENERIC.command(0x62, "expireat -3 1.2.0 write fast", since=2, timed=True, event=b"expire")
 def expireat(call: Call) -> bytes:
-    """EXPIREAT."""
+    """Let a key expire at a time in seconds since 1970 (NX, XX, GT, LT)."""
     return _expire(call, b"expireat", CLOCKS[b"exat"])
 
 
+@GENERIC.command(0x63, "pexpireat -3 2.6.0 write fast", since=2, timed=True, event=b"expire")
 def pexpireat(call: Call) -> bytes:
-    """PEXPIREAT."""
+    """Let a key expire at a time in milliseconds since 1970 (NX, XX, GT, LT)."""
     return _expire(call, b"pexpireat", CLOCKS[b"pxat"])
 
 
@@ -119,31 +125,36 @@ def _allows(conditions: set[bytes], before_ms: int | None, end_ms: int) -> bool:
     )
 
 
+@GENERIC.command(0x64, "persist 2 2.2.0 write fast", since=2)
 def persist(call: Call) -> bytes:
-    """PERSIST."""
+    """Remove a key's expiry."""
     return replies.integer(call.store.keep(call.key))
 
 
 # ------------------------------------------------------------------------------------------------------- TTL and kin
 
 
+@GENERIC.command(0x65, "ttl 2 1.0.0 readonly fast", since=2, timed=True)
 def ttl(call: Call) -> bytes:
-    """TTL."""
+    """Get the seconds until a key expires."""
     return _tell(call, unit_ms=1000, since_ms=call.store.now_ms)
 
 
+@GENERIC.command(0x66, "pttl 2 2.6.0 readonly fast", since=2, timed=True)
 def pttl(call: Call) -> bytes:
-    """PTTL."""
+    """Get the milliseconds until a key expires."""
     return _tell(call, unit_ms=1, since_ms=call.store.now_ms)
 
 
+@GENERIC.command(0x67, "expiretime 2 7.0.0 readonly fast", since=2)
 def expiretime(call: Call) -> bytes:
-    """EXPIRETIME."""
+    """Get the expiry time of a key in seconds since 1970."""
     return _tell(call, unit_ms=1000, since_ms=0)
 
 
+@GENERIC.command(0x68, "pexpiretime 2 7.0.0 readonly fast", since=2)
 def pexpiretime(call: Call) -> bytes:
-    """PEXPIRETIME."""
+    """Get the expiry time of a key in milliseconds since 1970."""
     return _tell(call, unit_ms=1, since_ms=0)
 
 
@@ -160,6 +171,7 @@ def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
 # ------------------------------------------------------------------------------------------------- strings with an end
 
 
+@operation(0x69, -2, since=2, timed=True, event=b"expire")
 def getex(call: Call) -> bytes:
     """GETEX with an option: `persist`, or one of `CLOCKS` and its number."""
     if call.words != [b"persist"] and (len(call.words) != 2 or call.words[0] not in CLOCKS):
@@ -185,7 +197,7 @@ XX: Final = 2
 GET: Final = 4
 
 SET_FORM: Final = struct.Struct("<BBq")
-"""The second word of `set_`: its options, the place of its name in `SET_NAMES`, and the number of milliseconds."""
+"""The second word of `setex`: its options, the place of its name in `SET_NAMES`, and the number of milliseconds."""
 SET_NAMES: Final = (b"set", b"setex", b"psetex")
 KEEP: Final = len(SET_NAMES)
 """Instead of the place: the key ends when it did."""
@@ -193,7 +205,8 @@ AT: Final = KEEP + 1
 """Instead of the place: the number counts from 1970."""
 
 
-def set_(call: Call) -> bytes:
+@operation(Op.SETEX, 2, grows=True, since=2, timed=True, event=b"set")
+def setex(call: Call) -> bytes:
     """SET with EX, PX, EXAT, PXAT or KEEPTTL, SETEX, PSETEX."""
     value, form = call.words
     options, how, number = SET_FORM.unpack(form) if len(form) == SET_FORM.size else (0, AT + 1, 0)
@@ -217,6 +230,7 @@ def set_(call: Call) -> bytes:
 # ------------------------------------------------------------------------------------------------------------ cleaning
 
 
+@operation(Op.SWEEP, keys=ANY, since=2)
 def sweep(call: Call) -> bytes:
     """Do nothing. Like every write, the command has removed those of its keys that have ended."""
     return replies.OK

@@ -6,7 +6,8 @@ from itertools import islice
 from typing import Final
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call, Misfit, wrong_arity
+from epaxos.kv.commands.operations import ANY, NOT_AN_INTEGER, SYNTAX_ERROR, Call, Misfit, wrong_arity
+from epaxos.kv.commands.registry import LIST, Undo, operation
 from epaxos.kv.keyspace.numbers import I64_MIN, parse_i64
 from epaxos.kv.keyspace.store import List, refuse
 
@@ -21,27 +22,31 @@ _NO_RANK: Final = (
 )
 
 
+@LIST.command(0x40, "lpush -3 1.0.0 write denyoom fast", undo=Undo.PUSH_LEFT)
 def lpush(call: Call) -> bytes:
-    """LPUSH: the new length."""
+    """Add elements at the left of a list. Return the new length."""
     found = call.store.need(call.key, List)
     found.extendleft(call.words)
     return _grown(call, found)
 
 
+@LIST.command(0x41, "rpush -3 1.0.0 write denyoom fast", undo=Undo.PUSH_RIGHT)
 def rpush(call: Call) -> bytes:
-    """RPUSH: the new length."""
+    """Add elements at the right of a list. Return the new length."""
     found = call.store.need(call.key, List)
     found.extend(call.words)
     return _grown(call, found)
 
 
+@LIST.command(0x42, "lpushx -3 2.2.0 write denyoom fast", undo=Undo.PUSH_LEFT, event=b"lpush")
 def lpushx(call: Call) -> bytes:
-    """LPUSHX: only to a list that exists."""
+    """Add elements at the left of a list that exists."""
     return lpush(call) if call.value(List) else replies.integer(0)
 
 
+@LIST.command(0x43, "rpushx -3 2.2.0 write denyoom fast", undo=Undo.PUSH_RIGHT, event=b"rpush")
 def rpushx(call: Call) -> bytes:
-    """RPUSHX: only to a list that exists."""
+    """Add elements at the right of a list that exists."""
     return rpush(call) if call.value(List) else replies.integer(0)
 
 
@@ -50,13 +55,15 @@ def _grown(call: Call, found: List) -> bytes:
     return replies.integer(len(found))
 
 
+@LIST.command(0x44, "lpop -2 1.0.0 write fast", undo=Undo.POP_LEFT)
 def lpop(call: Call) -> bytes:
-    """LPOP."""
+    """Remove elements from the left of a list."""
     return _pop(call, "lpop")
 
 
+@LIST.command(0x45, "rpop -2 1.0.0 write fast", undo=Undo.POP_RIGHT)
 def rpop(call: Call) -> bytes:
-    """RPOP."""
+    """Remove elements from the right of a list."""
     return _pop(call, "rpop")
 
 
@@ -76,21 +83,24 @@ def _pop(call: Call, name: str) -> bytes:
     return replies.array(map(replies.bulk, gone)) if call.words else replies.bulk(gone[0])
 
 
+@LIST.command(0x46, "llen 2 1.0.0 readonly fast")
 def llen(call: Call) -> bytes:
-    """LLEN."""
+    """Count the elements of a list."""
     return replies.integer(len(call.value(List)))
 
 
+@LIST.command(0x47, "lrange 4 1.0.0 readonly")
 def lrange(call: Call) -> bytes:
-    """LRANGE."""
+    """Get a part of a list."""
     first, last = call.integer(0), call.integer(1)
     found = call.value(List)
     first, end = _bounds(first, last, len(found))
     return replies.array(map(replies.bulk, islice(found, first, end)))
 
 
+@LIST.command(0x48, "lindex 3 1.0.0 readonly")
 def lindex(call: Call) -> bytes:
-    """LINDEX."""
+    """Get an element of a list."""
     found = call.value(List)
     if not found:
         return replies.NIL
@@ -98,8 +108,9 @@ def lindex(call: Call) -> bytes:
     return replies.bulk(found[at] if -len(found) <= at < len(found) else None)
 
 
+@LIST.command(0x4D, "lpos -3 6.0.6 readonly", since=2)
 def lpos(call: Call) -> bytes:
-    """LPOS: the places of a value. Those found from the right are counted from the left, too."""
+    """Find a value in a list (RANK, COUNT, MAXLEN)."""
     options = _lpos_options(call.words[1:])
     rank, count = options.get(b"rank", 1), options.get(b"count")
     most = 1 if count is None else count  # 0: all
@@ -138,8 +149,9 @@ def _lpos_options(words: list[bytes]) -> dict[bytes, int]:
     return found
 
 
+@LIST.command(0x49, "lset 4 1.0.0 write denyoom")
 def lset(call: Call) -> bytes:
-    """LSET."""
+    """Set an element of a list."""
     found = call.change(List)
     if not found:
         raise refuse(b"no such key")
@@ -151,8 +163,9 @@ def lset(call: Call) -> bytes:
     return replies.OK
 
 
+@LIST.command(0x4A, "ltrim 4 1.0.0 write")
 def ltrim(call: Call) -> bytes:
-    """LTRIM."""
+    """Keep a part of a list only."""
     first, last = call.integer(0), call.integer(1)
     found = call.change(List)
     if not found:
@@ -165,8 +178,12 @@ def ltrim(call: Call) -> bytes:
     return replies.OK
 
 
+@LIST.command(0x4C, "lrem 4 1.0.0 write", since=2)
 def lrem(call: Call) -> bytes:
-    """LREM: how many elements went. A negative count begins at the right."""
+    """Remove the elements of a list that have this value.
+
+    Return how many elements went. A negative count begins at the right.
+    """
     count = call.integer(0)
     found, left = call.change(List), abs(count)
     kept: list[bytes] = []
@@ -183,6 +200,7 @@ def lrem(call: Call) -> bytes:
     return replies.integer(gone)
 
 
+@operation(0x4E, 3, grows=True, since=2)
 def linsert(call: Call) -> bytes:
     """LINSERT: the new length, -1 without the other element, or 0 without a list."""
     place, pivot, element = call.words
@@ -197,6 +215,7 @@ def linsert(call: Call) -> bytes:
     return _grown(call, found)
 
 
+@operation(0x4B, 2, keys=2, grows=True, since=2)
 def lmove(call: Call) -> bytes:
     """LMOVE, RPOPLPUSH: the element."""
     source, target = call.keys
@@ -217,28 +236,33 @@ def lmove(call: Call) -> bytes:
     return replies.bulk(element)
 
 
+@operation(0xA3, 2, keys=2, grows=True, since=2)
 def lmove_again(call: Call) -> bytes:
     """LMOVE for a client that waits: a value of another type at the source is no element."""
     return lmove(call) if isinstance(call.store.values.get(call.key), List) else replies.NIL
 
 
+@operation(0x4F, 2, keys=ANY, since=2)
 def lmpop(call: Call) -> bytes:
     """LMPOP: the first key that has a list, and the elements that were taken out there."""
     key, gone = _pop_first(call, call.positive(1))
     return replies.array((replies.bulk(key), replies.array(map(replies.bulk, gone)))) if gone else replies.NIL_ARRAY
 
 
+@operation(0xA2, 2, keys=ANY, since=2)
 def lmpop_again(call: Call) -> bytes:
     """LMPOP for a client that waits: it passes over values of other types."""
     return lmpop(call.only(List))
 
 
+@operation(0xA0, 1, keys=ANY, since=2)
 def blpop(call: Call) -> bytes:
     """BLPOP, BRPOP: the first key that has a list, and the element that was taken out there."""
     key, gone = _pop_first(call, 1)
     return replies.array(map(replies.bulk, (key, *gone))) if gone else replies.NIL_ARRAY
 
 
+@operation(0xA1, 1, keys=ANY, since=2)
 def blpop_again(call: Call) -> bytes:
     """BLPOP, BRPOP for a client that waits: it passes over values of other types."""
     return blpop(call.only(List))

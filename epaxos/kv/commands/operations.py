@@ -1,4 +1,4 @@
-"""The operations of the key-value machine, except the compiled ones on strings.
+"""The call of an operation: its keys and arguments.
 
 The keys of a command are those of its entries. Its other words are packed into the payload of the first entry.
 
@@ -9,17 +9,16 @@ releases would silently diverge, since the newer one executes it.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from epaxos._version import VERSION
-from epaxos.command import OPTION_4, OPTIONS, Command, Entry
+from epaxos.command import OPTION_4, Command, Entry
 from epaxos.errors import MachineError
 from epaxos.kv import replies
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import C, Refusal, Set, Store, T, refuse
-from epaxos.storage.identity import FIRST_VERSION
 
 TYPED: Final = OPTION_4
 """The reply may use types that only RESP3 has, because the client speaks it."""
@@ -76,8 +75,12 @@ class Call(NamedTuple):
     keys: list[bytes]
     words: list[bytes]
     """The words behind the name that are not keys."""
-    typed: bool
-    """True if the flag `TYPED` is set."""
+    command: Command
+
+    @property
+    def typed(self) -> bool:
+        """True if the flag `TYPED` is set."""
+        return bool(self.command[0].flags & TYPED)
 
     @property
     def key(self) -> bytes:
@@ -119,46 +122,6 @@ class Call(NamedTuple):
         if value is None:
             raise refuse(otherwise)
         return value
-
-
-Function = Callable[[Call], bytes]
-
-
-class Operation(NamedTuple):
-    """The function that runs a command, and the number of words that it takes besides its name and keys."""
-
-    run: Function
-    words: int = 0
-    """The exact number, or one less than a negative minimum: -1 allows any number, -2 one or more."""
-    keys: int = 1
-    """The exact number, or the negative of the least."""
-    since: int = FIRST_VERSION
-    """The cluster version that the operation came with. Below it, replicas refuse the command."""
-    timed: bool = False
-    """True if the operation needs the time of its batch."""
-    tells: bool = False
-    """True if the operation publishes a message."""
-
-    def __call__(self, store: Store, command: Command) -> bytes:
-        """Run the command. Raises MachineError for one of another form."""
-        flags, words = command[0].flags, unpack_words(command[0].payload)
-        if (
-            words is None
-            or not self._fits(len(words))
-            or (len(command) != self.keys if self.keys > 0 else len(command) < -self.keys)
-            or flags & OPTIONS & ~TYPED
-        ):
-            raise unreadable(command[0])
-        typed = bool(flags & TYPED)
-        try:
-            return self.run(Call(store, [entry.key for entry in command], words, typed))
-        except Refusal as refusal:
-            return refusal.reply
-        except Misfit:
-            raise unreadable(command[0]) from None
-
-    def _fits(self, words: int) -> bool:
-        return words == self.words if self.words >= 0 else words >= -self.words - 1
 
 
 def wrong_arity(name: str) -> Refusal:

@@ -6,15 +6,19 @@ A token tells the replica that proposed a command that it executes. Others do no
 from __future__ import annotations
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import Call, Misfit
+from epaxos.kv.commands.operations import ANY, Call, Misfit
+from epaxos.kv.commands.registry import operation
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD
+from epaxos.kv.keyspace.codes import Op
 
 
+@operation(Op.PUBLISH, 1, since=2, tells=True)
 def publish(call: Call) -> bytes:
     """PUBLISH whose reply counts no subscribers, as in a transaction."""
     return _publish(call, b"")
 
 
+@operation(Op.TELL, 2, since=2, tells=True)
 def tell(call: Call) -> bytes:
     """PUBLISH with a token, for the replica that counts the subscribers."""
     return _publish(call, call.words[1])
@@ -27,6 +31,7 @@ def _publish(call: Call, token: bytes) -> bytes:
     return replies.integer(0)
 
 
+@operation(Op.SUBSCRIBE, 1, keys=ANY, since=2)
 def subscribe(call: Call) -> bytes:
     """SUBSCRIBE: its keys only place it in the order."""
     call.store.channels.executed(call.words[0])

@@ -9,14 +9,16 @@ from itertools import cycle, islice
 
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import SET, SORTED_SET
 from epaxos.kv.commands.zsets import items_reply
 from epaxos.kv.keyspace.numbers import I64_MAX
 from epaxos.kv.keyspace.sorted_set import Item, SortedSet
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Set, refuse
 
 
+@SET.command(0x9F, "srandmember -2 1.0.0 readonly", since=2)
 def srandmember(call: Call) -> bytes:
-    """SRANDMEMBER: the members that came first."""
+    """Get the members that came first."""
     if not call.words:
         return replies.bulk(next(iter(call.value(Set)), None))
     if len(call.words) > 1:
@@ -26,8 +28,9 @@ def srandmember(call: Call) -> bytes:
     return items_reply(call, chosen, scores=False)
 
 
+@SORTED_SET.command(0x89, "zrandmember -2 6.2.0 readonly", typed=True, since=2)
 def zrandmember(call: Call) -> bytes:
-    """ZRANDMEMBER: the members with the lowest scores."""
+    """Get the members with the lowest scores (WITHSCORES)."""
     if not call.words:
         return replies.bulk(next((member for _, member in call.value(SortedSet)), None))
     count = _count(call)

@@ -7,12 +7,14 @@ from itertools import islice
 from epaxos.kv import replies
 from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import SET, TWO, Undo
 from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.store import Set, refuse
 
 
+@SET.command(0x30, "sadd -3 1.0.0 write denyoom fast", undo=Undo.MEMBERS)
 def sadd(call: Call) -> bytes:
-    """SADD: how many members are new."""
+    """Add members to a set. Return how many members are new."""
     found = call.store.need(call.key, Set)
     before = len(found)
     found.update(dict.fromkeys(call.words))
@@ -21,8 +23,9 @@ def sadd(call: Call) -> bytes:
     return replies.integer(len(found) - before)
 
 
+@SET.command(0x31, "srem -3 1.0.0 write fast", undo=Undo.MEMBERS)
 def srem(call: Call) -> bytes:
-    """SREM: how many members went."""
+    """Remove members from a set. Return how many members went."""
     found = call.change(Set)
     before = len(found)
     for member in call.words:
@@ -32,29 +35,34 @@ def srem(call: Call) -> bytes:
     return replies.integer(before - len(found))
 
 
+@SET.command(0x32, "sismember 3 1.0.0 readonly fast")
 def sismember(call: Call) -> bytes:
-    """SISMEMBER."""
+    """Check whether a set has a member."""
     return replies.integer(call.words[0] in call.value(Set))
 
 
+@SET.command(0x33, "smismember -3 6.2.0 readonly fast")
 def smismember(call: Call) -> bytes:
-    """SMISMEMBER."""
+    """Check which members a set has."""
     found = call.value(Set)
     return replies.array(replies.integer(member in found) for member in call.words)
 
 
+@SET.command(0x34, "smembers 2 1.0.0 readonly", typed=True)
 def smembers(call: Call) -> bytes:
-    """SMEMBERS."""
+    """Get all members of a set."""
     return replies.members(list(call.value(Set)), 3 if call.typed else 2)
 
 
+@SET.command(0x35, "scard 2 1.0.0 readonly fast")
 def scard(call: Call) -> bytes:
-    """SCARD."""
+    """Count the members of a set."""
     return replies.integer(len(call.value(Set)))
 
 
+@SET.command(0x36, "spop -2 1.0.0 write fast", typed=True)
 def spop(call: Call) -> bytes:
-    """SPOP: the oldest members, since every replica must take the same."""
+    """Remove the members that came first."""
     if len(call.words) > 1:
         raise refuse(SYNTAX_ERROR)
     if not call.words:
@@ -77,8 +85,9 @@ def _pop(call: Call, count: int) -> list[bytes]:
     return gone
 
 
+@SET.command(0x3F, "smove 4 1.0.0 write fast", TWO, since=2)
 def smove(call: Call) -> bytes:
-    """SMOVE."""
+    """Move a member to another set."""
     source, target = call.keys
     found = call.change(Set)
     if not found:
@@ -94,8 +103,9 @@ def smove(call: Call) -> bytes:
     return replies.integer(1)
 
 
+@SET.command(0x37, "sscan -3 2.8.0 readonly")
 def sscan(call: Call) -> bytes:
-    """SSCAN: everything in one page, as Redis does for small sets."""
+    """List the members of a set (MATCH, COUNT)."""
     parse_cursor(call.words[0])
     found = call.store.get(call.key, Set)
     if found is None:

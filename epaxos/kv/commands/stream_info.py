@@ -9,6 +9,7 @@ from typing import Final
 from epaxos.kv import replies
 from epaxos.kv.commands.groups import counter, no_group, shown
 from epaxos.kv.commands.operations import Call, Misfit
+from epaxos.kv.commands.registry import operation
 from epaxos.kv.commands.streams import NODE, entries, entry
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Refusal, refuse
@@ -18,6 +19,7 @@ _SHOWN: Final = 10
 """The most entries of each list of FULL without COUNT."""
 
 
+@operation(0x7E, -2, since=2, timed=True)
 def xinfo(call: Call) -> bytes:
     """XINFO: the words are its subcommand as the client wrote it, and the others."""
     function = _SUBCOMMANDS.get(call.words[0].lower())

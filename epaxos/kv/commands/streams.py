@@ -10,7 +10,8 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import SYNTAX_ERROR, Call, Misfit, wrong_arity
+from epaxos.kv.commands.operations import ANY, SYNTAX_ERROR, Call, Misfit, wrong_arity
+from epaxos.kv.commands.registry import STREAM, operation
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Store, refuse
 from epaxos.kv.keyspace.stream import MAX_ID, Stream
@@ -82,8 +83,9 @@ class _Options(NamedTuple):
     """How many words these are."""
 
 
+@STREAM.command(0x70, "xadd -5 5.0.0 write denyoom fast", since=2, timed=True)
 def xadd(call: Call) -> bytes:
-    """XADD: the new id."""
+    """Add an entry to a stream (NOMKSTREAM, MAXLEN, MINID, LIMIT). Return the new id."""
     options = _options(call, adding=True)
     pairs = call.words[options.words + 1 :]
     if not pairs or len(pairs) % 2:
@@ -121,8 +123,9 @@ def _next_id(last_id: int, wanted: tuple[int, int | None] | None, now_ms: int) -
     return id_
 
 
+@STREAM.command(0x71, "xtrim -4 5.0.0 write", since=2)
 def xtrim(call: Call) -> bytes:
-    """XTRIM: how many entries went."""
+    """Remove the oldest entries of a stream (MAXLEN, MINID, LIMIT). Return how many entries went."""
     options = _options(call, adding=False)
     stream = call.store.change(call.key, Stream)
     if stream is None or options.trim is None:
@@ -175,8 +178,9 @@ def _count(call: Call, at: int, option: bytes) -> int:
     return value
 
 
+@STREAM.command(0x72, "xdel -3 5.0.0 write fast", since=2)
 def xdel(call: Call) -> bytes:
-    """XDEL: how many entries went."""
+    """Remove entries of a stream. Return how many entries went."""
     stream = call.store.change(call.key, Stream)
     if stream is None:
         return replies.integer(0)
@@ -186,8 +190,9 @@ def xdel(call: Call) -> bytes:
     return replies.integer(gone)
 
 
+@STREAM.command(0x73, "xsetid -3 5.0.0 write denyoom fast", since=2)
 def xsetid(call: Call) -> bytes:
-    """XSETID."""
+    """Set the last id of a stream (ENTRIESADDED, MAXDELETEDID)."""
     last_id, added, deleted_id = stream_ids.parse(call.words[0]), None, 0
     for at in range(1, len(call.words), 2):
         option = call.words[at].lower()
@@ -217,19 +222,22 @@ def xsetid(call: Call) -> bytes:
 # ------------------------------------------------------------------------------------------------------------- reading
 
 
+@STREAM.command(0x74, "xlen 2 5.0.0 readonly fast", since=2)
 def xlen(call: Call) -> bytes:
-    """XLEN."""
+    """Count the entries of a stream."""
     stream = call.store.get(call.key, Stream)
     return replies.integer(len(stream.entries) if stream else 0)
 
 
+@STREAM.command(0x75, "xrange -4 5.0.0 readonly", since=2)
 def xrange(call: Call) -> bytes:
-    """XRANGE."""
+    """Get the entries between two ids (COUNT)."""
     return _range(call, *call.words[:2], back=False)
 
 
+@STREAM.command(0x76, "xrevrange -4 5.0.0 readonly", since=2)
 def xrevrange(call: Call) -> bytes:
-    """XREVRANGE."""
+    """Get the entries between two ids, the last one first (COUNT)."""
     return _range(call, call.words[1], call.words[0], back=True)
 
 
@@ -249,11 +257,13 @@ def _range(call: Call, first: bytes, last: bytes, *, back: bool) -> bytes:
     return entries(islice(walk(*between), count))
 
 
+@operation(0x77, -3, keys=ANY, since=2)
 def xread(call: Call) -> bytes:
     """XREAD: what stands behind an id in each stream. The words are the most entries of each, or 0, and the ids."""
     return _read(call, _positions(call))
 
 
+@operation(0xB0, -3, keys=ANY, since=2)
 def xread_first(call: Call) -> bytes:
     """XREAD for a client that is going to wait. If there is nothing yet, the reply is a status: the ids behind which it
     reads from now on."""
@@ -264,6 +274,7 @@ def xread_first(call: Call) -> bytes:
     )
 
 
+@operation(0xB1, -3, keys=ANY, since=2)
 def xread_again(call: Call) -> bytes:
     """XREAD for a client that waits: other values than streams have nothing for it."""
     if len(call.words) != 1 + len(call.keys):

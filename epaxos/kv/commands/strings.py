@@ -1,24 +1,131 @@
-"""Operations on strings that are not compiled: the frequent ones are in `kv.py`, in two twins."""
+"""Operations on strings. `ext/kv.pyx` has compiled versions of the frequent ones."""
 
 from __future__ import annotations
 
 from fractions import Fraction
+from typing import Final
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import Call
-from epaxos.kv.keyspace.numbers import format_float, is_infinite, parse_float, round_float
+from epaxos.kv.commands.operations import NOT_AN_INTEGER, OVERFLOW, Call, Misfit
+from epaxos.kv.commands.registry import ALL, EVERY_OTHER, STRING, operation
+from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_OPTIONS, SET_XX, Op
+from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, format_float, is_infinite, parse_float, parse_i64, round_float
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, refuse
 
+TOO_LONG: Final = b"string exceeds maximum allowed size (proto-max-bulk-len)"
 
+
+@STRING.command(Op.GET, "get 2 1.0.0 readonly fast", raw=True)
+def get(call: Call) -> bytes:
+    """Get the value of a key."""
+    return replies.bulk(call.store.get(call.key, bytes))
+
+
+@operation(Op.SET, grows=True, raw=True, options=SET_OPTIONS)
+def set_(call: Call) -> bytes:
+    """SET."""
+    _, flags, key, value = call.command[0]
+    before = call.store.get(key, bytes) if flags & SET_GET else None
+    refused = bool(flags & (SET_NX if key in call.store.values else SET_XX))
+    if not refused:
+        call.store.put_new(key, value)
+    if flags & SET_GET:
+        return replies.bulk(before)
+    return replies.NIL if refused else replies.OK
+
+
+STRING.alias(
+    set_, "getset 3 1.0.0 write denyoom fast", "Set the value of a key and return the one before", entry_flags=SET_GET
+)
+
+
+@STRING.command(Op.SETNX, "setnx 3 1.0.0 write denyoom fast", raw=True, event=b"set")
+def setnx(call: Call) -> bytes:
+    """Set the value of a key that does not exist."""
+    _, _, key, value = call.command[0]
+    if key in call.store.values:
+        return replies.integer(0)
+    call.store.put(key, value)
+    return replies.integer(1)
+
+
+@operation(Op.INCRBY, grows=True, raw=True)
+def incrby(call: Call) -> bytes:
+    """INCRBY."""
+    _, _, key, payload = call.command[0]
+    if len(payload) != INCREMENT.size:
+        raise Misfit
+    value = call.store.get(key, bytes)
+    before = 0 if value is None else parse_i64(value)
+    if before is None:
+        raise refuse(NOT_AN_INTEGER)
+    after = before + int(INCREMENT.unpack(payload)[0])
+    if not I64_MIN <= after <= I64_MAX:
+        raise refuse(OVERFLOW)
+    call.store.put(key, b"%d" % after)
+    return replies.integer(after)
+
+
+STRING.alias(
+    incrby, "incr 2 1.0.0 write denyoom fast", "Increment the integer value of a key by one", payload=INCREMENT.pack(1)
+)
+STRING.alias(
+    incrby, "decr 2 1.0.0 write denyoom fast", "Decrement the integer value of a key by one", payload=INCREMENT.pack(-1)
+)
+
+
+@STRING.command(Op.APPEND, "append 3 2.0.0 write denyoom fast", raw=True)
+def append(call: Call) -> bytes:
+    """Append to the value of a key."""
+    _, _, key, suffix = call.command[0]
+    before = call.store.get(key, bytes) or b""
+    if len(before) + len(suffix) > MAX_VALUE_BYTES:
+        raise refuse(TOO_LONG)
+    call.store.put(key, before + suffix)
+    return replies.integer(len(before) + len(suffix))
+
+
+@STRING.command(Op.STRLEN, "strlen 2 2.2.0 readonly fast", raw=True)
+def strlen(call: Call) -> bytes:
+    """Get the length of the value of a key."""
+    return replies.integer(len(call.store.get(call.key, bytes) or b""))
+
+
+@STRING.command(Op.MGET, "mget -2 1.0.0 readonly fast", ALL, raw=True)
+def mget(call: Call) -> bytes:
+    """Get the values of keys, all at one moment."""
+    values = map(call.store.values.get, call.keys)
+    return replies.array(replies.bulk(value if isinstance(value, bytes) else None) for value in values)
+
+
+@STRING.command(Op.MSET, "mset -3 1.0.1 write denyoom", EVERY_OTHER, raw=True, event=b"set")
+def mset(call: Call) -> bytes:
+    """Set the values of keys, all at one moment."""
+    for entry in call.command:
+        call.store.put_new(entry.key, entry.payload)
+    return replies.OK
+
+
+@STRING.command(Op.MSETNX, "msetnx -3 1.0.1 write denyoom", EVERY_OTHER, raw=True, event=b"set")
+def msetnx(call: Call) -> bytes:
+    """Set the values of keys if none of them exists."""
+    if any(entry.key in call.store.values for entry in call.command):
+        return replies.integer(0)
+    mset(call)
+    return replies.integer(1)
+
+
+@STRING.command(0x0C, "getdel 2 6.2.0 write fast")
 def getdel(call: Call) -> bytes:
-    """GETDEL."""
+    """Delete a key and return its value."""
     value = call.store.get(call.key, bytes)
     call.store.drop(call.key)
     return replies.bulk(value)
 
 
+@STRING.command(0x0E, "getrange 4 2.4.0 readonly")
 def getrange(call: Call) -> bytes:
-    """GETRANGE, SUBSTR."""
+    """Get a part of the value of a key."""
     first, last = call.integer(0), call.integer(1)
     value = call.value(bytes)
     if first < 0 and last < 0 and first > last:
@@ -27,8 +134,12 @@ def getrange(call: Call) -> bytes:
     return replies.bulk(value[first : last + 1])
 
 
+STRING.alias(getrange, "substr 4 1.0.0 readonly", "The old name of GETRANGE")
+
+
+@STRING.command(0x0D, "setrange 4 2.2.0 write denyoom")
 def setrange(call: Call) -> bytes:
-    """SETRANGE: bytes that were never written are zero."""
+    """Overwrite a part of the value of a key. Bytes that were never written are zero."""
     offset = call.integer(0)
     if offset < 0:
         raise refuse(b"offset is out of range")
@@ -37,14 +148,15 @@ def setrange(call: Call) -> bytes:
     if not part:
         return replies.integer(len(value))
     if offset + len(part) > MAX_VALUE_BYTES:
-        raise refuse(b"string exceeds maximum allowed size (proto-max-bulk-len)")
+        raise refuse(TOO_LONG)
     after = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
     call.store.put(call.key, after)
     return replies.integer(len(after))
 
 
+@STRING.command(0x0F, "incrbyfloat 3 2.6.0 write denyoom fast")
 def incrbyfloat(call: Call) -> bytes:
-    """INCRBYFLOAT."""
+    """Increment the value of a key by a decimal number."""
     before = call.store.get(call.key, bytes)
     text = add_decimals(parse_decimal(b"0" if before is None else before), parse_decimal(call.words[0]))
     call.store.put(call.key, text)

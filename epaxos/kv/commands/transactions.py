@@ -14,19 +14,19 @@ any case. So it notices every command in between, from any site, and a value tha
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from epaxos.command import READ, WHOLE, Command, Entry, writing
+from epaxos.command import OPTIONS, READ, WHOLE, Command, Entry, writing
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import Call, unreadable
-from epaxos.kv.keyspace.store import Store
+from epaxos.kv.commands.operations import ANY, Call, Misfit
+from epaxos.kv.commands.registry import apply, operation
+from epaxos.kv.keyspace.codes import Op
 
 WATCHER_BYTES: Final = 16
 """The length of the name of a watching connection."""
 
 _COUNT: Final = struct.Struct("<I")
-Run = Callable[[Command], bytes]
 
 
 def exec_command(
@@ -44,28 +44,28 @@ def exec_command(
     return (Entry(op, READ | first.flags & WHOLE, first.key, payload), *entries)
 
 
-def execute(store: Store, command: Command, run: Run, refused: Sequence[int]) -> bytes:
-    """EXEC: return the replies of its commands, each run by `run`, or a null reply if a watched key has changed.
-
-    An operation in `refused` may not stand inside another. Raises MachineError for a command of another form.
-    """
+@operation(Op.EXEC, raw=True, options=OPTIONS)
+def exec_(call: Call) -> bytes:
+    """EXEC: return the replies of its commands, or a null reply if a watched key has changed."""
+    store, command = call.store, call.command
     payload = command[0].payload
     if len(payload) < WATCHER_BYTES + _COUNT.size or (len(payload) - WATCHER_BYTES) % _COUNT.size:
-        raise unreadable(command[0])
+        raise Misfit
     counts = [int(count) for (count,) in _COUNT.iter_unpack(payload[WATCHER_BYTES:])]
-    if sum(counts) != len(command) - 1 or not all(counts[1:]) or any(each.op in refused for each in command[1:]):
-        raise unreadable(command[0])
+    if sum(counts) != len(command) - 1 or not all(counts[1:]) or any(each.op == Op.EXEC for each in command[1:]):
+        raise Misfit
     watched, rest = command[1 : 1 + counts[0]], command[1 + counts[0] :]
     kept = [store.unmark(key, payload[:WATCHER_BYTES]) for key in dict.fromkeys(entry.key for entry in watched)]
     if not all(kept):
         return replies.NIL_ARRAY
     answers, at = [], 0
     for count in counts[1:]:
-        answers.append(run(rest[at : at + count]))
+        answers.append(apply(store, rest[at : at + count]))
         at += count
     return replies.array(answers)
 
 
+@operation(Op.WATCH, 1, keys=ANY)
 def watch(call: Call) -> bytes:
     """WATCH: leave marks."""
     for key in call.keys:
@@ -73,6 +73,7 @@ def watch(call: Call) -> bytes:
     return replies.OK
 
 
+@operation(Op.UNWATCH, 1, keys=ANY)
 def unwatch(call: Call) -> bytes:
     """UNWATCH: take them away."""
     for key in call.keys:
@@ -80,6 +81,7 @@ def unwatch(call: Call) -> bytes:
     return replies.OK
 
 
+@operation(Op.SAY, 1)
 def say(call: Call) -> bytes:
     """Return the reply that the command itself contains, for a queued command that needs no state."""
     return call.words[0]

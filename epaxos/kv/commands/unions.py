@@ -10,41 +10,49 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.operations import ANY, SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import ALL, SET, operation
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.store import Set, refuse
 
 
+@SET.command(0x38, "sinter -2 1.0.0 readonly", ALL, typed=True, since=2)
 def sinter(call: Call) -> bytes:
-    """SINTER."""
+    """Get the members that all sets have."""
     return _answer(call, _intersection(_sets(call, call.keys)))
 
 
+@SET.command(0x39, "sunion -2 1.0.0 readonly", ALL, typed=True, since=2)
 def sunion(call: Call) -> bytes:
-    """SUNION."""
+    """Get the members of all sets."""
     return _answer(call, _union(_sets(call, call.keys)))
 
 
+@SET.command(0x3A, "sdiff -2 1.0.0 readonly", ALL, typed=True, since=2)
 def sdiff(call: Call) -> bytes:
-    """SDIFF."""
+    """Get the members of the first set that no other has."""
     return _answer(call, _difference(_sets(call, call.keys)))
 
 
+@SET.command(0x3B, "sinterstore -3 1.0.0 write denyoom", ALL, since=2)
 def sinterstore(call: Call) -> bytes:
-    """SINTERSTORE: the number of members. The first key is the target."""
+    """Store the members that all sets have. Return the number of members. The first key is the target."""
     return call.keep(Set(dict.fromkeys(_intersection(_sets(call, call.keys[1:])))))
 
 
+@SET.command(0x3C, "sunionstore -3 1.0.0 write denyoom", ALL, since=2)
 def sunionstore(call: Call) -> bytes:
-    """SUNIONSTORE, as `sinterstore`."""
+    """Store the members of all sets."""
     return call.keep(Set(dict.fromkeys(_union(_sets(call, call.keys[1:])))))
 
 
+@SET.command(0x3D, "sdiffstore -3 1.0.0 write denyoom", ALL, since=2)
 def sdiffstore(call: Call) -> bytes:
-    """SDIFFSTORE, as `sinterstore`."""
+    """Store the members of the first set that no other has."""
     return call.keep(Set(dict.fromkeys(_difference(_sets(call, call.keys[1:])))))
 
 
+@operation(0x3E, -1, keys=ANY, since=2)
 def sintercard(call: Call) -> bytes:
     """SINTERCARD: the number of members, counted up to LIMIT."""
     limit = parse_limit(call.words)

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import SORTED_SET, TWO
 from epaxos.kv.commands.zsets import item_reply, items_reply
 from epaxos.kv.keyspace.numbers import parse_i64, read_double
 from epaxos.kv.keyspace.sorted_set import SortedSet
@@ -137,50 +138,62 @@ def _range(call: Call, form: _Form) -> bytes:
     return items_reply(call, found.items(find(found)), scores=form.scores)
 
 
+@SORTED_SET.command(0x8C, "zrange -4 1.2.0 readonly", typed=True, since=2)
 def zrange(call: Call) -> bytes:
-    """ZRANGE."""
+    """Get the members between two bounds (BYSCORE, BYLEX, REV, LIMIT, WITHSCORES)."""
     return _range(call, _Form())
 
 
+@SORTED_SET.command(0x8D, "zrevrange -4 1.2.0 readonly", typed=True, since=2)
 def zrevrange(call: Call) -> bytes:
-    """ZREVRANGE."""
+    """Get the members between two ranks, the highest score first (WITHSCORES)."""
     return _range(call, _Form(b"rank", reverse=True))
 
 
+@SORTED_SET.command(0x8E, "zrangebyscore -4 1.0.5 readonly", typed=True, since=2)
 def zrangebyscore(call: Call) -> bytes:
-    """ZRANGEBYSCORE."""
+    """Get the members between two scores (LIMIT, WITHSCORES)."""
     return _range(call, _Form(b"byscore", reverse=False))
 
 
+@SORTED_SET.command(0x8F, "zrevrangebyscore -4 2.2.0 readonly", typed=True, since=2)
 def zrevrangebyscore(call: Call) -> bytes:
-    """ZREVRANGEBYSCORE."""
+    """Get the members between two scores, the highest first (LIMIT, WITHSCORES)."""
     return _range(call, _Form(b"byscore", reverse=True))
 
 
+@SORTED_SET.command(0x90, "zrangebylex -4 2.8.9 readonly", since=2)
 def zrangebylex(call: Call) -> bytes:
-    """ZRANGEBYLEX."""
+    """Get the members between two lexicographic bounds, if all scores are equal (LIMIT)."""
     return _range(call, _Form(b"bylex", reverse=False))
 
 
+@SORTED_SET.command(0x91, "zrevrangebylex -4 2.8.9 readonly", since=2)
 def zrevrangebylex(call: Call) -> bytes:
-    """ZREVRANGEBYLEX."""
+    """Get the members between two lexicographic bounds, the last first (LIMIT)."""
     return _range(call, _Form(b"bylex", reverse=True))
 
 
+@SORTED_SET.command(0x92, "zrangestore -5 6.2.0 write denyoom", TWO, since=2)
 def zrangestore(call: Call) -> bytes:
-    """ZRANGESTORE: the number of members. The first key is the target."""
+    """Store what ZRANGE returns (BYSCORE, BYLEX, REV, LIMIT).
+
+    Return the number of members. The first key is the target.
+    """
     find = _finder(call.words[0], call.words[1], _options(call.words[2:], _Form(), store=True))
     found = call.store.get(call.keys[1], SortedSet) or SortedSet()
     return call.keep(SortedSet((member, score) for score, member in found.items(find(found))))
 
 
+@SORTED_SET.command(0x8A, "zcount 4 2.0.0 readonly fast", since=2)
 def zcount(call: Call) -> bytes:
-    """ZCOUNT."""
+    """Count the members between two scores."""
     return replies.integer(len(_by_score(*call.words)(call.value(SortedSet))))
 
 
+@SORTED_SET.command(0x8B, "zlexcount 4 2.8.9 readonly fast", since=2)
 def zlexcount(call: Call) -> bytes:
-    """ZLEXCOUNT."""
+    """Count the members between two lexicographic bounds, if all scores are equal."""
     return replies.integer(len(_by_text(*call.words)(call.value(SortedSet))))
 
 
@@ -196,28 +209,33 @@ def _remove(call: Call, find: Find) -> bytes:
     return replies.integer(len(gone))
 
 
+@SORTED_SET.command(0x93, "zremrangebyrank 4 2.0.0 write", since=2)
 def zremrangebyrank(call: Call) -> bytes:
-    """ZREMRANGEBYRANK."""
+    """Remove the members between two ranks."""
     return _remove(call, _by_rank(*call.words))
 
 
+@SORTED_SET.command(0x94, "zremrangebyscore 4 1.2.0 write", since=2)
 def zremrangebyscore(call: Call) -> bytes:
-    """ZREMRANGEBYSCORE."""
+    """Remove the members between two scores."""
     return _remove(call, _by_score(*call.words))
 
 
+@SORTED_SET.command(0x95, "zremrangebylex 4 2.8.9 write", since=2)
 def zremrangebylex(call: Call) -> bytes:
-    """ZREMRANGEBYLEX."""
+    """Remove the members between two lexicographic bounds, if all scores are equal."""
     return _remove(call, _by_text(*call.words))
 
 
+@SORTED_SET.command(0x96, "zpopmin -2 5.0.0 write fast", typed=True, since=2)
 def zpopmin(call: Call) -> bytes:
-    """ZPOPMIN."""
+    """Remove the members with the lowest scores."""
     return _pop(call, highest=False)
 
 
+@SORTED_SET.command(0x97, "zpopmax -2 5.0.0 write fast", typed=True, since=2)
 def zpopmax(call: Call) -> bytes:
-    """ZPOPMAX."""
+    """Remove the members with the highest scores."""
     return _pop(call, highest=True)
 
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from epaxos.kv import replies
 from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.registry import SORTED_SET, Undo
 from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import parse_double
 from epaxos.kv.keyspace.sorted_set import Item, SortedSet
@@ -56,8 +57,12 @@ class _Added(NamedTuple):
     changed: bool = False
 
 
+@SORTED_SET.command(0x80, "zadd -4 1.2.0 write denyoom fast", typed=True, since=2, undo=Undo.MEMBERS)
 def zadd(call: Call) -> bytes:
-    """ZADD: how many members are new, or with CH also changed, or the new score with INCR."""
+    """Add members with scores, or change their scores (NX, XX, GT, LT, CH, INCR).
+
+    Return how many members are new, or with CH also changed, or the new score with INCR.
+    """
     options, pairs = _parse_zadd(call.words)
     scores = [_double(text) for text in pairs[::2]]
     found = call.change(SortedSet) if b"xx" in options else call.store.need(call.key, SortedSet)
@@ -69,8 +74,9 @@ def zadd(call: Call) -> bytes:
     return replies.integer(sum(each.new or (each.changed and b"ch" in options) for each in added))
 
 
+@SORTED_SET.command(0x81, "zincrby 4 1.2.0 write denyoom fast", typed=True, since=2, undo=Undo.MEMBERS, event=b"zincr")
 def zincrby(call: Call) -> bytes:
-    """ZINCRBY: the new score."""
+    """Increment the score of a member. Return the new score."""
     increment = _double(call.words[0])
     added = _put(call.store.need(call.key, SortedSet), {b"incr"}, call.words[1], increment)
     if added.new or added.changed:
@@ -129,8 +135,9 @@ def _put(found: SortedSet, options: set[bytes], member: bytes, score: float) -> 
 # --------------------------------------------------------------------------------------------------- members by name
 
 
+@SORTED_SET.command(0x82, "zrem -3 1.2.0 write fast", since=2, undo=Undo.MEMBERS)
 def zrem(call: Call) -> bytes:
-    """ZREM: how many members went."""
+    """Remove members from a sorted set. Return how many members went."""
     found = call.change(SortedSet)
     gone = sum(found.remove(member) for member in call.words)
     if gone:
@@ -138,37 +145,43 @@ def zrem(call: Call) -> bytes:
     return replies.integer(gone)
 
 
+@SORTED_SET.command(0x83, "zscore 3 1.2.0 readonly fast", typed=True, since=2)
 def zscore(call: Call) -> bytes:
-    """ZSCORE."""
+    """Get the score of a member."""
     return score_reply(call, call.value(SortedSet).score(call.words[0]))
 
 
+@SORTED_SET.command(0x84, "zmscore -3 6.2.0 readonly fast", typed=True, since=2)
 def zmscore(call: Call) -> bytes:
-    """ZMSCORE."""
+    """Get the scores of members."""
     found = call.value(SortedSet)
     return replies.array(score_reply(call, found.score(member)) for member in call.words)
 
 
+@SORTED_SET.command(0x85, "zcard 2 1.2.0 readonly fast", since=2)
 def zcard(call: Call) -> bytes:
-    """ZCARD."""
+    """Count the members of a sorted set."""
     return replies.integer(len(call.value(SortedSet)))
 
 
+@SORTED_SET.command(0x86, "zrank 3 2.0.0 readonly fast", since=2)
 def zrank(call: Call) -> bytes:
-    """ZRANK."""
+    """Count the members before this one."""
     rank = call.value(SortedSet).rank(call.words[0])
     return replies.NIL if rank is None else replies.integer(rank)
 
 
+@SORTED_SET.command(0x87, "zrevrank 3 2.0.0 readonly fast", since=2)
 def zrevrank(call: Call) -> bytes:
-    """ZREVRANK."""
+    """Count the members after this one."""
     found = call.value(SortedSet)
     rank = found.rank(call.words[0])
     return replies.NIL if rank is None else replies.integer(len(found) - 1 - rank)
 
 
+@SORTED_SET.command(0x88, "zscan -3 2.8.0 readonly", since=2)
 def zscan(call: Call) -> bytes:
-    """ZSCAN: everything in one page, as Redis does for small sorted sets."""
+    """List the members of a sorted set and their scores (MATCH, COUNT)."""
     parse_cursor(call.words[0])
     found = call.store.get(call.key, SortedSet)
     if found is None:

@@ -20,7 +20,6 @@ from epaxos.command import LAST_VERSION
 from epaxos.kv import replies
 from epaxos.kv.keyspace import events
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.dice import Dice
 from epaxos.kv.keyspace.ends import Ends
 from epaxos.kv.keyspace.news import News
@@ -137,8 +136,8 @@ class Store:
         self.deletions = 0
         """The number of deletions in this life."""
         self.channels = Channels()
-        self.doing: int = Op.SWEEP
-        """The operation that is executed."""
+        self.event = events.ENDED
+        """The keyspace notification of the running operation."""
         self.scripts = PyTable[Script]()
         """The scripts that clients have loaded, by the hexadecimal SHA1 of their source."""
         self.news = News(self.values.get)
@@ -212,7 +211,7 @@ class Store:
         if self.news.waiting:
             self.news.tell(key)
         if self.channels.followed:
-            events.tell(self.channels, key, self.doing, exists=key in self.values)
+            events.tell(self.channels, key, self.event, exists=key in self.values)
 
     def shrunk(self, key: bytes, value: Container) -> None:
         """Take note that `value` lost an element. An empty one is removed."""

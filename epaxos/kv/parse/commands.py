@@ -14,7 +14,9 @@ from epaxos.command import ENTRY, MAX_ENTRIES, RUN_HEADER, WHOLE, Command, Entry
 from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import TYPED, pack_words
+from epaxos.kv.commands.registry import ALL, ONE
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.kv.parse.numkeys import on_keys
 from epaxos.kv.parse.table import TABLE, Shape, Spec
 
 # ------------------------------------------------------------------------------------------------------- error replies
@@ -123,9 +125,13 @@ def encode(spec: Spec, args: Sequence[bytes], dialect: int) -> Command | Blockin
     """Return the command of these words, whose number is right. It is one that is replicated."""
     op, flags = spec.op, spec.entry_flags | (TYPED if spec.typed and dialect == 3 else 0)
     if spec.encode is not None:
-        return spec.encode(op, flags, args)
+        encoded: Command | Blocking | Refused = spec.encode(op, flags, args)
+        return encoded
     if spec.shape is Shape.WORDS:
-        return (Entry(op, flags, args[1], pack_words(args[2:])),)
+        if spec.keys == ONE:
+            return (Entry(op, flags, args[1], pack_words(args[2:])),)
+        end = len(args) if spec.keys == ALL else spec.keys[1] + 1
+        return on_keys(op, flags, args[1:end], args[end:])
     if spec.shape is Shape.WHOLE:
         return (Entry(op, flags | WHOLE, b"", pack_words(args[1:])),)
     if spec.shape is Shape.KEY:

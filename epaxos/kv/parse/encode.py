@@ -7,8 +7,9 @@ from typing import Final, NamedTuple
 
 from epaxos.command import READ, Command, Entry
 from epaxos.kv import replies
-from epaxos.kv.commands import lifetimes, operations
+from epaxos.kv.commands import lifetimes, operations, publishing, strings
 from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.registry import NONE, PUBSUB, STRING, Shape
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, parse_i64
@@ -23,8 +24,9 @@ _ENDING_FLAGS: Final = {SET_NX: lifetimes.NX, SET_XX: lifetimes.XX, SET_GET: lif
 """The same options where the key gets an end."""
 
 
+@STRING.encoder(strings.set_, "set -3 1.0.0 write denyoom", shape=Shape.KEY_VALUE)
 def set_(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode SET with options. One that says when the key ends makes it another operation."""
+    """Set the value of a key (NX, XX, GET, EX, PX, EXAT, PXAT, KEEPTTL)."""
     found = _end_options(args[3:], b"keepttl", _SET_FLAGS)
     if found is None or found.others >= {b"nx", b"xx"}:
         return Refused(SYNTAX_ERROR)
@@ -37,18 +39,21 @@ def set_(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     return _set_until(b"set", args[1], args[2], found.clock, found.number, ending)
 
 
+@STRING.encoder(lifetimes.setex, "setex 4 2.0.0 write denyoom")
 def setex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode SETEX."""
+    """Set the value of a key that expires in some seconds."""
     return _set_until(b"setex", args[1], args[3], b"ex", args[2], 0)
 
 
+@STRING.encoder(lifetimes.setex, "psetex 4 2.6.0 write denyoom")
 def psetex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode PSETEX."""
+    """Set the value of a key that expires in some milliseconds."""
     return _set_until(b"psetex", args[1], args[3], b"px", args[2], 0)
 
 
+@STRING.encoder(lifetimes.getex, "getex -2 6.2.0 write fast")
 def getex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode GETEX, which is GET without an option."""
+    """Get the value of a key and set its expiry (EX, PX, EXAT, PXAT, PERSIST)."""
     found = _end_options(args[2:], b"persist", ())
     if found is None:
         return Refused(SYNTAX_ERROR)
@@ -101,16 +106,18 @@ def _ending(key: bytes, value: bytes, form: bytes) -> Command:
     return (Entry(Op.SETEX, 0, key, pack_words((value, form))),)
 
 
+@STRING.encoder(strings.incrby, "incrby 3 1.0.0 write denyoom fast")
 def incrby(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode INCRBY."""
+    """Increment the integer value of a key."""
     increment = parse_i64(args[2])
     if increment is None:
         return Refused(NOT_AN_INTEGER)
     return (Entry(op, flags, args[1], INCREMENT.pack(increment)),)
 
 
+@STRING.encoder(strings.incrby, "decrby 3 1.0.0 write denyoom fast")
 def decrby(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode DECRBY as INCRBY."""
+    """Decrement the integer value of a key."""
     decrement = parse_i64(args[2])
     if decrement is None:
         return Refused(NOT_AN_INTEGER)
@@ -119,21 +126,13 @@ def decrby(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     return (Entry(op, flags, args[1], INCREMENT.pack(-decrement)),)
 
 
+@PUBSUB.encoder(publishing.publish, "publish 3 2.0.0 pubsub loading stale fast", NONE)
 def publish(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode PUBLISH."""
+    """Send a message to the subscribers of a channel, at all sites."""
     return (Entry(op, flags, CHANNEL + args[1], pack_words(args[2:])),)
 
 
+@PUBSUB.encoder(publishing.publish, "spublish 3 7.0.0 pubsub loading stale fast")
 def spublish(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode SPUBLISH."""
+    """PUBLISH for channels that no pattern matches."""
     return (Entry(op, flags, SHARD + args[1], pack_words(args[2:])),)
-
-
-def keys(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode a command that has several keys and no payload."""
-    return tuple(Entry(op, flags, key, b"") for key in args[1:])
-
-
-def two_keys(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode a command that has two keys and other words behind them."""
-    return (Entry(op, flags, args[1], pack_words(args[3:])), Entry(op, flags, args[2], b""))

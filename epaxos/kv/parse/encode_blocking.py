@@ -9,10 +9,11 @@ from typing import Final, NamedTuple
 
 from epaxos.command import Command, Entry
 from epaxos.kv import replies
+from epaxos.kv.commands import lists, zpops, zsets
 from epaxos.kv.commands.lists import LEFT, RIGHT
 from epaxos.kv.commands.operations import pack_words, unpack_words
+from epaxos.kv.commands.registry import LIST, NONE, SORTED_SET, TWO
 from epaxos.kv.commands.zpops import HIGHEST, LOWEST
-from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, is_infinite, parse_float, round_float
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import List
@@ -26,7 +27,7 @@ _NEGATIVE: Final = Refused(replies.error(b"ERR timeout is negative"))
 class _Ways(NamedTuple):
     """How a client waits that sent a command with some operation."""
 
-    again: Op
+    again: int
     """The operation of later attempts. They pass over values of other types, as Redis does."""
     kind: type[Sized] = List
     keys: int | None = None
@@ -34,11 +35,11 @@ class _Ways(NamedTuple):
 
 
 _WAYS: Final[dict[int, _Ways]] = {
-    Op.BLPOP: _Ways(Op.BLPOP_AGAIN),
-    Op.LMPOP: _Ways(Op.LMPOP_AGAIN),
-    Op.LMOVE: _Ways(Op.LMOVE_AGAIN, keys=1),
-    Op.BZPOP: _Ways(Op.BZPOP_AGAIN, SortedSet),
-    Op.ZMPOP: _Ways(Op.ZMPOP_AGAIN, SortedSet),
+    lists.blpop.code: _Ways(lists.blpop_again.code),
+    lists.lmpop.code: _Ways(lists.lmpop_again.code),
+    lists.lmove.code: _Ways(lists.lmove_again.code, keys=1),
+    zpops.bzpop.code: _Ways(zpops.bzpop_again.code, SortedSet),
+    zpops.zmpop.code: _Ways(zpops.zmpop_again.code, SortedSet),
 }
 
 
@@ -52,23 +53,27 @@ class Elements(NamedTuple):
         return len(value) if isinstance(value, self.kind) else 0
 
 
+@LIST.encoder(lists.blpop, "blpop -3 2.0.0 write noscript blocking", (1, -2, 1))
 def blpop(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BLPOP."""
+    """Remove the first element of the first of these lists that has any, or wait for one."""
     return _pop_one(op, flags, args, LEFT)
 
 
+@LIST.encoder(lists.blpop, "brpop -3 2.0.0 write noscript blocking", (1, -2, 1))
 def brpop(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BRPOP."""
+    """Remove the last element of the first of these lists that has any, or wait for one."""
     return _pop_one(op, flags, args, RIGHT)
 
 
+@SORTED_SET.encoder(zpops.bzpop, "bzpopmin -3 5.0.0 write noscript blocking fast", (1, -2, 1), typed=True)
 def bzpopmin(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BZPOPMIN."""
+    """Remove the lowest score of the first of these sorted sets that has any, or wait for one."""
     return _pop_one(op, flags, args, LOWEST)
 
 
+@SORTED_SET.encoder(zpops.bzpop, "bzpopmax -3 5.0.0 write noscript blocking fast", (1, -2, 1), typed=True)
 def bzpopmax(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BZPOPMAX."""
+    """Remove the highest score of the first of these sorted sets that has any, or wait for one."""
     return _pop_one(op, flags, args, HIGHEST)
 
 
@@ -76,23 +81,27 @@ def _pop_one(op: int, flags: int, args: Sequence[bytes], end: bytes) -> Blocking
     return _blocking(numkeys.on_keys(op, flags, args[1:-1], (end,)), args[-1])
 
 
+@LIST.encoder(lists.lmpop, "blmpop -5 7.0.0 write blocking movablekeys", NONE)
 def blmpop(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BLMPOP."""
+    """LMPOP that waits for an element (COUNT)."""
     return _blocking(numkeys.lmpop(op, flags, (args[0], *args[2:])), args[1])
 
 
+@SORTED_SET.encoder(zpops.zmpop, "bzmpop -5 7.0.0 write blocking movablekeys", NONE, typed=True)
 def bzmpop(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BZMPOP."""
+    """ZMPOP that waits for a member (COUNT)."""
     return _blocking(numkeys.zmpop(op, flags, (args[0], *args[2:])), args[1])
 
 
+@LIST.encoder(lists.lmove, "blmove 6 6.2.0 write denyoom noscript blocking", TWO)
 def blmove(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BLMOVE."""
+    """LMOVE that waits for an element."""
     return _blocking(encode_lists.lmove(op, flags, args[:-1]), args[-1])
 
 
+@LIST.encoder(lists.lmove, "brpoplpush 4 2.2.0 write denyoom noscript blocking", TWO)
 def brpoplpush(op: int, flags: int, args: Sequence[bytes]) -> Blocking | Refused:
-    """Encode BRPOPLPUSH as BLMOVE."""
+    """RPOPLPUSH that waits for an element."""
     return blmove(op, flags, (*args[:-1], RIGHT, LEFT, args[-1]))
 
 
@@ -122,16 +131,18 @@ def _after(again: Command, reply: bytes) -> Command | None:
 
 def _put_back(first: Entry, reply: bytes) -> Sequence[Command]:
     """Return the commands that put elements back where they were, the last one first."""
-    if first.op == Op.LMOVE:  # it stays where it was moved to: such lists are kept for clients that go
+    if first.op == lists.lmove.code:  # it stays where it was moved to: such lists are kept for clients that go
         return ()
     key, *words = replies.strings(reply)
-    if first.op in (Op.BZPOP, Op.ZMPOP):
-        return [_one(Op.ZADD, key, score, member) for member, score in zip(words[::2], words[1::2], strict=True)]
+    if first.op in (zpops.bzpop.code, zpops.zmpop.code):
+        return [
+            _one(zsets.zadd.code, key, score, member) for member, score in zip(words[::2], words[1::2], strict=True)
+        ]
     (end, *_) = unpack_words(first.payload) or (b"",)
-    return [_one(Op.LPUSH if end == LEFT else Op.RPUSH, key, word) for word in reversed(words)]
+    return [_one(lists.lpush.code if end == LEFT else lists.rpush.code, key, word) for word in reversed(words)]
 
 
-def _one(op: Op, key: bytes, *words: bytes) -> Command:
+def _one(op: int, key: bytes, *words: bytes) -> Command:
     return (Entry(op, 0, key, pack_words(words)),)
 
 

@@ -6,11 +6,12 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from epaxos.command import Command, Entry
+from epaxos.command import READ, Command, Entry
 from epaxos.kv import replies
+from epaxos.kv.commands import groups, stream_info, streams
 from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.registry import NONE, STREAM, Subcommand
 from epaxos.kv.keyspace import stream_ids
-from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.stream import MAX_ID, Stream
 from epaxos.kv.parse.encode import NOT_AN_INTEGER, SYNTAX_ERROR
@@ -31,21 +32,53 @@ def subcommand(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     return (Entry(op, flags, args[2], pack_words((args[1], *args[3:]))),)
 
 
+STREAM.alias(
+    groups.xgroup,
+    "xgroup -2 5.0.0",
+    "About the groups of a stream",
+    NONE,
+    subcommands=(
+        Subcommand("create", -5, "Create a group that begins after an id (MKSTREAM, ENTRIESREAD)."),
+        Subcommand("createconsumer", 5, "Create a consumer of a group."),
+        Subcommand("delconsumer", 5, "Remove a consumer and what is pending for it."),
+        Subcommand("destroy", 4, "Remove a group."),
+        Subcommand("setid", -5, "Let a group go on after another id (ENTRIESREAD)."),
+    ),
+    encode=subcommand,
+)
+STREAM.alias(
+    stream_info.xinfo,
+    "xinfo -2 5.0.0",
+    "About a stream",
+    NONE,
+    typed=True,
+    entry_flags=READ,
+    subcommands=(
+        Subcommand("consumers", 4, "The consumers of a group."),
+        Subcommand("groups", 3, "The groups of a stream."),
+        Subcommand("stream", -3, "A stream. With FULL (COUNT) also its entries and all about its groups."),
+    ),
+    encode=subcommand,
+)
+
+
+@STREAM.encoder(streams.xread, "xread -4 5.0.0 readonly blocking movablekeys", NONE, typed=True)
 def xread(op: int, flags: int, args: Sequence[bytes]) -> Command | Blocking | Refused:
-    """Encode XREAD."""
+    """Get the entries after an id in each of these streams, or wait for them (COUNT, BLOCK)."""
     options = _options(args)
     if isinstance(options, Refused):
         return options
     command = _reading(op, flags, options, [b"%d" % options.most])
     if options.timeout_ms is None:
         return command
-    opening = tuple(entry._replace(op=Op.XREAD_FIRST) for entry in command)
+    opening = tuple(entry._replace(op=streams.xread_first.code) for entry in command)
     reader = _Reader(flags, options)
     return _blocking(options, command, reader.after, reader)._replace(opening=opening)
 
 
+@STREAM.encoder(groups.xreadgroup, "xreadgroup -7 5.0.0 write blocking movablekeys", NONE, typed=True)
 def xreadgroup(op: int, flags: int, args: Sequence[bytes]) -> Command | Blocking | Refused:
-    """Encode XREADGROUP."""
+    """Get entries that no other consumer of the group gets, or wait for them (COUNT, BLOCK, NOACK)."""
     options = _options(args)
     if isinstance(options, Refused):
         return options
@@ -56,7 +89,7 @@ def xreadgroup(op: int, flags: int, args: Sequence[bytes]) -> Command | Blocking
     if options.timeout_ms is None:
         return command
     most = options.most or _MOST_LATER
-    again = _reading(Op.XREADGROUP_AGAIN, flags, options, [b"%d" % most, *words])
+    again = _reading(groups.xreadgroup_again.code, flags, options, [b"%d" % most, *words])
     return _blocking(
         options, command, lambda reply: again if reply == replies.NIL_ARRAY else None, _Unread(options.group[0], most)
     )
@@ -114,7 +147,7 @@ class _Reader:
         elif reply != replies.NIL_ARRAY:
             return None
         most = self._options.most or _MOST_LATER
-        return _reading(Op.XREAD_AGAIN, self._flags, self._options, [b"%d" % most])
+        return _reading(streams.xread_again.code, self._flags, self._options, [b"%d" % most])
 
 
 # ------------------------------------------------------------------------------------------------------------- options

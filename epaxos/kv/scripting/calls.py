@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from epaxos.command import MAX_KEY_BYTES, MAX_RUN_BYTES, READ, WHOLE, Command
 from epaxos.kv import replies
+from epaxos.kv.commands.registry import OPERATIONS, apply
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store
@@ -40,9 +41,6 @@ _PUBLISH: Final = int(Op.PUBLISH)
 _SCAN: Final = int(Op.SCAN)
 """Looking up a member of an enumeration takes longer than all else in its line."""
 
-Runner = Callable[[Command], bytes]
-"""Runs one command on the store and returns its reply."""
-
 
 class Strayed(Exception):
     """The script touches a key that is not in its footprint."""
@@ -51,17 +49,15 @@ class Strayed(Exception):
 class Host:
     """What the commands of one run work on."""
 
-    __slots__ = ("_journal", "_keys", "_messages", "_run", "_store", "dialect", "may_write", "newer", "now_ms")
+    __slots__ = ("_journal", "_keys", "_messages", "_store", "dialect", "may_write", "now_ms")
 
-    def __init__(self, store: Store, run: Runner, newer: Mapping[int, int], command: Command) -> None:
-        """`command` is that of the script. See `scripts.evaluate`."""
+    def __init__(self, store: Store, command: Command) -> None:
+        """`command` is that of the script. See `scripts.eval_`."""
         self._store = store
-        self._run = run
         self._journal = Journal(store)
         self._messages: list[Command] = []
         self._keys = None if command[0].flags & WHOLE else {entry.key for entry in command}
         """The footprint, or None for the whole state."""
-        self.newer = newer
         self.may_write = command[0].op == _EVAL
         self.now_ms = store.now_ms
         self.dialect = 2
@@ -73,7 +69,7 @@ class Host:
     def publish(self) -> None:
         """Publish the messages of the script: it is not undone any more."""
         for command in self._messages:
-            self._run(command)
+            apply(self._store, command)
 
     def perform(self, run: Run, command: Command, spec: Spec) -> Value:
         """Run a command and return its reply. Raises Strayed if the script must not touch what it does."""
@@ -99,7 +95,7 @@ class Host:
         if command[0].op == _PUBLISH:
             self._messages.append(command)
             return 0.0
-        return from_reply(run, self._run(command), null=None if self.dialect == 3 else False)
+        return from_reply(run, apply(self._store, command), null=None if self.dialect == 3 else False)
 
     def _enter_all(self, op: int, flags: int, *, is_fast: bool) -> int:
         """Let a command touch the whole state. Return its steps."""
@@ -144,7 +140,7 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
         words.append(word)
     name = words[0].lower()
     spec = TABLE.get(name)
-    if spec is None or host.newer.get(spec.op, 0) > SINCE:
+    if spec is None or (spec.op and OPERATIONS[spec.op].since > SINCE):
         return fault(b"ERR Unknown Redis command called from script")
     if not arity_fits(spec.arity, len(words)):
         return fault(b"ERR Wrong number of args calling Redis command from script")
@@ -157,7 +153,7 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
         return _local(run, name, words)
     if isinstance(command, Blocking):
         command = command.first
-    if host.newer.get(command[0].op, 0) > SINCE:
+    if OPERATIONS[command[0].op].since > SINCE:
         return fault(b"ERR syntax error")  # as releases say that do not know the option
     return host.perform(run, command, spec)
 

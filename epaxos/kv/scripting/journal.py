@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from epaxos.kv.commands.operations import unpack_words
-from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.commands.registry import OPERATIONS, Undo
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Container, Hash, List, Mark, Set, Store, Value
@@ -20,15 +20,9 @@ from epaxos.kv.keyspace.stream import Stream
 COPIED_A_STEP: Final = 16
 """How many elements are copied in the time of a step of a script."""
 
-_OF_MEMBERS: Final = frozenset(
-    {Op.HSET, Op.HMSET, Op.HSETNX, Op.HDEL, Op.HINCRBY, Op.HINCRBYFLOAT}
-    | {Op.SADD, Op.SREM, Op.ZADD, Op.ZREM, Op.ZINCRBY}
-)
-"""Commands that change no members but those among their words."""
-_OF_THE_LEFT: Final = frozenset({Op.LPUSH, Op.LPUSHX, Op.LPOP})
-_OF_AN_END: Final = _OF_THE_LEFT | {Op.RPUSH, Op.RPUSHX, Op.RPOP}
-"""Commands that change one end of a list."""
-_POPS: Final = frozenset({Op.LPOP, Op.RPOP})
+_OF_THE_LEFT: Final = (Undo.PUSH_LEFT, Undo.POP_LEFT)
+_OF_AN_END: Final = (*_OF_THE_LEFT, Undo.PUSH_RIGHT, Undo.POP_RIGHT)
+_POPS: Final = (Undo.POP_LEFT, Undo.POP_RIGHT)
 
 
 def size_of(value: Container) -> int:
@@ -117,19 +111,19 @@ class Journal:
         if value is None or isinstance(value, bytes):
             self._keep_whole(key, value)
             return 0
-        words = unpack_words(payload) or []
-        if op in _OF_MEMBERS and isinstance(value, Hash | Set):
+        words, undo = unpack_words(payload) or [], OPERATIONS[op].undo
+        if undo is Undo.MEMBERS and isinstance(value, Hash | Set):
             there = {word: value[word] for word in words if word in value}
             self._steps.append(_Fields(key, type(value), there, [word for word in words if word not in there]))
             return len(words)
-        if op in _OF_MEMBERS and isinstance(value, SortedSet):
+        if undo is Undo.MEMBERS and isinstance(value, SortedSet):
             self._steps.append(_Scores(key, {word: value.score(word) for word in words}))
             return len(words)
-        if op in _OF_AN_END and isinstance(value, List):
-            count = 0 if op not in _POPS else max(parse_i64(words[0]) or 0, 0) if words else 1
-            outermost: Iterable[bytes] = value if op in _OF_THE_LEFT else reversed(value)
+        if undo in _OF_AN_END and isinstance(value, List):
+            count = 0 if undo not in _POPS else max(parse_i64(words[0]) or 0, 0) if words else 1
+            outermost: Iterable[bytes] = value if undo in _OF_THE_LEFT else reversed(value)
             last = list(islice(outermost, min(count, len(value))))
-            self._steps.append(_End(key, op in _OF_THE_LEFT, len(value), last))
+            self._steps.append(_End(key, undo in _OF_THE_LEFT, len(value), last))
             return len(last)
         self._keep_whole(key, value)
         self._store.renew(key, value)

@@ -9,14 +9,15 @@ What a script does belongs to its operation, since replicas of two releases run 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from epaxos.command import OPTIONS, Command
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import TYPED, Call, unpack_words, unreadable
+from epaxos.kv.commands.operations import ANY, TYPED, Call, Misfit
+from epaxos.kv.commands.registry import operation
+from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
-from epaxos.kv.keyspace.store import Script as Source, Store, refuse
+from epaxos.kv.keyspace.store import Script as Source, refuse
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.lua.library import constants
 from epaxos.kv.lua.run import Exhausted, LuaError, Run, Value
@@ -24,7 +25,7 @@ from epaxos.kv.lua.script import Script, Scripts
 from epaxos.kv.lua.values import Table, first
 from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.scripting import calls as script_calls
-from epaxos.kv.scripting.calls import Host, Runner, Strayed, sha1, to_word
+from epaxos.kv.scripting.calls import Host, Strayed, sha1, to_word
 from epaxos.kv.scripting.values import Replier
 
 MAX_SOURCE_BYTES: Final = 1 << 16
@@ -46,17 +47,21 @@ _FAULTS: Final = (ArithmeticError, AssertionError, AttributeError, LookupError, 
 they stopped, the script would stop them at every start. What depends on the machine, like MemoryError, is not here."""
 
 
-def evaluate(store: Store, command: Command, run: Runner, newer: Mapping[int, int]) -> bytes:
-    """EVAL, EVAL_RO: run a script and return its reply, or `STRAYED`. `run` runs its commands.
+@operation(Op.EVAL_RO, -3, keys=ANY, since=2, timed=True)
+def eval_ro(call: Call) -> bytes:
+    """EVAL_RO. `Host` refuses its writes."""
+    return eval_.run(call)
 
-    `newer` has the operations that are newer than the first cluster version, each with its own.
-    """
-    words = unpack_words(command[0].payload)
-    count = parse_i64(words[1]) if words is not None and len(words) > 1 else None
-    if words is None or count is None or not 0 <= count <= len(words) - 2 or command[0].flags & OPTIONS & ~TYPED:
-        raise unreadable(command[0])
+
+@operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True)
+def eval_(call: Call) -> bytes:
+    """EVAL: run a script and return its reply, or `STRAYED`."""
+    store, _, words, command = call
+    count = parse_i64(words[1])
+    if count is None or not 0 <= count <= len(words) - 2:
+        raise Misfit
     source = words[0]
-    host = Host(store, run, newer, command)
+    host = Host(store, command)
     globals_ = {b"KEYS": Table(words[2 : 2 + count]), b"ARGV": Table(words[2 + count :])}
     budget = Run(globals_, host)
     try:
@@ -96,7 +101,8 @@ def _shown(value: Value) -> bytes:
 # ------------------------------------------------------------------------------------------------------ loaded scripts
 
 
-def load(call: Call) -> bytes:
+@operation(Op.SCRIPT_LOAD, 1, grows=True, since=2)
+def script_load(call: Call) -> bytes:
     """SCRIPT LOAD."""
     source = call.words[0]
     try:
@@ -111,7 +117,8 @@ def load(call: Call) -> bytes:
     return replies.bulk(name)
 
 
-def flush(call: Call) -> bytes:
+@operation(Op.SCRIPT_FLUSH, since=2)
+def script_flush(call: Call) -> bytes:
     """SCRIPT FLUSH."""
     call.store.scripts.clear()
     return replies.OK

@@ -146,12 +146,12 @@ def command_text(command: Command) -> str:
 
 def _plain_text(command: Command) -> str:
     first = command[0]
-    words = [Op(first.op).name if first.op in set(Op) else f"0x{first.op:02x}"]
+    words = [OPERATIONS[first.op].name if first.op in OPERATIONS else f"0x{first.op:02x}"]
     for entry in command:
         words.append(_quoted(entry.key))
         if first.op == Op.INCRBY:
             words.append(str(INCREMENT.unpack(entry.payload)[0]))
-        elif first.op in OPERATIONS:
+        elif first.op in OPERATIONS and not OPERATIONS[first.op].raw:
             words += map(_quoted, unpack_words(entry.payload) or ())
         elif entry.payload and not entry.flags & READ:
             words.append(_quoted(entry.payload))

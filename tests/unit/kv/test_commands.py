@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from hypothesis import given, settings, strategies as st
 
 from epaxos.command import CONT, MAX_ENTRIES, MAX_KEY_BYTES, READ, RESERVED, WHOLE, Entry
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv import replies
-from epaxos.kv.commands import lifetimes
+from epaxos.kv.commands import groups, lifetimes, stream_info, streams
 from epaxos.kv.commands.operations import TYPED, pack_words
+from epaxos.kv.commands.registry import apply, operation
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX
 from epaxos.kv.keyspace.store import Store
@@ -31,36 +34,20 @@ def refusal(args: list[bytes], limits: ParseLimits = LIMITS) -> bytes:
     return outcome.reply
 
 
-def test_operation_codes_never_change() -> None:
-    codes = (
-        "GET=0x01 SET=0x02 SETNX=0x03 DEL=0x04 EXISTS=0x05 INCRBY=0x06 APPEND=0x07 STRLEN=0x08 MGET=0x09 "
-        "MSET=0x0a MSETNX=0x0b GETDEL=0x0c SETRANGE=0x0d GETRANGE=0x0e INCRBYFLOAT=0x0f TYPE=0x10 RENAME=0x11 "
-        "RENAMENX=0x12 DBSIZE=0x13 SCAN=0x14 KEYS=0x15 RANDOMKEY=0x16 FLUSH=0x17 HSET=0x20 HMSET=0x21 "
-        "HSETNX=0x22 HGET=0x23 HMGET=0x24 HGETALL=0x25 HKEYS=0x26 HVALS=0x27 HLEN=0x28 HEXISTS=0x29 HSTRLEN=0x2a "
-        "HDEL=0x2b HINCRBY=0x2c HSCAN=0x2d HINCRBYFLOAT=0x2e "
-        "SADD=0x30 SREM=0x31 SISMEMBER=0x32 SMISMEMBER=0x33 SMEMBERS=0x34 "
-        "SCARD=0x35 SPOP=0x36 SSCAN=0x37 "
-        "SINTER=0x38 SUNION=0x39 SDIFF=0x3a SINTERSTORE=0x3b SUNIONSTORE=0x3c SDIFFSTORE=0x3d SINTERCARD=0x3e "
-        "SMOVE=0x3f LPUSH=0x40 RPUSH=0x41 LPUSHX=0x42 RPUSHX=0x43 LPOP=0x44 RPOP=0x45 "
-        "LLEN=0x46 LRANGE=0x47 LINDEX=0x48 LSET=0x49 LTRIM=0x4a "
-        "LMOVE=0x4b LREM=0x4c LPOS=0x4d LINSERT=0x4e LMPOP=0x4f "
-        "EXEC=0x50 WATCH=0x51 UNWATCH=0x52 SAY=0x53 "
-        "EXPIRE=0x60 PEXPIRE=0x61 EXPIREAT=0x62 PEXPIREAT=0x63 PERSIST=0x64 TTL=0x65 PTTL=0x66 EXPIRETIME=0x67 "
-        "PEXPIRETIME=0x68 GETEX=0x69 SETEX=0x6a SWEEP=0x6b "
-        "XADD=0x70 XTRIM=0x71 XDEL=0x72 XSETID=0x73 XLEN=0x74 XRANGE=0x75 XREVRANGE=0x76 XREAD=0x77 XGROUP=0x78 "
-        "XREADGROUP=0x79 XACK=0x7a XCLAIM=0x7b XAUTOCLAIM=0x7c XPENDING=0x7d XINFO=0x7e "
-        "XREAD_FIRST=0xb0 XREAD_AGAIN=0xb1 XREADGROUP_AGAIN=0xb2 "
-        "ZADD=0x80 ZINCRBY=0x81 ZREM=0x82 ZSCORE=0x83 ZMSCORE=0x84 ZCARD=0x85 ZRANK=0x86 ZREVRANK=0x87 ZSCAN=0x88 "
-        "ZRANDMEMBER=0x89 ZCOUNT=0x8a ZLEXCOUNT=0x8b ZRANGE=0x8c ZREVRANGE=0x8d ZRANGEBYSCORE=0x8e "
-        "ZREVRANGEBYSCORE=0x8f ZRANGEBYLEX=0x90 ZREVRANGEBYLEX=0x91 ZRANGESTORE=0x92 ZREMRANGEBYRANK=0x93 "
-        "ZREMRANGEBYSCORE=0x94 ZREMRANGEBYLEX=0x95 ZPOPMIN=0x96 ZPOPMAX=0x97 ZUNION=0x98 ZINTER=0x99 ZDIFF=0x9a "
-        "ZUNIONSTORE=0x9b ZINTERSTORE=0x9c ZDIFFSTORE=0x9d ZINTERCARD=0x9e SRANDMEMBER=0x9f "
-        "BLPOP=0xa0 BLPOP_AGAIN=0xa1 LMPOP_AGAIN=0xa2 LMOVE_AGAIN=0xa3 "
-        "ZMPOP=0xa4 ZMPOP_AGAIN=0xa5 BZPOP=0xa6 BZPOP_AGAIN=0xa7 "
-        "PUBLISH=0xa8 SUBSCRIBE=0xa9 TELL=0xaa "
-        "EVAL=0xac EVAL_RO=0xad SCRIPT_LOAD=0xae SCRIPT_FLUSH=0xaf"
-    )
-    assert " ".join(f"{op.name}={op.value:#04x}" for op in Op) == codes
+def test_a_code_cannot_be_declared_twice() -> None:
+    with pytest.raises(ValueError, match="0x01 is the code of GET"):
+        operation(0x01)(lambda call: b"")
+
+
+def test_only_operations_that_do_not_grow_the_state_go_on_at_the_memory_limit() -> None:
+    freeing = PyKv().freeing()
+    assert all((spec.op in freeing) != ("denyoom" in spec.flags) for spec in TABLE.values() if spec.op and spec.flags)
+    assert {Op.SWEEP, Op.EXEC, Op.SCRIPT_FLUSH} <= set(freeing) and Op.EVAL not in freeing
+
+
+def test_operation_codes_never_change(repository: Path) -> None:
+    declared = [f"0x{code:02x} {each.name} {each.since}" for code, each in sorted(OPERATIONS.items())]
+    assert declared == (repository / "tests/golden/operations.txt").read_text(encoding="ascii").splitlines()
     assert (SET_NX, SET_XX, SET_GET) == (0x10, 0x20, 0x40)
     assert INCREMENT.pack(-2) == b"\xfe" + b"\xff" * 7
 
@@ -73,17 +60,17 @@ def test_operation_codes_never_change() -> None:
         ("set k v", (Entry(Op.SET, 0, b"k", b"v"),)),
         ("set k v nx", (Entry(Op.SET, SET_NX, b"k", b"v"),)),
         ("set k v XX gEt", (Entry(Op.SET, SET_XX | SET_GET, b"k", b"v"),)),
-        ("XInfo Stream k full", (Entry(Op.XINFO, READ, b"k", pack_words([b"Stream", b"full"])),)),
+        ("XInfo Stream k full", (Entry(stream_info.xinfo.code, READ, b"k", pack_words([b"Stream", b"full"])),)),
         (
             "xread count 3 streams streams count $ 5",
             (
-                Entry(Op.XREAD, READ, b"streams", pack_words([b"3", b"$", b"5"])),
-                Entry(Op.XREAD, READ, b"count", b""),
+                Entry(streams.xread.code, READ, b"streams", pack_words([b"3", b"$", b"5"])),
+                Entry(streams.xread.code, READ, b"count", b""),
             ),
         ),
         (
             "xreadgroup count -1 noack group streams block streams k >",
-            (Entry(Op.XREADGROUP, 0, b"k", pack_words([b"0", b"0", b"streams", b"block", b">"])),),
+            (Entry(groups.xreadgroup.code, 0, b"k", pack_words([b"0", b"0", b"streams", b"block", b">"])),),
         ),
         ("set k v nx nx get", (Entry(Op.SET, SET_NX | SET_GET, b"k", b"v"),)),
         ("setnx k v", (Entry(Op.SETNX, 0, b"k", b"v"),)),
@@ -217,7 +204,7 @@ def test_the_table_agrees_with_itself(name: bytes) -> None:
     if spec.shape is Shape.LOCAL:
         assert spec.op == 0 and (spec.keys == (0, 0, 0) or name in (b"watch", b"ssubscribe", b"sunsubscribe"))
         return
-    assert spec.op in set(Op)
+    assert spec.op in OPERATIONS
     if spec.subcommands:  # these have flags and keys of their own
         assert not spec.flags and spec.keys == (0, 0, 0)
         return
@@ -227,7 +214,7 @@ def test_the_table_agrees_with_itself(name: bytes) -> None:
     assert bool(spec.entry_flags & READ) == ("readonly" in spec.flags) != ("write" in spec.flags)
     if spec.shape is Shape.WHOLE:
         assert spec.keys == (0, 0, 0)
-    elif spec.shape is not Shape.CUSTOM:
+    elif spec.shape not in (Shape.CUSTOM, Shape.WORDS):
         last, step = -1 if spec.shape in (Shape.KEYS, Shape.PAIRS) else 1, 2 if spec.shape is Shape.PAIRS else 1
         assert spec.keys == (1, last, step)
 
@@ -238,8 +225,8 @@ def test_the_operation_takes_what_the_command_may_have(name: bytes) -> None:
     for words in range(1, 9):
         planned = plan([name, *[b"0"] * (words - 1)], LIMITS)
         if type(planned) is tuple and planned[0].op == spec.op:
-            assert operation(Store(), planned)
-    assert (operation.words < 0 or operation.keys < 0) == (spec.arity < 0)
+            assert apply(Store(), planned)
+    assert operation.raw or (operation.words < 0 or operation.keys < 0) == (spec.arity < 0)
 
 
 WORDS = st.sampled_from(
@@ -282,7 +269,10 @@ def test_set_with_an_end_is_an_operation_of_its_own(text: str, how: int, number:
 
 @pytest.mark.parametrize(
     ("text", "op", "packed"),
-    [("getex k EX 10 ex 20", Op.GETEX, [b"ex", b"20"]), ("getex k persist", Op.GETEX, [b"persist"])],
+    [
+        ("getex k EX 10 ex 20", lifetimes.getex.code, [b"ex", b"20"]),
+        ("getex k persist", lifetimes.getex.code, [b"persist"]),
+    ],
 )
 def test_getex_has_its_last_option(text: str, op: int, packed: list[bytes]) -> None:
     assert plan(words(text), LIMITS) == (Entry(op, 0, b"k", pack_words(packed)),)

@@ -14,6 +14,7 @@ from epaxos.command import OPTION_1, OPTION_4, READ, Batch, Command, Entry
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import MachineError, ProtocolError, StorageError
 from epaxos.ids import BatchNumber
+from epaxos.kv.commands import hashes
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
@@ -183,9 +184,9 @@ def test_spans_must_add_up(machine: Machine) -> None:
         Entry(Op.SET, OPTION_4, b"k", b"v"),
         Entry(Op.GET, OPTION_1, b"k", b""),
         Entry(Op.INCRBY, 0, b"k", b"1"),
-        Entry(Op.HSET, 0, b"k", pack_words([b"field"])),
-        Entry(Op.HSET, 0, b"k", b"no words"),
-        Entry(Op.HSET, OPTION_1, b"k", pack_words([b"field", b"value"])),
+        Entry(hashes.hset.code, 0, b"k", pack_words([b"field"])),
+        Entry(hashes.hset.code, 0, b"k", b"no words"),
+        Entry(hashes.hset.code, OPTION_1, b"k", pack_words([b"field", b"value"])),
     ],
 )
 @pytest.mark.parametrize("spans", [[1], []])

@@ -14,6 +14,7 @@ from hypothesis import given, settings, strategies as st
 
 from epaxos.command import OPTION_1, OPTION_4, READ, Command, Entry
 from epaxos.errors import MachineError, StorageError
+from epaxos.kv.commands import hashes, lists
 from epaxos.kv.commands.operations import pack_words, unpack_words
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
@@ -160,9 +161,13 @@ def test_what_moves_elements_leaves_a_frozen_state_alone(machine: Machine) -> No
 @both
 @pytest.mark.parametrize(
     ("op", "words"),
-    [(Op.LINSERT, (b"beside", b"a", b"b")), (Op.LMPOP, (b"left", b"0")), (Op.LMPOP, (b"up", b"1"))],
+    [
+        (lists.linsert.code, (b"beside", b"a", b"b")),
+        (lists.lmpop.code, (b"left", b"0")),
+        (lists.lmpop.code, (b"up", b"1")),
+    ],
 )
-def test_a_list_command_of_another_form_stops_the_machine(machine: Machine, op: Op, words: Sequence[bytes]) -> None:
+def test_a_list_command_of_another_form_stops_the_machine(machine: Machine, op: int, words: Sequence[bytes]) -> None:
     kv = machine()
     ask(kv, "rpush l a")
     with pytest.raises(MachineError, match="a newer release"):
@@ -260,7 +265,7 @@ def exec_(watcher: bytes, watched: Sequence[bytes], *texts: str) -> Command:
     return exec_command(Op.EXEC, Op.WATCH, watcher, watched, queued)
 
 
-def watch(watcher: bytes, *keys: bytes, op: Op = Op.WATCH) -> Command:
+def watch(watcher: bytes, *keys: bytes, op: int = Op.WATCH) -> Command:
     return tuple(Entry(op, 0, key, b"" if i else pack_words([watcher])) for i, key in enumerate(keys))
 
 
@@ -334,7 +339,7 @@ def test_a_transaction_of_another_form_stops_the_machine(machine: Machine) -> No
 
 
 WORDS = st.lists(st.binary(max_size=6) | st.integers(-9, 9).map(lambda n: b"%d" % n), max_size=4).map(pack_words)
-OPS = st.sampled_from([*OPERATIONS, *Op, 0x00, 0x7F])
+OPS = st.sampled_from([*sorted(OPERATIONS), 0x00, 0x7F])
 FLAGS = st.sampled_from([0, 0, 0, 0, READ, OPTION_1, OPTION_4])
 ENTRIES = st.builds(Entry, OPS, FLAGS, st.sampled_from([b"", b"a", b"b"]), WORDS | st.binary())
 
@@ -375,4 +380,4 @@ def test_numbers_of_any_length_are_read_and_written() -> None:
 
 
 def test_a_read_is_one_that_says_so() -> None:
-    assert command(b"hget", b"h", b"f") == (Entry(Op.HGET, READ, b"h", pack_words([b"f"])),)
+    assert command(b"hget", b"h", b"f") == (Entry(hashes.hget.code, READ, b"h", pack_words([b"f"])),)

@@ -14,6 +14,7 @@ from hypothesis import given, settings, strategies as st
 from epaxos.command import MAX_ENTRIES, READ, Command, Entry
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv import replies
+from epaxos.kv.commands import sets
 from epaxos.kv.commands.operations import TYPED
 from epaxos.kv.keyspace.codes import SET_NX, Op
 from epaxos.kv.parse.inline import split_inline
@@ -101,7 +102,7 @@ def test_what_follows_a_change_of_the_limits_is_parsed_later(parse: Parse, words
 def test_some_replies_have_types_of_their_own_in_resp3(parse: Parse) -> None:
     for dialect, flags in ((2, READ), (3, READ | TYPED)):
         items = parse(request(b"SMEMBERS", b"s"), SECRET, LIMITS._replace(dialect=dialect)).items
-        assert unpacked(items) == [[(Entry(Op.SMEMBERS, flags, b"s", b""),)]]
+        assert unpacked(items) == [[(Entry(sets.smembers.code, flags, b"s", b""),)]]
 
 
 @both

@@ -9,7 +9,8 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.operations import ANY, SYNTAX_ERROR, TARGET_AND_ANY, Call
+from epaxos.kv.commands.registry import operation
 from epaxos.kv.commands.unions import count_reply, parse_limit
 from epaxos.kv.commands.zsets import items_reply
 from epaxos.kv.keyspace.numbers import parse_double
@@ -133,36 +134,43 @@ _SHOWN: Final = frozenset({b"withscores"})
 # ------------------------------------------------------------------------------------------------------------ commands
 
 
+@operation(0x98, -1, keys=ANY, since=2)
 def zunion(call: Call) -> bytes:
     """ZUNION."""
     return _answer(call, _union, _HOW | _SHOWN)
 
 
+@operation(0x99, -1, keys=ANY, since=2)
 def zinter(call: Call) -> bytes:
     """ZINTER."""
     return _answer(call, _intersection, _HOW | _SHOWN)
 
 
+@operation(0x9A, -1, keys=ANY, since=2)
 def zdiff(call: Call) -> bytes:
     """ZDIFF."""
     return _answer(call, _difference, _SHOWN)
 
 
+@operation(0x9B, -1, keys=TARGET_AND_ANY, grows=True, since=2)
 def zunionstore(call: Call) -> bytes:
     """ZUNIONSTORE: the number of members. The first key is the target."""
     return _store(call, _union, _HOW)
 
 
+@operation(0x9C, -1, keys=TARGET_AND_ANY, grows=True, since=2)
 def zinterstore(call: Call) -> bytes:
     """ZINTERSTORE, as `zunionstore`."""
     return _store(call, _intersection, _HOW)
 
 
+@operation(0x9D, -1, keys=TARGET_AND_ANY, grows=True, since=2)
 def zdiffstore(call: Call) -> bytes:
     """ZDIFFSTORE, as `zunionstore`."""
     return _store(call, _difference, frozenset())
 
 
+@operation(0x9E, -1, keys=ANY, since=2)
 def zintercard(call: Call) -> bytes:
     """ZINTERCARD: the number of members, counted up to LIMIT."""
     sources = _sources(call, call.keys)

@@ -1,0 +1,13 @@
+"""The layers of the key-value store."""
+
+from __future__ import annotations
+
+from tests.unit.test_structure import imports
+
+LAYERS = ("replies", "lua", "keyspace", "commands", "parse", "scripting", "saved_stream", "saved", "machine", "server")
+
+
+def test_the_layers_import_only_downwards() -> None:
+    height = {name: LAYERS.index(name.split(".")[2]) for name in imports() if name.startswith("epaxos.kv.")}
+    assert len(set(height.values())) == len(LAYERS)
+    assert [(name, used) for name in height for used in imports()[name] if height.get(used, 0) > height[name]] == []
