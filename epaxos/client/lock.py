@@ -58,12 +58,14 @@ RELEASE_WITHIN_S: Final = 3.0
 class Held:
     """A lock while it is held."""
 
+    token: int
+    """The fencing token. Every later holder of the lock has a larger one."""
+
     def __init__(self, name: bytes, value: bytes, token: int) -> None:
         self.name = name
         self.value = value
         """The value of the key: random digits, then what the holder says of itself."""
         self.token = token
-        """The number of this holding. Every later holder of the lock has a larger one."""
         self._until_s = math.inf
         self._is_lost = False
 
