@@ -8,6 +8,9 @@ from typing import Final
 
 import pytest
 
+from epaxos.protocols.registry import PROTOCOLS
+from tests.field.pages import blocks
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
 PAGES: Final = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/*/README.md")])
@@ -33,6 +36,13 @@ def test_links_lead_somewhere(page: Path) -> None:
     for path, heading in links(page):
         assert path.exists(), f"links to {path}"
         assert not heading or heading in anchors(path), f"links to {path}#{heading}"
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_the_driver_of_the_engine_prints_what_its_page_shows(protocol: str, capsys: pytest.CaptureFixture[str]) -> None:
+    program, output = blocks(DOCS / "how-to" / "drive-the-engine.md")
+    exec(program.text.replace('"epaxos"', repr(protocol)), {})
+    assert capsys.readouterr().out == output.text
 
 
 def test_the_list_of_pages_names_every_page() -> None:
