@@ -25,7 +25,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz powercut redis-diff docs clean
+.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz powercut redis-diff docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -38,21 +38,24 @@ $(STAMP): pyproject.toml setup.py $(wildcard ext/*.pyx ext/*.pxd ext/*.pxi)
 	@$(BIN)/epaxos --version | grep -q compiled || echo "no compiled extensions (is there a C compiler?): going on in pure Python, slower and otherwise the same" >&2
 	@touch $@
 
-install: $(STAMP)  ## into .venv, with what tests and benchmarks need
+install: $(STAMP)  ## into .venv, with the dependencies of tests and benchmarks
+
+compiled: $(STAMP)  ## fail unless every extension of ext/ was compiled
+	$(BIN)/python -P tests/compiled.py
 
 demo: $(STAMP)  ## replicas on emulated wide-area links, and a table (PROTOCOL=epaxos MATRIX=gryff5)
 	@$(BIN)/epaxos demo $(if $(PROTOCOL),--protocol $(PROTOCOL)) $(if $(MATRIX),--matrix $(MATRIX)) $(ARGS)
 
 test: $(STAMP)  ## prove in a few minutes that this checkout works
-	$(TESTS) -m quick $(ARGS)
-	EPAXOS_PURE=1 $(TESTS) -m quick tests/unit tests/compat $(ARGS)
-	$(BIN)/epaxos sim --seeds 1..300
+	$(TESTS) -m "quick and not thorough" $(ARGS)
+	$(BIN)/epaxos sim --seeds 1..50
 
-check: $(STAMP) $(PACKAGES)  ## every other test: replicas that are killed, old data, Redis clients, emulated networks
-	$(TESTS) -m "not quick and not field" $(ARGS)
+check: $(STAMP) $(PACKAGES)  ## every other test: pure Python, killed replicas, old data, Redis clients, emulated networks
+	$(TESTS) -m "thorough or (not quick and not field)" $(ARGS)
+	EPAXOS_PURE=1 $(TESTS) -m quick tests/unit tests/compat $(ARGS)
 	$(FIELD) -m "not quick and field and not alone" $(ARGS)
 	$(BIN)/python -m pytest -q -m alone $(ARGS)
-	$(BIN)/epaxos sim --seeds 301..1000
+	$(BIN)/epaxos sim --seeds 51..1000
 	$(MAKE) test-lowest test-packages fuzz SECONDS=60 ARGS=
 
 $(LOWEST)/.installed: pyproject.toml tests/lowest.py
@@ -61,7 +64,7 @@ $(LOWEST)/.installed: pyproject.toml tests/lowest.py
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $(LOWEST)/requirements.txt
 	@touch $@
 
-test-lowest: $(STAMP) $(LOWEST)/.installed  ## what depends on other packages, with the lowest versions that pyproject.toml allows
+test-lowest: $(STAMP) $(LOWEST)/.installed  ## the tests of dependencies, with the lowest versions that pyproject.toml allows
 	timeout 600 $(LOWEST)/bin/python -m pytest -q $(addprefix tests/,$(DEPENDENT)) $(ARGS)
 
 $(VENV)/newest/.installed: pyproject.toml setup.py $(wildcard ext/*.pyx ext/*.pxd ext/*.pxi)
@@ -70,6 +73,7 @@ $(VENV)/newest/.installed: pyproject.toml setup.py $(wildcard ext/*.pyx ext/*.px
 	@touch $@
 
 test-newest: $(VENV)/newest/.installed  ## the quick tests with a newer Python (NEWEST=python3.14)
+	$(<D)/bin/python -P tests/compiled.py
 	$(<D)/bin/python -m pytest -q -n auto --dist worksteal -m quick $(ARGS)
 
 $(VENV)/packages/%/.installed: tests/packages/requirements/%.txt
@@ -96,27 +100,27 @@ bench-full: $(STAMP)  ## the same under every leader at six conflict rates: abou
 	@$(BIN)/python -m bench compare --out bench-full.json --leaders all --conflicts 0,2,10,25,50,100 --seconds 60 $(ARGS)
 	@$(BIN)/python -m bench report bench-full.json --out bench-full.html
 
-bench-redis: $(STAMP)  ## what three durable replicas do on this machine, by redis-benchmark (needs redis-tools)
+bench-redis: $(STAMP)  ## the throughput of three durable replicas on this machine, by redis-benchmark (needs redis-tools)
 	@$(BIN)/python -m bench redis $(ARGS)
 
-sim: $(STAMP)  ## 20 000 seeds of the simulator: some 10 minutes on two processors
+sim: $(STAMP)  ## 20 000 seeds of the simulator: some 10 minutes on two cores
 	@$(BIN)/epaxos sim --seeds 1..20000 $(ARGS)
 
 sim-long: $(STAMP)  ## five times as many, in five times as long
 	@$(BIN)/epaxos sim --seeds 1..100000 $(ARGS)
 
-model: $(STAMP)  ## every state of small scopes, and a million walks: most of an hour on two processors
+model: $(STAMP)  ## every state of small scopes, and a million walks: most of an hour on two cores
 	@$(BIN)/epaxos model --scope commit --scope recovery --scope same-lane --scope restart --scope same-lane-restart --scope three --scope checkpoint
 	@$(BIN)/epaxos model --walks 1000000 --replicas 5 --jobs 2
 	@$(BIN)/epaxos model --walks 100000 --replicas 7 --jobs 2
 
-model-deep: $(STAMP)  ## two recoveries, and a disk that takes its time, to the end or to 100 million states (16 GB)
+model-deep: $(STAMP)  ## two recoveries, and a slow disk, exhaustively or up to 100 million states (16 GB)
 	@$(BIN)/epaxos model --scope three-recovery --scope recovery-restart --scope slow-disk --scope checkpoint-recovery --scope deep --states-max 100000000
 
-mutants: $(STAMP)  ## known bugs put in on purpose: the simulator must find each
+mutants: $(STAMP)  ## mutation tests: the simulator must find each injected bug
 	@$(BIN)/epaxos mutants $(ARGS)
 
-virtual: $(STAMP)  ## the tests of the shell in virtual time, each in many orders (SEEDS=20)
+virtual: $(STAMP)  ## the integration tests in virtual time, each in many orders (SEEDS=20)
 	EPAXOS_SEEDS=$(or $(SEEDS),20) $(TESTS) -q tests/shell $(ARGS)
 
 fuzz: $(STAMP)  ## nonsense for the Redis front end, drawn anew each time (SECONDS=300)
@@ -128,7 +132,7 @@ powercut: $(STAMP)  ## the power of a machine with five replicas, cut 20 times u
 redis-diff: $(STAMP)  ## 200 000 random commands to Redis and to replicas: every reply equal (needs redis-server and cc)
 	@$(BIN)/python -m tests.field.redis_diff $(ARGS)
 
-docs: $(STAMP)  ## write docs/reference/ anew from the code
+docs: $(STAMP)  ## regenerate docs/reference/ from the code
 	@$(BIN)/python -m epaxos.cli.reference
 
 clean:  ## remove everything that make has made

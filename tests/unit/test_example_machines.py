@@ -41,6 +41,7 @@ def settings(rng: Random) -> Made:
         ("settings", "Settings", settings),
     ],
 )
+@pytest.mark.thorough
 def test_the_machine_is_sound(
     module: str, name: str, commands: Callable[[Random], Made], repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

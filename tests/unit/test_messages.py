@@ -190,6 +190,7 @@ def fields_and_classes() -> list[Any]:
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
 @given(data=st.data())
+@pytest.mark.thorough
 def test_what_is_encoded_is_decoded(cls: type[Message], data: st.DataObject) -> None:
     message = data.draw(any_of(cls))
     header, raw = encode(message)

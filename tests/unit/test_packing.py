@@ -260,6 +260,7 @@ def test_what_is_found_sound_has_one_packed_form(twin: Any, run: bytes) -> None:
 
 @both
 @given(run=hostile(), other=hostile(), key_hash=st.integers(0, (1 << 64) - 1))
+@pytest.mark.thorough
 def test_looking_at_bytes_of_any_origin_does_no_harm(twin: Any, run: bytes, other: bytes, key_hash: int) -> None:
     assert outcome(twin.count_commands, run) == outcome(PURE.count_commands, run)
     assert outcome(twin.read_mask, run) == outcome(PURE.read_mask, run)
@@ -328,6 +329,7 @@ def test_what_is_not_bytes_is_a_type_error(twin: Any) -> None:
 
 @both
 @given(parts=st.lists(COMMANDS, min_size=1, max_size=4))
+@pytest.mark.thorough
 def test_merging_concatenates(twin: Any, parts: list[list[Command]]) -> None:
     runs = [PURE.encode_run(SECRET, commands) for commands in parts]
     assert twin.merge_runs(runs) == PURE.encode_run(SECRET, itertools.chain(*parts))

@@ -21,6 +21,8 @@ PAGE: Final = (Path(__file__).parents[2] / "docs" / "reference" / "stops.md").re
 CELLS: Final = re.findall(r"^\| `(.+?)` \|", PAGE, re.MULTILINE)
 QUOTES: Final = {quote for cell in CELLS for quote in cell.split("`, `")}
 
+unparse: Final = cache(ast.unparse)
+
 GAP: Final = "…"
 """Stands for what only a run knows."""
 
@@ -65,9 +67,9 @@ def meant(node: ast.AST | None, module: ModuleType) -> Iterator[tuple[ast.AST | 
         case ast.IfExp(body=one, orelse=other):
             yield from ((one, module), (other, module))
         case ast.Name() | ast.Attribute():
-            name = ast.unparse(node)
-            for each in nodes(module):
-                if isinstance(each, ast.Assign) and ast.unparse(each.targets[0]) == name:
+            name = unparse(node)
+            for each in definitions(module):
+                if isinstance(each, ast.Assign) and unparse(each.targets[0]) == name:
                     yield each.value, module
                 elif isinstance(each, ast.FunctionDef) and name in (names := [arg.arg for arg in each.args.args]):
                     yield from ((call.args[names.index(name)], module) for call in calls(module, each.name))
@@ -77,14 +79,20 @@ def meant(node: ast.AST | None, module: ModuleType) -> Iterator[tuple[ast.AST | 
                     yield each.value, sys.modules[function.__module__]
 
 
+@cache
+def definitions(module: ModuleType) -> list[ast.AST]:
+    """Return the assignments and functions of a module."""
+    return [each for each in nodes(module) if isinstance(each, ast.Assign | ast.FunctionDef)]
+
+
 def calls(module: ModuleType, name: str) -> Iterator[ast.Call]:
     """Yield the calls of a function in its own module."""
-    return (each for each in nodes(module) if isinstance(each, ast.Call) and ast.unparse(each.func) == name)
+    return (each for each in nodes(module) if isinstance(each, ast.Call) and unparse(each.func) == name)
 
 
 def text_function(called: ast.expr, module: ModuleType) -> FunctionType | None:
     """Return the function or method that a call means, if it is one of this package that returns a text."""
-    name = ast.unparse(called).rpartition(".")[2]
+    name = unparse(called).rpartition(".")[2]
     homes = [each for each in vars(module).values() if isinstance(each, type)]
     for home in homes if isinstance(called, ast.Attribute) else [module]:
         found = getattr(home, name, None)

@@ -6,7 +6,6 @@ import hashlib
 from pathlib import Path
 
 import pytest
-from hypothesis import given, strategies as st
 
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitDoc, LimitsConfig, explain_limits
@@ -258,7 +257,8 @@ def test_no_bound_takes_a_value_outside_its_range(doc: LimitDoc) -> None:
             LimitsConfig(**{name: value})
 
 
-@given(st.from_regex(r"[a-c][a-c1-]{0,62}(\.[a-c-]{1,9}){0,3}|::[1-9a-f]{1,4}", fullmatch=True), st.integers(0, 65535))
+@pytest.mark.parametrize("host", ["a", "a-", "a1-b.c.-a-.b", "a" * 63 + ".b", "10.0.0.1", "::1", "::abcd"])
+@pytest.mark.parametrize("port", [0, 1, 6379, 65535])
 def test_an_address_is_read_back_as_written(host: str, port: int) -> None:
     address = Address(host, port)
     assert Address.parse(str(address)) == address

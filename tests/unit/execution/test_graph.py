@@ -533,6 +533,7 @@ LONG = 50_000
 @pytest.mark.parametrize("kind", ["hot", "links"])
 @pytest.mark.parametrize("n", [1, 5])
 @both
+@pytest.mark.thorough
 def test_a_chain_executes_in_order_however_it_arrives(
     twin: Any, n: int, kind: str, arrival: str, learned: bool
 ) -> None:

@@ -64,6 +64,7 @@ def changes(rng: Random) -> Iterator[Any]:
 
 @both
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.thorough
 def test_a_frozen_state_is_of_its_moment_whatever_is_done_while_it_is_read(machine: Machine, seed: int) -> None:
     rng = Random(seed)
     kv, undisturbed, copy = machine(), machine(), machine()
@@ -131,6 +132,7 @@ def test_a_later_frozen_state_ends_the_one_before(machine: Machine) -> None:
 
 @both
 @pytest.mark.parametrize("chunks", [0, 1, 5, 1_000])
+@pytest.mark.thorough
 def test_what_a_reader_holds_is_free_when_he_is_done(machine: Machine, chunks: int) -> None:
     kv = machine()
     ask(kv, *(f"set k{at} some-value" for at in range(50)), "hset h a 1")
@@ -187,6 +189,7 @@ def test_a_value_that_is_only_looked_at_is_not_copied(machine: Machine) -> None:
         (6, pack_words([word for at in range(1 << 16) for word in (b"%d" % at, struct.pack("<d", at))])),
     ],
 )
+@pytest.mark.thorough
 def test_a_large_value_is_read_in_parts(
     machine: Machine, kind: int, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

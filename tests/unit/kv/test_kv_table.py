@@ -83,6 +83,7 @@ def test_a_view_is_of_its_moment(make: Make, keys: int) -> None:
 
 @with_ends
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.thorough
 def test_it_is_whole_at_every_step_of_its_growth(make: Callable[[], Tables], seed: int) -> None:
     rng = Random(seed)
     values, ends = make()

@@ -79,6 +79,7 @@ KEYS = (b"s", b"h", b"m", b"l", b"t", b"new")
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("end", [LOOP, "redis.call('get', 'other')"])
+@pytest.mark.thorough
 def test_a_script_is_undone_at_a_limit_and_at_an_unnamed_key(make: Any, change: str, end: str) -> None:
     kv, other = make(), make()
     for each in (kv, other):
@@ -120,6 +121,7 @@ def test_any_commands_are_undone(make: Any, monkeypatch: pytest.MonkeyPatch) -> 
         "redis.call('zadd', 'z', 1, 'a') redis.call('zrem', 'z', '5')",
     ],
 )
+@pytest.mark.thorough
 def test_a_script_copies_no_large_value_to_change_an_element(make: Any, change: str) -> None:
     kv = make()
     numbers = " ".join(map(str, range(50)))

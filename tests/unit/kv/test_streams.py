@@ -109,6 +109,7 @@ def test_an_unsound_stream_is_refused() -> None:
 
 
 @both
+@pytest.mark.thorough
 def test_a_change_behind_a_snapshot_copies_a_part_of_the_stream(machine: Machine) -> None:
     kv = machine()
     for first in range(1, 50_001, 1000):

@@ -339,6 +339,7 @@ def test_new_keys_take_the_place_of_forgotten_ones(index_class: Any) -> None:
 
 @both
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.thorough
 def test_keys_that_come_and_go_leave_the_others_as_they_are(index_class: Any, seed: int) -> None:
     """Many hashes start probing at the same few words, at both ends of the table, so that a gap would hide some."""
     rng, index, floor = random.Random(seed), index_class(N), 0

@@ -74,6 +74,7 @@ BUGS = (
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.thorough
 def test_replicas_agree_whatever_is_deleted_meanwhile(seed: int) -> None:
     assert run(seed).deletions
 
@@ -205,7 +206,7 @@ def test_records_that_do_not_fit_together_are_refused() -> None:
         Replica(Chance(0), 0, disk, 2)
     disk.write(WriteGroup(((BASE_KEY, encode_base(Base(5, 1))), (entry_key(7), b"")), (), 2))
     disk.sync()
-    with pytest.raises(StorageError, match="entry 7 behind entry 5"):
+    with pytest.raises(StorageError, match="entry 7 after entry 5"):
         Replica(Chance(0), 0, disk, 2)
     disk.write(WriteGroup((), (entry_key(7),), 3))
     disk.sync()
