@@ -9,6 +9,7 @@ Violation.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from epaxos.command import Entry
@@ -93,6 +94,8 @@ class Lab(Stage):
         seed: int = 1,
         timeout_us: int = REQUEST_TIMEOUT_US,
         leader: ReplicaId | None = None,
+        bytes_per_s: int = 0,
+        queue_bytes: int = 0,
     ) -> None:
         self.matrix = matrix
         self.ran: list[dict[InstanceId, Ran]] = [{} for _ in matrix.sites]
@@ -103,7 +106,7 @@ class Lab(Stage):
         self._leader = leader
         self._detect_us = detect_us
         self._timeout_us = timeout_us
-        swarm = _calm(matrix, limits)
+        swarm = replace(_calm(matrix, limits), bytes_per_s=bytes_per_s, queue_bytes=queue_bytes)
         super().__init__(self._built, forks=Forks(seed), swarm=swarm, make_machine=Kv, trace=Trace())
         self.record = Record(KvModel(), ())
         self.watch = Watch(self.record, (Agreement, EqualOrder, Promises))

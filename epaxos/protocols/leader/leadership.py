@@ -3,34 +3,26 @@
 from __future__ import annotations
 
 import abc
-from collections import deque
-from typing import Final
 
 from epaxos.command import Batch
 from epaxos.ids import ReplicaId
+from epaxos.protocols.leader.flow import Window
 from epaxos.protocols.leader.member import Member
-
-FLIGHT_MAX: Final = 256
-"""The most entries in flight to one follower. Small: long links stand idle. Large: more is repeated after a loss."""
-FLIGHT_BYTES_MAX: Final = 16 << 20
-"""The same in bytes. One entry may always be in flight."""
 
 
 class Progress:
     """What the leader knows of one follower."""
 
-    __slots__ = ("match", "next", "probing", "flight", "flight_bytes", "heard_us", "round", "told")
+    __slots__ = ("match", "next", "probing", "window", "heard_us", "round", "told")
 
-    def __init__(self, next_: int, now_us: int) -> None:
+    def __init__(self, next_: int, now_us: int, slack_us: int) -> None:
         self.match = 0
         """The follower's log equals the leader's up to here, on disk."""
         self.next = next_
         """The index of the next entry to send."""
         self.probing = False
         """True after a refusal. Only a question about `next - 1` is sent until the follower agrees."""
-        self.flight: deque[tuple[int, int]] = deque()
-        """(index, bytes) of the entries that were sent and not answered."""
-        self.flight_bytes = 0
+        self.window = Window(slack_us)
         self.heard_us = now_us
         self.round = 0
         """The latest round that it answered. It still followed when that round began."""
@@ -39,32 +31,29 @@ class Progress:
 
     def is_open(self) -> bool:
         """True if one more entry may be sent."""
-        return not self.probing and len(self.flight) < FLIGHT_MAX and self.flight_bytes < FLIGHT_BYTES_MAX
+        return not self.probing and self.window.is_open()
 
-    def sent(self, index: int, size: int) -> None:
+    def sent(self, index: int, size: int, now_us: int) -> None:
         """Take note that the entry `next` was sent."""
         self.next = index + 1
-        self.flight.append((index, size))
-        self.flight_bytes += size
+        self.window.sent(index, size, now_us)
 
-    def acknowledged(self, index: int) -> None:
+    def acknowledged(self, index: int, now_us: int) -> None:
         """Take note that the follower holds everything up to `index`."""
         self.match = max(self.match, index)
         self.next = max(self.next, index + 1)
-        while self.flight and self.flight[0][0] <= self.match:
-            self.flight_bytes -= self.flight.popleft()[1]
+        self.window.acknowledged(self.match, now_us)
 
     def rewind(self, next_: int) -> None:
         """Go back to `next_`, and ask first whether the logs agree there."""
         self.next = next_
         self.probing = True
-        self.flight.clear()
-        self.flight_bytes = 0
+        self.window.restart()
 
     def state(self) -> tuple[object, ...]:
         """Return the state for digests."""
         fields = (self.match, self.next, self.probing, self.heard_us, self.round, self.told)
-        return (*fields, list(self.flight))
+        return (*fields, self.window.state())
 
 
 class Leadership(abc.ABC):

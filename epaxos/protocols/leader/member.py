@@ -107,14 +107,18 @@ class Member(abc.ABC):
         return max(self.retry_us, *self.rtt_us)
 
     def heartbeat_us(self) -> int:
-        """Return the interval of heartbeats: two in a round trip."""
-        return self.round_trip_us() // 2 + 1
+        """Return the interval of heartbeats: two in the longest round trip, and one at least in two of the shortest.
+
+        One congested link must not slow the heartbeats to the other followers, whose timeouts know nothing of it.
+        """
+        nearest_us = max(self.retry_us, min(filter(None, self.rtt_us), default=0))
+        return min(self.round_trip_us() // 2 + 1, 2 * nearest_us)
 
     def election_us(self) -> int:
-        """Return how long a leader may be silent: ten heartbeats, or five of the longest round trips.
+        """Return how long a leader may be silent: five of the longest round trips.
 
         Timeouts are drawn between one and two times this, so candidates are spread over five round trips, and one needs
         one to win. Round trips count as at least `retry_us`: pauses of a machine and syncs of a disk do not shrink with
         the network.
         """
-        return 10 * self.heartbeat_us()
+        return 10 * (self.round_trip_us() // 2 + 1)

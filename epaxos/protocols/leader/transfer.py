@@ -15,9 +15,9 @@ PATIENCE: Final = 10
 """Election timeouts between two attempts. Small: a preferred replica that cannot lead costs an election each time.
 Large: the leader stays far from its clients for longer."""
 NEAR_TICKS: Final = 4
-"""The preferred replica is nearly caught up if it has what the log held this many heartbeat intervals ago. That is two
-of the longest round trips, more than an answer takes on a link that keeps up. Proposals wait until it has the rest,
-which takes no longer than that."""
+"""The preferred replica is nearly caught up if it has what the log held this many heartbeat intervals ago. That is up
+to two of the longest round trips, more than an answer takes on a link that keeps up. Proposals wait until it has the
+rest, which takes no longer than that."""
 
 
 class Transfer:

@@ -40,7 +40,7 @@ class Lead(Leadership):
         state = self.state
         state.role, state.leader = Role.LEADER, state.me
         state.note("leader", f"term {state.term}")
-        self.progress = {peer: Progress(state.log.last + 1, state.now.mono_us) for peer in state.others}
+        self.progress = {peer: Progress(state.log.last + 1, state.now.mono_us, state.retry_us) for peer in state.others}
         self.round = 1
         self.accepting = True
         entries = (state.log.entry(index).payload for index in range(state.commit + 1, state.log.last + 1))
@@ -72,7 +72,7 @@ class Lead(Leadership):
         entry = self.state.log.entry(index)
         size = len(entry.payload.data) if isinstance(entry.payload, Batch) else 0
         for peer in peers:
-            self.progress[peer].sent(index, size)
+            self.progress[peer].sent(index, size, self.state.now.mono_us)
         self._send(peers, index - 1, entry, self.round)
 
     def _send(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
@@ -127,7 +127,7 @@ class Lead(Leadership):
         progress.heard_us = self.state.now.mono_us
         progress.round = max(progress.round, message.round)
         if message.ok:
-            progress.acknowledged(message.index)
+            progress.acknowledged(message.index, self.state.now.mono_us)
             if message.index >= progress.next - 1:
                 progress.probing = False
         else:
@@ -140,7 +140,7 @@ class Lead(Leadership):
         log = self.state.log
         if log.holds(message.hint, message.hint_term):
             # The same index and term, so the logs are equal up to here. The answer waited for the follower's disk.
-            progress.acknowledged(message.hint)
+            progress.acknowledged(message.hint, self.state.now.mono_us)
         held = max(progress.match, log.base)  # a follower that lacks what is before the log gets a snapshot
         if message.index <= held or (progress.probing and message.index != progress.next - 1):
             return

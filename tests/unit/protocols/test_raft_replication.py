@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.protocols.leader import leadership
+from epaxos.protocols.leader import flow
 from epaxos.protocols.leader.messages import Forward
 from epaxos.protocols.raft.elect import ELECTION
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
@@ -78,7 +78,7 @@ def _ok(term: int, index: int) -> AppendOK:
 
 
 def test_entries_leave_without_waiting_for_answers_as_far_as_the_window_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leadership, "FLIGHT_MAX", 4)
+    monkeypatch.setattr(flow, "ENTRY_BYTES", flow.WINDOW_BYTES_MAX // 4)
     cluster = led()
     waiters = [cluster.submit(0, set_(f"k{stream}", "v"), stream=stream) for stream in range(8)]
     sent = [f.message.prev_index + 1 for f in cluster.pick(AppendEntries, target=1) if f.message.payload is not None]
@@ -156,3 +156,16 @@ def test_a_laggard_is_served_from_the_leaders_disk() -> None:
     cluster.heal()
     assert terms(cluster, 2) == terms(cluster, 0)
     assert len({tuple(state) for state in cluster.states()}) == 1
+
+
+def test_the_window_shrinks_while_entries_queue_and_grows_again_on_a_route_that_stays_slow() -> None:
+    window, index, now_us, sizes = flow.Window(slack_us=10), 0, 0, []
+    for took_us in (100, *20 * (500,)):
+        first = index
+        while window.is_open():
+            index += 1
+            window.sent(index, 60_000, now_us)
+        now_us += took_us
+        window.acknowledged(index, now_us)
+        sizes.append(index - first)
+    assert sizes[0] == sizes[-1] > 250 and min(sizes) <= 4

@@ -1,0 +1,67 @@
+"""Flow control for one follower: a window in bytes that follows the delay of its acknowledgements.
+
+A fixed window is too small for a long link or too large for a slow one, where it delays heartbeats and overflows the
+link's queue. This one doubles in each round trip while entries are acknowledged promptly, and halves while they queue.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from epaxos.protocols.interface import NEVER
+
+WINDOW_BYTES_MAX: Final = 16 << 20
+"""The window of a follower that keeps up. Small: long links stand idle. Large: more is repeated after a loss."""
+WINDOW_BYTES_MIN: Final = 64 << 10
+"""The window after a loss. One entry may exceed the window, so that an entry of any size is sent."""
+ENTRY_BYTES: Final = 128
+"""The cost of an entry beside its batch. It bounds the number of tiny entries."""
+
+
+class Window:
+    """The entries that were sent to one follower and are not acknowledged."""
+
+    __slots__ = ("_flight", "_flight_bytes", "_limit_bytes", "_fastest_us", "_slack_us")
+
+    def __init__(self, slack_us: int) -> None:
+        """An acknowledgement is prompt if it takes at most twice as long as the fastest one, or `slack_us` longer."""
+        self._flight: deque[tuple[int, int, int]] = deque()
+        """(index, bytes, when it was sent)"""
+        self._flight_bytes = 0
+        self._limit_bytes = WINDOW_BYTES_MAX
+        self._fastest_us = NEVER
+        self._slack_us = slack_us
+
+    def is_open(self) -> bool:
+        """True if one more entry may be sent."""
+        return self._flight_bytes < self._limit_bytes
+
+    def sent(self, index: int, size: int, now_us: int) -> None:
+        """Count an entry whose batch has `size` bytes."""
+        self._flight.append((index, size + ENTRY_BYTES, now_us))
+        self._flight_bytes += size + ENTRY_BYTES
+
+    def acknowledged(self, index: int, now_us: int) -> None:
+        """Release the entries up to `index`, and adapt the window."""
+        while self._flight and self._flight[0][0] <= index:
+            _, size, sent_us = self._flight.popleft()
+            self._flight_bytes -= size
+            took_us = now_us - sent_us
+            # A delay at the smallest window is not of its making: the route or the follower's disk has become slower.
+            if took_us < self._fastest_us or self._limit_bytes == WINDOW_BYTES_MIN:
+                self._fastest_us = took_us
+            if took_us > self._fastest_us + max(self._fastest_us, self._slack_us):
+                self._limit_bytes = max(self._limit_bytes - size // 2, WINDOW_BYTES_MIN)
+            elif self._limit_bytes < WINDOW_BYTES_MAX:
+                self._limit_bytes = min(self._limit_bytes + size, WINDOW_BYTES_MAX)
+
+    def restart(self) -> None:
+        """Count everything in flight as lost, and begin with the smallest window."""
+        self._flight.clear()
+        self._flight_bytes = 0
+        self._limit_bytes = WINDOW_BYTES_MIN
+
+    def state(self) -> tuple[object, ...]:
+        """Return the state for digests."""
+        return (list(self._flight), self._limit_bytes, self._fastest_us)
