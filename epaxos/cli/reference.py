@@ -99,7 +99,7 @@ def _command(path: tuple[str, ...], command: click.Command) -> Iterator[str]:
     ]
     yield f"`{' '.join(words)}{' COMMAND' if isinstance(command, click.Group) else ''}`\n"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
-        if about := " ".join(paragraph.replace("\b", "").partition("Example: ")[0].split()):
+        if about := " ".join(re.split("Examples?:", paragraph.replace("\b", ""))[0].split()):
             yield f"{about}\n"
     yield from (f"Example: `{line}`\n" for line in examples(command))
     shared = [each for each in options if _option(each) in map(_option, _options(_shared))]
@@ -111,7 +111,7 @@ def _command(path: tuple[str, ...], command: click.Command) -> Iterator[str]:
 
 def examples(command: click.Command) -> list[str]:
     """Return the example lines of a command's help."""
-    found = re.findall(r"Example: (.+?)(?:\n\n|\Z)", inspect.cleandoc(command.help or ""), re.DOTALL)
+    found = re.findall(r"Examples?:\s+(.+?)(?:\n\n|\Z)", inspect.cleandoc(command.help or ""), re.DOTALL)
     return [line.strip() for text in found for line in text.splitlines()]
 
 

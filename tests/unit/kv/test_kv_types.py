@@ -346,6 +346,7 @@ ENTRIES = st.builds(Entry, OPS, FLAGS, st.sampled_from([b"", b"a", b"b"]), WORDS
 
 @given(st.lists(st.lists(ENTRIES, min_size=1, max_size=3).map(tuple), min_size=1, max_size=12))
 @settings(max_examples=300, deadline=None)
+@pytest.mark.thorough
 def test_the_twins_stop_at_the_same_commands(commands: list[Command]) -> None:
     machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
     for each in commands:

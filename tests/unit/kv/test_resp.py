@@ -297,6 +297,7 @@ def test_of_a_stranger_little_is_held(parse: Parse) -> None:
         ([b"DEL", *[b"k"] * 400_000], b"a command of more than 2097104 bytes on the wire"),
     ],
 )
+@pytest.mark.thorough
 def test_a_command_that_is_too_large_is_dropped_as_it_comes_and_refused_when_it_ends(
     twin: type[PyParser], words: list[bytes], why: bytes
 ) -> None:
@@ -436,6 +437,7 @@ def test_it_does_not_matter_how_the_bytes_arrive(
 
 
 @both_parsers
+@pytest.mark.thorough
 def test_a_command_that_comes_byte_by_byte_is_not_looked_at_again_and_again(twin: type[PyParser]) -> None:
     """Were it, this would not end: there are a million bytes, and a line of many."""
     command = request(b"MSET", *[b"%d" % i for i in range(60_000)])
