@@ -77,8 +77,8 @@ class _Session:
 class Client(Commands):
     """A client of a cluster, as an asynchronous context manager. Its methods may be called from many tasks at once.
 
-    The outcome of a cancelled command is unknown, unless the command was still waiting to be sent. At most 1024
-    commands that write are in flight. Further ones wait.
+    The outcome of a cancelled command is unknown, unless the command was still waiting to be sent. At most 1024 writes
+    are in flight. Further ones wait.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Client(Commands):
     ) -> None:
         """`config` is the cluster or the path of its file. `near` names the replica to prefer, by default the first.
 
-        The client sends a command again for up to `retry_ms` while its outcome is unknown, or while replicas are busy
+        The client retries a command for up to `retry_ms` while its outcome is unknown, or while replicas are busy
         or refuse it for reasons of their own. Then it raises `Unknown` or `Rejected`. With 0 it opens no session, sends
         nothing twice and raises at once. A replica has `connect_timeout_ms` to accept a connection. After a third of
         that time the client also tries the next one.
@@ -128,9 +128,10 @@ class Client(Commands):
             await self._route.close()
 
     async def execute(self, *words: Word) -> Any:
-        """Send any command, by its words. Return the reply as int, bytes, None or a list of these."""
+        """Send any command, given as its name and arguments. Return the reply as int, bytes, None or a list of
+        these."""
         if not words:
-            raise ValueError("a command has at least one word")
+            raise ValueError("a command needs at least a name")
         flags = _flags(words[0])
         if _is_of_a_connection(words[0]):
             raise ValueError(f"{words[0]!r} changes a connection, and all users of this client share one")
@@ -150,8 +151,8 @@ class Client(Commands):
     ) -> AbstractAsyncContextManager[Held]:
         """Hold the lock `name` while the block runs. Wait for it while another program holds it.
 
-        The lock is renewed, and ends `ttl` seconds after its holder has died. If it is lost, the block is cancelled and
-        raises LockLost. `holder` is what `leader` tells of this holder, by default the host and the process.
+        The lock is renewed, and expires `ttl` seconds after its holder has died. If it is lost, the block is cancelled
+        and raises LockLost. `holder` is the name that `leader` returns, by default the host and the process.
 
         Raises TimeoutError if the lock is not free within `wait_s`. With 0 the client tries once.
         """
@@ -160,14 +161,14 @@ class Client(Commands):
     def elect(
         self, name: Key, candidate: Word, *, ttl: float = TTL_S, wait_s: float | None = None
     ) -> AbstractAsyncContextManager[Held]:
-        """Lead `name` while the block runs, as soon as no other candidate does. `leader` tells who leads. As `lock`."""
+        """Wait to be elected leader of `name`, and lead while the block runs. It works like `lock`."""
         return hold(self, name, ttl, candidate, wait_s)
 
     def watch(self, prefix: Key = "") -> AbstractAsyncContextManager[AsyncIterator[Change]]:
         """Follow the changes of all keys that begin with `prefix`, as the nearest replica executes them.
 
-        The first change has no key, and so has the first one after each lost connection: read the keys anew then, since
-        changes may have been missed. A change says what has happened, not the value.
+        The first change has no key, and so has the first one after each lost connection: reread the keys then, since
+        changes may have been missed. A change has the event, not the value.
         """
         return watch(self._route, prefix)
 

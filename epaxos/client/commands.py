@@ -51,7 +51,8 @@ class Commands(abc.ABC):
 
     @abc.abstractmethod
     async def execute(self, *words: Word) -> Any:
-        """Send any command, by its words. Return the reply as int, bytes, None or a list of these."""
+        """Send any command, given as its name and arguments. Return the reply as int, bytes, None or a list of
+        these."""
 
     async def ping(self) -> None:
         """Return when a replica has answered. It may lack a quorum."""
@@ -145,7 +146,7 @@ class Commands(abc.ABC):
         return expect(int, await self.execute("PEXPIRE", key, _ms(ttl))) == 1
 
     async def persist(self, key: Key) -> bool:
-        """Take the end of `key` away. Return False if it had none."""
+        """Remove the expiry of `key`. Return False if it had none."""
         return expect(int, await self.execute("PERSIST", key)) == 1
 
     async def ttl(self, key: Key) -> float | None:

@@ -262,9 +262,9 @@ def encode(words: tuple[Word, ...]) -> bytes:
     parts = [b"*%d\r\n" % len(words)]
     for word in words:
         if not isinstance(word, str | bytes | int):
-            raise TypeError(f"a word of a command is bytes, text or an integer, not {type(word).__name__}")
+            raise TypeError(f"an argument is bytes, text or an integer, not {type(word).__name__}")
         data = word if isinstance(word, bytes) else str(word).encode()
         if len(data) > MAX_BULK_BYTES:
-            raise Rejected("too_large", f"a value of {len(data)} bytes, and the protocol ends at {MAX_BULK_BYTES}")
+            raise Rejected("too_large", f"a value of {len(data)} bytes, and the protocol's limit is {MAX_BULK_BYTES}")
         parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
     return b"".join(parts)

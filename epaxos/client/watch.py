@@ -40,12 +40,12 @@ _PASSING: Final = frozenset({"busy", "closed", "deadline", "no_quorum", "no_room
 
 
 class Change(NamedTuple):
-    """A key has changed, or any may have."""
+    """A notification that one key has changed, or that any key may have."""
 
     key: bytes | None
-    """None means that changes may have been missed: read everything anew."""
+    """None means that changes may have been missed: reread all keys."""
     event: str = ""
-    """What has happened, in the words of Redis: `set`, `del`, `expired`, `lpush` and so on."""
+    """The name of the event in Redis: `set`, `del`, `expired`, `lpush` and so on."""
 
 
 @asynccontextmanager

@@ -254,7 +254,7 @@ class Applier:
             except StorageError:
                 raise
             except Exception as error:
-                raise MachineError(f"the state machine cannot load what it has saved: {error!r}") from error
+                raise MachineError(f"the state machine cannot load its own snapshot: {error!r}") from error
         if self._database is not None:
             self._commit(self._database)
 

@@ -53,7 +53,7 @@ class MachineDatabase(Database):
         if not self._past.holds(Acquaintance(*seen), self._reached()):
             raise StorageError(
                 "the state machine's database was used with another data directory, or with a newer state of this one. "
-                "Put back the one that belongs to it, or start with an empty database: the log fills it"
+                "Restore the one that belongs to it, or start with an empty database: the log fills it"
             )
         return int(groups)
 

@@ -230,7 +230,7 @@ def objection(
     if theirs.disk != known.disk:
         return (
             f"{theirs.name} came with another disk than the one known here: its data was lost or replaced, and a "
-            "replica that forgot its votes must not vote under this name again. Start it on the data directory that it "
+            "replica that lost its votes must not vote under this name again. Start it on the data directory that it "
             f"had; without that, {LOST}"
         )
     if theirs.incarnation < known.incarnation:
@@ -264,7 +264,7 @@ def outdated(past: Past, reached: int, theirs: Hello, me: ReplicaId) -> str:
     return (
         f"{theirs.name} has seen this replica at commit {seen.reached} of incarnation {seen.incarnation}, which its "
         "data does not remember: the data is an older copy, or was used by two replicas at once. Acknowledged writes "
-        f"may be missing from it. Put back the directory that the replica used last; without it, {LOST}"
+        f"may be missing from it. Restore the directory that the replica used last; without it, {LOST}"
     )
 
 

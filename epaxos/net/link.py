@@ -50,7 +50,7 @@ FIRST_PAUSE_US: Final = 20_000
 CHUNK_BYTES: Final = 1 << 18
 """About the most that is joined into one write."""
 MAX_STRANGERS: Final = 64
-"""Connections that have not said who they are; further ones are closed."""
+"""Connections that have not sent their hello; further ones are closed."""
 COMPLAIN_EVERY_US: Final = 60_000_000
 """How often the same complaint about the same end is logged."""
 MAX_COMPLAINTS: Final = 256
@@ -246,7 +246,7 @@ class Links:
         """Serve a connection that somebody made to us, until it ends."""
         async with stream:
             if self._strangers >= MAX_STRANGERS:
-                self._complain("peer_refused", "strangers", f"{MAX_STRANGERS} connections have not said who they are")
+                self._complain("peer_refused", "strangers", f"{MAX_STRANGERS} connections have not sent their hello")
                 return
             self._strangers += 1
             try:
@@ -401,7 +401,7 @@ class _Hearing(Endpoint):
             return
         found = control(frame)
         if found.kind == PONG:
-            raise ProtocolError("a pong that nobody asked for")
+            raise ProtocolError("a pong without a ping")
         if found.kind == PING:
             pong = encode_control(PONG, found.token)
             self._pongs.put(now_us(), with_checksum(pong) if self._checksums else pong)
@@ -515,7 +515,7 @@ class _Pulse:
     def pong(self, kind: int, token: int) -> int:
         """Take an answer; the round trip in microseconds. Raises ProtocolError for one that nobody asked for."""
         if kind != PONG or token != self._asked:
-            raise ProtocolError("a pong that nobody asked for")
+            raise ProtocolError("a pong without a ping")
         self._asked = None
         self._answered.set()
         self._rtts_us.append(now_us() - token)

@@ -203,7 +203,7 @@ class Driver:
             is_ahead = turn.write is not None and self._write(turn.write, quiet=len(inputs) <= FEW_INPUTS)
             if turn.ends:
                 raise StateFetched(
-                    "the others have deleted what this replica missed, so it has fetched the state of one"
+                    "this replica fetched a snapshot: its peers had compacted the commands that it missed"
                 )
             if not is_ahead:
                 return turn.wake_us

@@ -341,7 +341,7 @@ def _read(path: Path) -> Identity | None:
         return _parse(path, text)
     except (ValueError, KeyError, TypeError) as error:
         raise StorageError(
-            f"{path}: the file {_IDENTITY!r} is damaged ({error}). Put it back as it was; without it, {LOST}"
+            f"{path}: the file {_IDENTITY!r} is damaged ({error}). Restore the original; without it, {LOST}"
         ) from error
 
 
@@ -404,7 +404,7 @@ def _check_no_records(path: Path) -> None:
     records = path / RECORDS
     if records.is_dir() and any(records.iterdir()):
         raise StorageError(
-            f"{path}: holds records but no {_IDENTITY!r} file, so nobody knows whose they are. Put it back as it was; "
+            f"{path}: holds records but no {_IDENTITY!r} file, so their owner is unknown. Restore the original; "
             f"without it, {LOST}"
         )
 

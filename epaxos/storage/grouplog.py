@@ -174,7 +174,7 @@ def unapplied(
     if max(found, default=-1) < position.applied:
         raise StorageError(
             f"{path}: this is not the write-ahead log of the records beside it: it is missing, an older copy, or that "
-            f"of another replica. Put back the one that was there when the replica stopped; without it, {LOST}"
+            f"of another replica. Restore the one that was there when the replica stopped; without it, {LOST}"
         )
     records: Records = {}
     newest = position.applied

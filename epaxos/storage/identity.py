@@ -71,7 +71,7 @@ class Owner:
             )
         if asked.secret != self.secret:
             return (
-                "written under another secret than that of the configuration, and what is stored is hashed under the "
+                "written under another secret than that of the configuration, and the stored keys are hashed under the "
                 "old one. Set `secret` back"
             )
         if not self._takes_machine(asked.machine):
@@ -157,7 +157,7 @@ def records_objection(identity: Acquaintance, past: Past | None, reached: int) -
     a start writes to them first. Releases that know no lives leave `identity.life` at 0, and may have run in between.
     """
     if past is None:
-        return "were made anew: they lack what this replica wrote at its last start" if identity.life else ""
+        return "were made anew: they lack the record of this replica's last start" if identity.life else ""
     if past.disk != identity.disk:
         return "belong to another data directory"
     if identity.life and not past.holds(identity, reached):

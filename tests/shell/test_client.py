@@ -197,7 +197,7 @@ async def test_a_reply_of_the_wrong_type_is_the_replicas_fault(cluster: Cluster)
 
 @pytest.mark.parametrize("word", [1.5, None, bytearray(b"x"), ["x"]])
 async def test_only_bytes_text_and_integers_are_words(word: object) -> None:
-    with pytest.raises(TypeError, match="a word of a command is bytes, text or an integer"):
+    with pytest.raises(TypeError, match="an argument is bytes, text or an integer"):
         encode(("SET", "k", word))  # type: ignore[arg-type]  # what a careless caller does
 
 
@@ -206,7 +206,7 @@ async def test_a_command_has_words(cluster: Cluster) -> None:
         for word in ("MULTI", b"watch", "hello", "reset"):
             with pytest.raises(ValueError, match="all users of this client share one"):
                 await kv.execute(word)
-        with pytest.raises(ValueError, match="at least one word"):
+        with pytest.raises(ValueError, match="at least a name"):
             await kv.execute()
 
 

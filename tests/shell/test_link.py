@@ -413,7 +413,7 @@ async def test_only_so_many_may_say_nothing_at_once(autojump_clock: MockClock, n
     began = trio.current_time()
     assert await closed(await network.dial(CA, VA)) == b""
     assert trio.current_time() == began
-    assert va.log() == [f"peer_refused strangers: {link.MAX_STRANGERS} connections have not said who they are"]
+    assert va.log() == [f"peer_refused strangers: {link.MAX_STRANGERS} connections have not sent their hello"]
 
 
 @pytest.mark.parametrize(
@@ -572,7 +572,7 @@ async def test_a_peer_that_calls_again_replaces_its_link(autojump_clock: MockClo
         (b"\xff\xff\xff\xff\xff\xff", "a frame of 4294967295 bytes"),
         (b"\x05\x00\x00\x00\x03\x00\xff\xff\xff", "not CBOR"),
         (b"\x08\x00\x00\x00\x06\x00" + cbor.dumps([Nack.code, [0, 1, 1]]), "Nack has 2 fields, not 1"),
-        (encode_control(PONG, 1), "a pong that nobody asked for"),
+        (encode_control(PONG, 1), "a pong without a ping"),
         (encode_control(7, 1), "link frame of unknown kind 7"),
     ],
     ids=["oversize", "garbage", "bad message", "pong", "unknown"],
@@ -604,7 +604,7 @@ async def test_a_stream_that_ends_inside_a_frame_is_named(autojump_clock: MockCl
     ("data", "why"),
     [
         (encode_frame(nack(1)), "a message came back on the link that was called"),
-        (encode_control(PONG, 12345), "a pong that nobody asked for"),
+        (encode_control(PONG, 12345), "a pong without a ping"),
         (b"\xff\xff\x00\x00\x00\x00", "a frame of 65535 bytes"),
     ],
     ids=["message", "pong", "oversize"],
@@ -636,7 +636,7 @@ async def test_a_pong_counts_once(autojump_clock: MockClock, network: LinkNetwor
     ca = Node(network, CA)
     nursery.start_soon(ca.links.run)
     await ca.until(PeerDown)
-    assert any("a pong that nobody asked for" in line for line in ca.log())
+    assert any("a pong without a ping" in line for line in ca.log())
 
 
 async def test_pings_without_reading_pongs_cost_a_bounded_queue(

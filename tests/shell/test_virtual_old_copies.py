@@ -62,7 +62,7 @@ async def test_an_image_that_is_put_back_loses_no_acknowledged_write(
     await cluster.start("IR")  # it never heard of the second command, but it met CA in that life
     said = await refused(cluster, "CA")
     assert "IR has seen this replica" in said
-    assert "Put back the directory that the replica used last; without it, this replica is lost: leave it down" in said
+    assert "Restore the directory that the replica used last; without it, this replica is lost: leave it down" in said
     assert not cluster.machines["IR"].commands[1:]
     assert said in await refused(cluster, "CA"), "the copy is marked"
     cluster.disks["CA"] = latest

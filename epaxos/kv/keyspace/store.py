@@ -273,7 +273,7 @@ class Store:
             self.touch(key)
 
     def keep(self, key: bytes) -> bool:
-        """Take the end of `key` away. Return False if it had none."""
+        """Remove the expiry of `key`. Return False if it had none."""
         if self.ends.pop(key, None) is None:
             return False
         self.touch(key)
