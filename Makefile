@@ -15,7 +15,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # An environment with the lowest versions that pyproject.toml allows, and the tests of the modules that use them most. A
 # version that is too low may hang in them, as lmdb 2 does: hence the timeout.
 LOWEST    := $(VENV)/lowest
-DEPENDENT := unit/storage/test_storage.py unit/net/test_handshake.py unit/cli/test_cli.py shell/test_lmdb_wakeup.py \
+DEPENDENT := unit/storage/test_storage.py unit/net/test_handshake.py unit/cli/test_cli.py unit/storage/test_table.py \
              shell/test_link.py shell/test_loop.py shell/test_host.py shell/test_client.py shell/test_gateway.py
 
 # The Python of `make test-newest`, by name or path.

@@ -1,8 +1,8 @@
 """The cost of durability on this disk: `python -m epaxos.bench.micro_storage [--dir DIR] [--json]`.
 
-It measures the store of a replica (`staged`), and its table without the log in front of it (`lmdb`). With one group
-outstanding a row shows the latency of a lone command's record. With many, it shows the effect of group commit. The last
-column is the processor time of all threads for a group. DIR should be on the disk that replicas use.
+It measures the store of a replica. With one group outstanding a row shows the latency of a lone command's record. With
+many, it shows the effect of group commit. The last column is the CPU time of all threads for a group. DIR should be on
+the disk that replicas use.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ import select
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from epaxos.storage.interface import WriteGroup
-from epaxos.storage.lmdb import LmdbStore
 from epaxos.storage.staged import StagedStore
 from epaxos.terminal.tables import Column, ms, render
 
@@ -26,11 +25,6 @@ SHAPES: Final = ((1, 64), (1, 1024), (3, 200), (3, 20_000), (30, 200))
 """(records a group, bytes a value): a lone command, a small batch, and the turn of a loaded replica."""
 
 OUTSTANDING: Final = (1, 8, 64)
-
-STORES: Final[dict[str, Callable[[Path], StagedStore | LmdbStore]]] = {
-    "staged": StagedStore.open,
-    "lmdb": LmdbStore.open,
-}
 
 TITLES: Final = (
     "store",
@@ -68,9 +62,9 @@ class Row(NamedTuple):
     cpu_us: float
 
 
-def measure(name: str, path: Path, records: int, value_bytes: int, outstanding: int, seconds: float) -> Row:
+def measure(path: Path, records: int, value_bytes: int, outstanding: int, seconds: float) -> Row:
     """Keep `outstanding` groups in flight for `seconds`, on a new store in `path`."""
-    store = STORES[name](path)
+    store = StagedStore.open(path)
     value = bytes(value_bytes)
     written: deque[int] = deque()
     latencies_us: list[float] = []
@@ -95,7 +89,7 @@ def measure(name: str, path: Path, records: int, value_bytes: int, outstanding: 
     store.close()
     latencies_us.sort()
     return Row(
-        name,
+        "staged",
         records,
         value_bytes,
         outstanding,
@@ -114,9 +108,8 @@ def measure_all(directory: Path, seconds: float) -> Iterator[Row]:
     """Measure every shape with every number outstanding, each on a temporary store."""
     for records, value_bytes in SHAPES:
         for outstanding in OUTSTANDING:
-            for name in STORES:
-                with tempfile.TemporaryDirectory(dir=directory, prefix="micro-storage-") as scratch:
-                    yield measure(name, Path(scratch) / "records", records, value_bytes, outstanding, seconds)
+            with tempfile.TemporaryDirectory(dir=directory, prefix="micro-storage-") as scratch:
+                yield measure(Path(scratch) / "records", records, value_bytes, outstanding, seconds)
 
 
 def table(rows: list[Row]) -> str:
@@ -145,7 +138,7 @@ def main() -> None:
     """Print the table, or the rows as JSON."""
     options = argparse.ArgumentParser(description="commits, records and latency of a replica's store")
     options.add_argument("--dir", type=Path, default=Path(), help="where to write (default: the current directory)")
-    options.add_argument("--seconds", type=float, default=0.5, help="how long each of the 30 rows is measured")
+    options.add_argument("--seconds", type=float, default=0.5, help="how long each of the 15 rows is measured")
     options.add_argument("--json", action="store_true", help="one JSON array instead of a table")
     chosen = options.parse_args()
     rows = list(measure_all(chosen.dir, chosen.seconds))

@@ -6,6 +6,12 @@ certainly not applied. Or the outcome is `Unknown`.
 
 from __future__ import annotations
 
+OUT_OF_MEMORY = (
+    "out of memory: the system refused an allocation. Give the process more memory, or set limits.memory_bytes lower "
+    "so that writes are refused earlier. Nothing acknowledged is lost"
+)
+"""What a replica says when it has to stop for that reason."""
+
 
 class EpaxosError(Exception):
     """The base of all errors that this package raises on purpose."""

@@ -136,13 +136,16 @@ class ExecutedLog:
     # -- reading
 
     def groups(self, begin: int) -> Iterator[Recorded]:
-        """Yield the marks from group `begin` on."""
+        """Yield the marks from group `begin` on. Raises StorageError at a gap."""
         for key, value in self._log.scan(group_key(APPLIED, begin), APPLIED_END):
             version, groups, voids = cbor2.loads(value)
             if version != VERSION:
                 raise newer("the applied record", version, VERSION)
             last = _number(key)
             first = max(begin, last - len(groups) + 1)
+            if first > begin:
+                raise damaged(f"the applied records {begin} to {first - 1} are missing")
+            begin = last + 1
             decoded = [[InstanceId(*id_) for id_ in group] for group in groups[first - last - 1 :]]
             yield first, decoded, {(number, place) for number, place in voids}
 

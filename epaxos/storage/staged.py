@@ -1,11 +1,11 @@
 """The store of a replica: a group log in front of an LMDB table.
 
     owner's thread:  write -> place in the log -> syncer;  get, scan -> memory, then the table
-    syncer:          write, sync -> wake the owner                                (`syncer.py`, no interpreter lock)
+    syncer:          write, sync -> wake the owner                                   (`wal.py`, no interpreter lock)
     table's thread:  what gathered in half a log -> one transaction -> wake the owner                  (`lmdb.py`)
 
 What goes where is decided in `stages.py`, and how a crashed log is read in `grouplog.py`; the simulator runs both. This
-module adds the file, the threads and the errors.
+module adds the threads and the errors.
 
 **Failure is for good**, as in `lmdb.py`: at the first error of either stage `durable` stands and `failure` says why.
 An open store does not fail for lack of room. What needs some waits, and is not durable until then.
@@ -14,33 +14,36 @@ An open store does not fail for lack of room. What needs some waits, and is not 
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import secrets
 import select
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 import trio
 
-from epaxos.errors import StorageError
-from epaxos.storage.grouplog import GroupLog, Placed, Position, Records
+from epaxos.errors import OUT_OF_MEMORY, StorageError
+from epaxos.storage.grouplog import GroupLog, Position, Records
 from epaxos.storage.interface import LiveStore, Room, SyncCounters, WriteGroup
-from epaxos.storage.lmdb import BACKLOG_BYTES_MAX, FIRST_MAP_BYTES, GROUP_BYTES, MAP_BYTES, LmdbStore, advice, overrun
+from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_group, check_key, frame, unframe
 from epaxos.storage.recovery import LOG_FILE, missing
 from epaxos.storage.stages import HIDDEN, POSITION, Layer, Stages
-from epaxos.storage.syncer import Syncer
-from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch, sync_directory
+from epaxos.storage.syncs import sync_directory
+from epaxos.storage.wal import WalFile
 
 LOG_BYTES: Final = 1 << 21
 """The size of the log. Too small: LMDB commits often. Too large: one of its commits keeps the disk from the log, and
 clients from their replies, for 0.1 s."""
 
-AHEAD_BYTES: Final = 1 << 20
-"""The file grows by this much, filled with zeros: writing over what is there syncs twice as fast as appending."""
+BACKLOG_BYTES_MAX: Final = 1 << 28
+"""What may wait for the disk. Too small: a pause of the disk stops the replica. Too large: memory runs out."""
+
+GROUP_BYTES: Final = 256
+"""What a waiting group is reckoned to cost beyond its keys and values, so that the bounds hold for empty ones too."""
 
 
 class _Waiting(NamedTuple):
@@ -53,7 +56,12 @@ class _Waiting(NamedTuple):
 
 
 class StagedStore(LiveStore):
-    """A store in one directory. Made by `open`. The owner's loop is that of `LmdbStore`."""
+    """A store in one directory. Made by `open`.
+
+    **Backpressure.** `write` takes what it is given, and `backlog_bytes` says how much is not durable yet: the owner
+    stops reading from clients and peers long before `backlog_bytes_max`. At that bound the store fails, for a group
+    that was refused would be a hole in what the owner believes to be saved.
+    """
 
     def __init__(
         self,
@@ -69,32 +77,27 @@ class StagedStore(LiveStore):
         """`held` is given what `close` has to release, or the caller when this fails."""
         self._path = path
         self._held = held
-        self._on_lost_writes = on_lost_writes
+        self._out_of_memory = StorageError(OUT_OF_MEMORY)
+        """Made while there is memory for it."""
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         held.callback(os.close, self._wake_fd)
         self._moves = select.poll()  # `select` takes no descriptor above 1023
         self._moves.register(self._wake_fd, select.POLLIN)
-        self._table = table = LmdbStore.open(
+        self._table = table = Table.open(
             path,
             map_bytes=map_bytes,
             first_map_bytes=first_map_bytes,
             on_lost_writes=on_lost_writes,
-            wake_fd=self._wake_fd,
+            wake=partial(os.eventfd_write, self._wake_fd, 1),
         )
         held.callback(table.close)
-        self._log_fd = os.open(path / LOG_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        held.callback(os.close, self._log_fd)
-        self._log_bytes = min(os.fstat(self._log_fd).st_size, log_bytes)
-        os.ftruncate(self._log_fd, self._log_bytes)  # a large group had made it longer, and the table has everything
-        self._watch = SyncWatch(path / LOG_FILE)
-        held.callback(self._watch.close)
+        self._wal = WalFile(path / LOG_FILE, log_bytes, self._wake_fd, on_lost_writes)
+        held.callback(self._wal.close)
         self._backlog_bytes_max = backlog_bytes_max
         position = table.get(POSITION)
         self._applied = table.reached if position is None else Position.decode(position).applied
         """The newest sequence of earlier lives."""
         self._stages = Stages(GroupLog(1 + secrets.randbelow((1 << 64) - 1), log_bytes), self._applied)
-        self._unwritten: deque[Placed] = deque()
-        """Groups that wait for room on the disk, since the file has to grow for the first of them."""
         self._waiting: deque[_Waiting] = deque()
         self._backlog_bytes = 0
         self._newest = 0
@@ -104,11 +107,7 @@ class StagedStore(LiveStore):
         self._records = 0
         self._stored_bytes = 0
         self._failure: StorageError | None = None
-        self._log_failure: StorageError | None = None
-        """Written by the syncer's thread, or by the owner's when the file cannot grow."""
         self._closed = False
-        self._syncer = Syncer(self._log_fd, self._wake_fd, on_error=self._log_failed)
-        held.callback(self._syncer.close)
 
     @classmethod
     def open(
@@ -147,8 +146,9 @@ class StagedStore(LiveStore):
 
     def _begin(self, before_use: Callable[[], None]) -> None:
         """Begin a life: an empty group in the log, then its position in the table."""
-        self._write_log(self._stages.open())
-        while not self._syncer.synced():
+        offset, data, _ = self._stages.open()
+        self._wal.write(offset, data)
+        while not self._wal.synced():
             self._wait()
         sync_directory(self._path)
         before_use()
@@ -177,12 +177,16 @@ class StagedStore(LiveStore):
             raise StorageError(str(self._failure)) from self._failure
         size_bytes = check_group(group, self._newest) + GROUP_BYTES
         if self._backlog_bytes + size_bytes > self._backlog_bytes_max:
-            self._failure = overrun(self._path, self._backlog_bytes, self._backlog_bytes_max)
+            self._failure = _overrun(self._path, self._backlog_bytes, self._backlog_bytes_max)
             os.eventfd_write(self._wake_fd, 1)
             raise self._failure
         self._newest = group.mark
         self._backlog_bytes += size_bytes
-        self._stages.write(group)
+        try:
+            self._stages.write(group)
+        except BaseException as error:  # no part of a group may reach the table
+            self._fail_by(error)
+            raise
         self._waiting.append(_Waiting(self._stages.newest, group.mark, len(group.puts) + len(group.drops), size_bytes))
 
     @property
@@ -200,7 +204,7 @@ class StagedStore(LiveStore):
         return self._table.get(key) if found is None else found[0]
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `Store.scan`. Not one snapshot: see `LmdbStore.scan`."""
+        """As `Store.scan`. Not one snapshot: see `Table.scan`."""
         self._check_open()
         return self._stages.scan(self._table.scan(first, last), first, last)
 
@@ -218,7 +222,8 @@ class StagedStore(LiveStore):
         if self._failure is not None:
             return
         self._table.gives_up.set()
-        self._write_on()
+        self._wal.retry()
+        self._advance()
         while self._stages.durable < self._stages.newest or self._stages.is_taking:
             self._wait()
         self._pass_on(at_once=True)
@@ -254,7 +259,7 @@ class StagedStore(LiveStore):
 
     @property
     def used_bytes(self) -> int:
-        """As `LmdbStore.used_bytes`; what only the log holds is not counted."""
+        """As `Table.used_bytes`; what only the log holds is not counted."""
         return self._table.used_bytes
 
     @property
@@ -268,7 +273,7 @@ class StagedStore(LiveStore):
     def look_for_room(self) -> None:
         """As `LiveStore.look_for_room`."""
         self._check_open()
-        self._write_on()
+        self._wal.retry()
         self._table.look_for_room()
 
     @property
@@ -279,12 +284,12 @@ class StagedStore(LiveStore):
     @property
     def counters(self) -> SyncCounters:
         """Syncs are those of both stages; records and bytes are counted once."""
-        progress = self._syncer.progress()
+        syncs, max_sync_us = self._wal.syncs()
         return SyncCounters(
-            syncs=progress.syncs + self._table.counters.syncs,
+            syncs=syncs + self._table.durable,
             records=self._records,
             stored_bytes=self._stored_bytes,
-            max_sync_us=progress.max_sync_us,
+            max_sync_us=max_sync_us,
         )
 
     # -- inside
@@ -300,7 +305,7 @@ class StagedStore(LiveStore):
         if self._failure is not None:
             return
         # Each group is one write, and the first group of a life repeats the newest sequence of earlier ones.
-        self._stages.logged(self._applied + self._syncer.synced() - 1)
+        self._stages.logged(self._applied + self._wal.synced() - 1)
         while self._waiting and self._waiting[0].sequence <= self._stages.durable:
             _, self._durable, records, size_bytes = self._waiting.popleft()
             self._backlog_bytes -= size_bytes
@@ -308,7 +313,9 @@ class StagedStore(LiveStore):
             self._stored_bytes += size_bytes - GROUP_BYTES
         if self._stages.is_taking and self._table.durable >= self._handed:
             self._stages.taken()
-        self._failure = self._table.failure or self._log_failure
+        self._failure = self._table.failure
+        if self._wal.failure is not None and (not self._wal.is_full or self._table.gives_up.is_set()):
+            self._failure = self._failure or self._wal.failure
         self._pass_on()
 
     def _pass_on(self, *, at_once: bool = False, here: bool = False) -> bool:
@@ -319,50 +326,21 @@ class StagedStore(LiveStore):
         if not (self._stages.is_waiting or at_once):
             return False
         written = False
-        for placed in self._stages.place():
-            written = self._write_log(placed, here=here)
-        records = self._stages.take(at_once=at_once)
-        if records is not None:
-            self._handed = self._table.take(records)
-        return written
-
-    def _write_log(self, placed: Placed, *, here: bool = False) -> bool:
-        """Write a group behind those before it, as `_pass_on` says."""
-        self._unwritten.append(placed)
-        return self._write_on(here=here)
-
-    def _write_on(self, *, here: bool = False) -> bool:
-        """Write groups while there is room, as `_pass_on` says. One behind the end of the file brings zeros for more,
-        and is the syncer's."""
-        written = False
-        while self._unwritten:
-            offset, data, _ = self._unwritten[0]
-            end = offset + len(data)
-            if end > self._log_bytes:
-                log_bytes = -(-end // AHEAD_BYTES) * AHEAD_BYTES
-                if not self._has_room(log_bytes):
-                    return written
-                self._log_bytes = log_bytes
-                data = data.ljust(log_bytes - offset, b"\0")
-                here = False
-            self._unwritten.popleft()
-            if here:
-                written = self._syncer.write_here(offset, data)
-            else:
-                self._syncer.write(offset, data)
-        return written
-
-    def _has_room(self, log_bytes: int) -> bool:
-        """Take room on the disk for a log of that size, and return False if there is none."""
         try:
-            os.posix_fallocate(self._log_fd, self._log_bytes, log_bytes - self._log_bytes)
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                return True  # the write will tell: some file systems cannot take room in advance
-            if self._table.gives_up.is_set():
-                self._log_failed(error)
-            return False
-        return True
+            for offset, data, _ in self._stages.place():
+                written = self._wal.write(offset, data, here=here)
+            records = self._stages.take(at_once=at_once)
+            if records is not None:
+                self._handed = self._table.take(records)
+        except BaseException as error:  # `close` would wait for ever for the records that were not handed on
+            self._fail_by(error)
+            raise
+        return written
+
+    def _fail_by(self, error: BaseException) -> None:
+        self._failure = self._out_of_memory
+        if not isinstance(error, MemoryError):
+            self._failure = StorageError(f"{self._path}: a write was interrupted by {error!r}")
 
     def _commit(self, records: Records) -> None:
         """Return when the table has the records. Raises StorageError when it fails."""
@@ -378,27 +356,25 @@ class StagedStore(LiveStore):
         if self._failure is not None:
             raise self._failure
 
-    def _log_failed(self, error: OSError) -> None:
-        """The syncer's thread ends with this error, or the file cannot grow."""
-        if self._watch.has_lost():
-            self._on_lost_writes()
-            self._log_failure = SyncFailed(f"{self._path}: cannot write the log: {error}: {LOST_WRITES}")
-        else:
-            self._log_failure = StorageError(
-                f"{self._path}: cannot write the log: {error}. {advice(error)}. Nothing acknowledged is lost"
-            )
-        os.eventfd_write(self._wake_fd, 1)
-
     def _check_open(self) -> None:
         if self._closed:
             raise StorageError("the store is closed")
+
+
+def _overrun(path: object, backlog_bytes: int, backlog_bytes_max: int) -> StorageError:
+    """Return the failure of a store for which more waits than is allowed."""
+    return StorageError(
+        f"{path}: {backlog_bytes} bytes wait for the disk and {backlog_bytes_max} are allowed: the disk hangs, or it "
+        "is too slow for the load. Find out what blocks it, then start the replica again; nothing acknowledged "
+        "is lost"
+    )
 
 
 class StoredRecords:
     """What a start would find in a directory, to be read; nothing is changed."""
 
     def __init__(self, path: Path) -> None:
-        self._table = LmdbStore.open(path, readonly=True)
+        self._table = Table.open(path, readonly=True)
         try:
             position = dict(self._table.framed(POSITION, POSITION + b"\0")).get(POSITION)
             records, self.reached = missing(path, position, self._table.reached)
@@ -419,8 +395,12 @@ class StoredRecords:
         return ((key, unframe(key, framed)) for key, framed in self.framed(first, last))
 
     def framed(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `LmdbStore.framed`."""
+        """As `Table.framed`."""
         return HIDDEN.over(self._framed.over(self._table.framed(first, last), first, last), first, last)
+
+    def check_count(self) -> None:
+        """As `Table.check_count`."""
+        self._table.check_count()
 
     @property
     def used_bytes(self) -> int:

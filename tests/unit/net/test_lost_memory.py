@@ -23,7 +23,7 @@ from epaxos.errors import StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import LIVES_KEPT, Acquaintance, Life, Owner, Past, records_objection
 from epaxos.storage.interface import Mounted
-from epaxos.storage.lmdb import LmdbStore
+from epaxos.storage.lmdb import Table
 from epaxos.storage.recovery import LOG_FILE
 from epaxos.storage.staged import LOG_BYTES, StagedStore
 from epaxos.storage.syncs import SyncWatch
@@ -126,7 +126,7 @@ def empty(path: Path, image: Path) -> None:
 
 def make_anew(path: Path, image: Path) -> None:
     lose_all(path, image)
-    LmdbStore.open(path / "records").close()
+    Table.open(path / "records").close()
 
 
 def age(path: Path, image: Path) -> None:
@@ -171,7 +171,7 @@ def test_records_that_lost_their_memory_are_refused_and_the_right_ones_start(
     harm(stopped, image)
     for _ in range(2):
         with (
-            pytest.raises(StorageError, match=rf"{complaint}.*Put .*back.*leave it down"),
+            pytest.raises(StorageError, match=rf"{complaint}.*(Put .*back|Restore).*leave it down"),
             used(stopped),
         ):
             raise AssertionError("started")
@@ -424,7 +424,7 @@ class BrokenDisk:
         if log_of is not None:
             assert isinstance(log_of.store, StagedStore)
             unwritable = os.open(os.devnull, os.O_RDONLY)
-            os.dup2(unwritable, log_of.store._log_fd)
+            os.dup2(unwritable, log_of.store._wal._fd)
             os.close(unwritable)
         error = lmdb.DiskError("mdb_txn_commit: Input/output error")
         error.code = errno.EIO
@@ -433,7 +433,7 @@ class BrokenDisk:
             raise error
 
         if log_of is None:
-            monkeypatch.setattr(LmdbStore, "_transact", transact)
+            monkeypatch.setattr(Table, "_transact", transact)
         fsync = os.fsync
 
         def failing(fd: int) -> None:

@@ -17,7 +17,7 @@ import trio
 from epaxos.errors import StorageError
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
 from epaxos.storage.identity import Acquaintance, Owner, is_disk
-from epaxos.storage.lmdb import LmdbStore
+from epaxos.storage.staged import StagedStore
 from epaxos.testing.conformance import group
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")
@@ -107,7 +107,7 @@ def test_a_peer_that_cannot_be_written_down_stays_unknown(tmp_path: Path) -> Non
 def test_records_live_beside_the_identity(tmp_path: Path) -> None:
     for start in range(1, 3):
         with opened(tmp_path) as directory:
-            store = LmdbStore.open(directory.records)
+            store = StagedStore.open(directory.records)
             store.write(group(1, [(b"%d" % start, b"")]))
             store.close()
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["identity", "lock", "records"]
@@ -148,7 +148,7 @@ def test_a_directory_of_somebody_else_is_refused(tmp_path: Path, changes: dict[s
 def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo: dict[str, Any]) -> None:
     with opened(tmp_path, replace(OURS, **typo)) as directory:
         wrong = directory.identity
-        store = LmdbStore.open(directory.records)
+        store = StagedStore.open(directory.records)
         store.write(group(1, [(b"i%d" % number, bytes(1000)) for number in range(100)]))
         store.close()
     with opened(tmp_path) as directory:
@@ -156,7 +156,7 @@ def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo
         # A peer may know the disk already, and would refuse another one.
         assert (right.disk, right.incarnation) == (wrong.disk, wrong.incarnation + 1)
         assert not right.objection(OURS)
-        store = LmdbStore.open(directory.records)
+        store = StagedStore.open(directory.records)
         assert list(store.scan(b"i", b"j")) == []
         store.close()
 
@@ -164,12 +164,12 @@ def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo
 def test_a_member_that_was_never_met_can_be_renamed(tmp_path: Path) -> None:
     with opened(tmp_path, replace(OURS, members=("CA", "VX", "IR"))) as directory:
         meet(directory, "IR")
-        store = LmdbStore.open(directory.records)
+        store = StagedStore.open(directory.records)
         store.write(group(1, [(b"i", b"vote")]))
         store.close()
     with opened(tmp_path) as directory:
         assert directory.identity.members == OURS.members
-        store = LmdbStore.open(directory.records)
+        store = StagedStore.open(directory.records)
         assert store.get(b"i") == b"vote"
         store.close()
 
@@ -190,7 +190,7 @@ def test_a_newer_schema_is_refused_whatever_its_fields(tmp_path: Path) -> None:
 
 def test_records_without_an_identity_are_refused(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        LmdbStore.open(directory.records).close()
+        StagedStore.open(directory.records).close()
     (tmp_path / "identity").unlink()
     with pytest.raises(StorageError, match=r"holds records but no 'identity' file.* leave it down"):
         opened(tmp_path)

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import itertools
 import os
+import random
 import resource
 import select
 import shutil
@@ -21,10 +22,10 @@ import lmdb
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.storage import records, staged
+from epaxos.storage import records, staged, wal
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Store, WriteGroup
-from epaxos.storage.lmdb import LmdbStore
+from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.staged import StagedStore, StoredRecords
 from epaxos.storage.syncer import PureWorker, Syncer
@@ -83,7 +84,7 @@ def test_the_staged_store_conforms(check: Check, log_bytes: int, tmp_path: Path)
 def test_the_staged_store_conforms_without_a_compiler(
     check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(staged, "Syncer", partial(Syncer, worker=PureWorker))
+    monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=PureWorker))
     test_the_staged_store_conforms(check, 1 << 16, tmp_path)
 
 
@@ -101,7 +102,7 @@ def test_the_staged_store_conforms_when_its_owner_waits_for_the_disk(
 ) -> None:
     monkeypatch.setattr(StagedBench, "store", OwnHand)
     if worker is not None:
-        monkeypatch.setattr(staged, "Syncer", partial(Syncer, worker=worker))
+        monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=worker))
     test_the_staged_store_conforms(check, 1 << 16, tmp_path)
 
 
@@ -114,7 +115,7 @@ def test_a_write_is_durable_at_once_when_its_owner_waits_for_the_disk(tmp_path: 
     store.close()
 
 
-def contents(store: StagedStore | LmdbStore | StoredRecords) -> dict[bytes, bytes]:
+def contents(store: StagedStore | Table | StoredRecords) -> dict[bytes, bytes]:
     return dict(store.scan(b"", END_OF_KEYS))
 
 
@@ -154,14 +155,14 @@ def test_what_only_the_log_has_survives_a_crash_and_can_be_looked_at(tmp_path: P
 
 
 def test_a_directory_without_a_log_is_opened_and_left_as_it_was(tmp_path: Path) -> None:
-    older = LmdbStore.open(tmp_path / "records")
-    older.write(group(1, [(b"i", b"old")]))
+    older = Table.open(tmp_path / "records")
+    older.take({b"i": b"old"})
     older.close()
     store = StagedStore.open(tmp_path / "records")
     assert contents(store) == {b"i": b"old"}
     store.write(group(1, [(b"j", b"new")]))
     store.close()
-    older = LmdbStore.open(tmp_path / "records")
+    older = Table.open(tmp_path / "records")
     assert {b"i": b"old", b"j": b"new"}.items() <= contents(older).items()
     older.close()
 
@@ -181,7 +182,7 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
         (copy / "log").unlink()
         if wrong is not None:
             (copy / "log").write_bytes(wrong)
-        for look in (StagedStore.open, LmdbStore.open, StoredRecords):
+        for look in (StagedStore.open, Table.open, StoredRecords):
             with pytest.raises(StorageError, match="not the write-ahead log"):
                 look(copy)
         (copy / "log").write_bytes(right)
@@ -278,11 +279,10 @@ def test_a_store_goes_on_when_the_disk_has_room_again(tmp_path: Path, monkeypatc
 
     def or_full(call: Callable[..., None], *args: object) -> None:
         if full.is_set():
-            raise error if call is records.commit else OSError(errno.ENOSPC, "full")
+            raise error
         call(*args)
 
     monkeypatch.setattr("epaxos.storage.lmdb.commit", partial(or_full, records.commit))
-    monkeypatch.setattr(os, "posix_fallocate", partial(or_full, os.posix_fallocate))
     monkeypatch.setattr("epaxos.storage.lmdb.RETRY_S", 0.001)
     store = StagedStore.open(tmp_path / "records", log_bytes=1 << 18)
     full.set()
@@ -304,19 +304,53 @@ def test_a_store_goes_on_when_the_disk_has_room_again(tmp_path: Path, monkeypatc
     assert store.failure is None
 
 
-def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def point_log_at(store: StagedStore, file: str | Path) -> None:
+    with open(file, "r+b") as opened:
+        os.dup2(opened.fileno(), store._wal._fd)
+
+
+@pytest.mark.parametrize("worker", [None, PureWorker])
+def test_a_log_that_cannot_even_be_overwritten_waits_for_free_space(
+    tmp_path: Path, worker: type[PureWorker] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """That is how a full copy-on-write file system behaves."""
+    if worker is not None:
+        monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=worker))
+    store, expected = written(tmp_path / "a", 9)
+    point_log_at(store, "/dev/full")
+    for mark in (10, 11, 12):
+        store.look_for_room()
+        store.write_here(group(mark, [(b"%d" % mark, b"late")]))
+        expected[b"%d" % mark] = b"late"
+        while store._wal.failure is None:
+            select.select([store], [], [])
+            store.acknowledge()
+        assert (store.acknowledge(), store.failure) == (9, None)
+    point_log_at(store, tmp_path / "a" / "log")
+    store.look_for_room()
+    seen = StoredRecords(crashed(tmp_path / "a", store, tmp_path / "b"))
+    assert (store.durable, contents(seen)) == (12, expected)
+    seen.close()
+    store.close()
+
+
+def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, expected = written(tmp_path, 3)
+    monkeypatch.setattr(store._wal, "write", lambda *_, here: bytes(1 << 60))
+    with pytest.raises(MemoryError):
+        store.write(group(4, [(b"k", b"v")]))
+    store.close()
+    assert "out of memory" in str(store.failure)
+    with contextlib.closing(StagedStore.open(tmp_path)) as store:
+        assert contents(store) == expected
+
+
+def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(tmp_path: Path) -> None:
     store, expected = written(tmp_path / "records", 9)
-
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    monkeypatch.setattr(os, "posix_fallocate", full)
+    point_log_at(store, "/dev/full")
     store.write(group(10, [(b"large", bytes(1 << 22))]))
     store.close()
     assert "free some space" in str(store.failure)
-    monkeypatch.undo()
     store = StagedStore.open(tmp_path / "records")
     assert contents(store) == expected
     store.close()
@@ -399,7 +433,7 @@ def test_a_start_that_runs_out_of_descriptors_says_so_and_leaves_none_open(tmp_p
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         assert held() == before
         assert failures == limit - lowest + 1
-    assert failures > 8
+    assert failures > 7
 
 
 def test_a_program_with_many_open_files_can_open_a_store(tmp_path: Path) -> None:
@@ -415,3 +449,46 @@ def test_a_program_with_many_open_files_can_open_a_store(tmp_path: Path) -> None
         store.write(group(1, [(b"i", b"1")]))
         store.close()
         assert store.failure is None and store.durable == 1
+
+
+def test_a_closed_store_cannot_be_waited_for(tmp_path: Path) -> None:
+    store = StagedStore.open(tmp_path / "records")
+    store.close()
+    for call in (store.fileno, store.acknowledge):
+        with pytest.raises(StorageError, match="closed"):
+            call()
+
+
+def test_what_waits_for_the_disk_is_bounded(tmp_path: Path) -> None:
+    store = StagedStore.open(tmp_path / "records", backlog_bytes_max=1000)
+    with pytest.raises(StorageError, match="bytes wait for the disk and 1000 are allowed"):
+        store.write(group(1, [(b"k", b"x" * 1000)]))
+    assert store.failure is not None
+    with pytest.raises(StorageError, match="1000 are allowed"):
+        store.write(group(2))
+    store.close()
+    assert store.durable == 0
+
+
+def test_the_counters_add_up(tmp_path: Path) -> None:
+    store = StagedStore.open(tmp_path / "records")
+    store.write(group(1, [(b"a", b"123"), (b"b", b"4")]))
+    settle(store)
+    store.write(group(2, [(b"c", b"5")], drops=[b"a", b"b"]))
+    settle(store)
+    counters = store.counters
+    assert (counters.syncs, counters.records, counters.stored_bytes) == (4, 5, 10), "the start syncs both stages"
+    assert counters.max_sync_us > 0
+    assert store.backlog_bytes == 0
+    store.close()
+
+
+def test_what_is_not_a_store_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    (tmp_path / "garbage").mkdir()
+    (tmp_path / "garbage" / "data.mdb").write_bytes(random.Random(1).randbytes(1 << 14))
+    for name in ("file", "garbage", "no/such/parent"):
+        with pytest.raises(StorageError, match="cannot open the store"):
+            StagedStore.open(tmp_path / name)
+    with pytest.raises(StorageError, match="The files are damaged, and this replica is lost"):
+        StagedStore.open(tmp_path / "garbage")

@@ -1,0 +1,21 @@
+"""A replay never skips applied records."""
+
+import pytest
+
+from epaxos.engine.executed import ExecutedLog
+from epaxos.errors import StorageError
+from epaxos.ids import InstanceId
+from epaxos.storage.memory import MemoryDisk
+from epaxos.testing.conformance import group
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_missing_applied_record_is_found(lost: int) -> None:
+    disk = MemoryDisk()
+    log = ExecutedLog(disk, lambda _: None)
+    for number in sorted({1, 2, 3} - {lost}):
+        disk.write(group(number, log.mark(number, [[InstanceId(0, number, 0)]], []).items()))
+    disk.sync()
+    assert len(list(log.groups(lost + 1))) == 3 - lost
+    with pytest.raises(StorageError, match=f"the applied records {lost} to {lost} are missing"):
+        list(log.groups(1))

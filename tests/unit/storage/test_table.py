@@ -1,0 +1,108 @@
+"""The LMDB table behind the write-ahead log: its map, its free space, and damage to its pages."""
+
+from __future__ import annotations
+
+import mmap
+import resource
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from epaxos.errors import StorageError
+from epaxos.storage.grouplog import Records
+from epaxos.storage.lmdb import Table
+from epaxos.storage.records import END_OF_KEYS
+from tests.conftest import WITHIN_S
+
+
+@contextmanager
+def opened(path: Path, **sizes: int) -> Iterator[tuple[Table, Callable[[Records], None]]]:
+    """A table, and a function that commits records and waits for the outcome."""
+    woken = threading.Semaphore(0)
+
+    def commit(records: Records) -> None:
+        table.take(records)
+        assert woken.acquire(timeout=WITHIN_S)
+
+    with closing(Table.open(path, wake=woken.release, **sizes)) as table:
+        yield table, commit
+
+
+def test_the_map_grows_to_its_maximum_and_then_the_table_fails(tmp_path: Path) -> None:
+    with opened(tmp_path, first_map_bytes=1 << 16, map_bytes=1 << 20) as (table, commit):
+        while table.failure is None:
+            half_read = table.scan(b"", END_OF_KEYS)
+            assert next(half_read, None) in (None, (b"0000", bytes(30_000)))
+            commit({b"%04d" % table.durable: bytes(30_000)})
+        assert (1 << 20) - 60_000 < table.used_bytes <= table.max_bytes == 1 << 20
+        assert "raise limits.map_bytes" in str(table.failure)
+    with opened(tmp_path) as (again, _):
+        assert list(dict(again.scan(b"", END_OF_KEYS))) == [b"%04d" % number for number in range(table.durable)]
+
+
+def test_a_large_commit_grows_the_map_several_times_and_its_deletion_frees_the_space(tmp_path: Path) -> None:
+    keys = [b"%02d" % number for number in range(50)]
+    with opened(tmp_path, first_map_bytes=1 << 16, map_bytes=1 << 24) as (table, commit):
+        empty = table.room
+        commit(dict.fromkeys(keys, bytes(100_000)))
+        assert table.get(b"49") == bytes(100_000)
+        assert empty.map_bytes - table.room.map_bytes > 5_000_000
+        commit(dict.fromkeys(keys))
+        assert empty.map_bytes - table.room.map_bytes < 100_000
+        assert table.used_bytes > 5_000_000
+
+
+@pytest.mark.parametrize("room_bytes", [0, 10_000], ids=["nothing more fits", "a write is cut short"])
+def test_a_full_disk_is_named_with_what_to_do(tmp_path: Path, room_bytes: int) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with opened(tmp_path) as (table, commit):
+        resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, limits[1]))
+        try:
+            commit({b"k": bytes(50_000)})
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        assert "free some space" in str(table.failure)
+        assert table.durable == 0
+    with opened(tmp_path) as (table, _):
+        assert table.get(b"k") is None
+
+
+def test_a_committer_that_runs_out_of_memory_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.storage.lmdb.commit", lambda *_: bytes(1 << 60))
+    with opened(tmp_path) as (table, commit):
+        commit({b"k": b"v"})
+        assert "out of memory" in str(table.failure)
+
+
+def test_reads_go_on_while_a_commit_is_stuck_and_closing_loses_nothing(tmp_path: Path) -> None:
+    hold = "import lmdb, sys; held = lmdb.open(sys.argv[1]).begin(write=True); print(flush=True); sys.stdin.read()"
+    words = [sys.executable, "-c", hold, tmp_path]
+    with (
+        opened(tmp_path) as (table, _),
+        subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder,
+    ):
+        assert holder.stdout.readline()
+        table.take({b"k": b"v"})
+        assert (table.durable, table.get(b"k")) == (0, None)
+    with opened(tmp_path) as (table, _):
+        assert table.get(b"k") == b"v"
+
+
+@pytest.mark.parametrize("damage", ["count", "key"])
+def test_a_flipped_bit_that_hides_records_is_found(tmp_path: Path, damage: str) -> None:
+    with opened(tmp_path) as (_, commit):
+        commit({b"vote%d" % number: b"yes" for number in range(7)})
+    data = bytearray((tmp_path / "data.mdb").read_bytes())
+    key_at = data.index(b"vote3")
+    count_at = key_at - key_at % mmap.PAGESIZE + 12
+    data[key_at if damage == "key" else count_at] ^= 2
+    (tmp_path / "data.mdb").write_bytes(data)
+    with pytest.raises(StorageError, match="the records are damaged"):
+        Table.open(tmp_path)
+    with closing(Table.open(tmp_path, readonly=True)) as table, pytest.raises(StorageError, match="are damaged"):
+        table.check_count()
