@@ -1,0 +1,40 @@
+"""Message codes and record prefixes are listed completely, and none clashes."""
+
+from __future__ import annotations
+
+from itertools import combinations
+
+import pytest
+
+from epaxos.messages import FIRST_HINT, TABLE, Message, message
+from epaxos.protocols.registry import PROTOCOLS, ProtocolSpec, all_messages
+from epaxos.storage.prefixes import PREFIXES
+from epaxos.storage.records import END_OF_KEYS
+from epaxos.testing.byhand import ByHand, append
+
+
+def test_protocols_share_only_the_codes_of_the_leader_folder() -> None:
+    assert all_messages() == TABLE
+    shared = {code for code, kind in TABLE.items() if kind.__module__ == "epaxos.protocols.leader.messages"}
+    for one, other in combinations(PROTOCOLS.values(), 2):
+        assert set(one.codes) & set(other.codes) <= shared
+    for spec in PROTOCOLS.values():
+        assert max(spec.codes) < FIRST_HINT
+        homes = {TABLE[code].__module__ for code in (TABLE.keys() & spec.codes) - shared}
+        assert homes == {f"epaxos.protocols.{spec.name}.messages"}
+
+
+def test_a_code_that_is_taken_is_refused() -> None:
+    with pytest.raises(AssertionError, match="code 192 is taken"):
+        message(FIRST_HINT)(type("Second", (Message,), {}))
+
+
+@pytest.mark.parametrize("spec", PROTOCOLS.values(), ids=list(PROTOCOLS))
+def test_every_record_has_a_prefix_that_is_listed_once(spec: ProtocolSpec) -> None:
+    assert not spec.prefixes.keys() & PREFIXES.keys()
+    cluster = ByHand(1, protocol=spec.name, checkpoint_bytes=200, log_bytes=0)
+    for _ in range(12):
+        cluster.submit(0, append("k", "x"))
+        cluster.heal()
+    written = {key[:1] for key, _ in cluster.sites[0].disk.scan(b"", END_OF_KEYS)}
+    assert written - PREFIXES.keys() == spec.prefixes.keys()
