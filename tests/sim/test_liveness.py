@@ -1,0 +1,63 @@
+"""The simulator notices a cluster that waits for a silent replica, and a catch-up that is wasteful or never ends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import count, islice
+from random import Random
+from typing import Any
+
+import pytest
+
+from epaxos.messages import Message
+from epaxos.protocols.raft.elect import Elect
+from epaxos.testing.sim import faults
+from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.forks import Forks
+from epaxos.testing.sim.network import Network, size_bytes
+from epaxos.testing.sim.seeds import SeedResult, run_seed
+
+
+def seeds_with_only(kind: str, protocol: str) -> Iterator[SeedResult]:
+    seeds = (seed for seed in count() if kind in faults.draw(Forks(seed), 3).kinds)
+    return (run_seed(seed, protocol=protocol, n=3, without=faults.KINDS.keys() - {kind}) for seed in islice(seeds, 20))
+
+
+def test_messages_queue_on_a_narrow_link_and_a_full_queue_drops_them() -> None:
+    calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
+    swarm = replace(calm, delay_us=((0, 7), (7, 0)), jitter=0.0, bytes_per_s=1_000_000, queue_bytes=150)
+    network = Network(2, swarm, Random(0))
+    assert [network.arrivals(0, 1, 0, "any", 100) for _ in range(3)] == [(107,), (207,), ()]
+    assert network.arrivals(1, 0, 0, "any", 100) == (107,)
+    network.heal()
+    assert network.arrivals(0, 1, 0, "any", 100) == (307,)
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+def test_a_large_state_is_fetched(protocol: str) -> None:
+    fetched = next(result for result in seeds_with_only(faults.LARGE_STATE, protocol) if result.installed)
+    assert fetched.violations == ()
+
+
+@pytest.mark.slow
+def test_followers_that_trust_a_frozen_leader_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    due = Elect.due
+    monkeypatch.setattr(Elect, "due", lambda self: due(self) if self.state.leader is None else None)
+    found = next(each for result in seeds_with_only(faults.FREEZE, "raft") for each in result.violations)
+    assert found.startswith("availability: ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("copies", "words"), [(0, "never caught up"), (6, "bytes to catch up")])
+def test_a_state_that_is_sent_never_or_many_times_is_noticed(
+    monkeypatch: pytest.MonkeyPatch, copies: int, words: str
+) -> None:
+    send = Stage.send
+
+    def repeat(self: Stage, source: Any, peers: tuple[int, ...], message: Message) -> None:
+        send(self, source, peers * (copies if size_bytes(message) > 10_000 else 1), message)
+
+    monkeypatch.setattr(Stage, "send", repeat)
+    found = next(each for result in seeds_with_only(faults.LARGE_STATE, "epaxos") for each in result.violations)
+    assert found.startswith("catch_up: ") and words in found
