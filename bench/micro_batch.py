@@ -1,8 +1,8 @@
 """The cost of the codec of runs and of the conflict index: `python -m epaxos.bench.micro_batch [--keys N] [--json]`.
 
-Figures are nanoseconds a command, in both twins, with a given number of live keys. A row is the best of several rounds
-over batches of one size: small ones show the cost of a call, large ones that of a command. Keys and values have 16
-bytes, and every command writes a random key. `conflicting` compares batches that share no key.
+Figures are nanoseconds a command, compiled and in pure Python, with a given number of live keys. A row is the best of
+several rounds over batches of one size: small ones show the cost of a call, large ones that of a command. Keys and
+values have 16 bytes, and every command writes a random key. `conflicting` compares batches that share no key.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ def _cell(cost_ns: float | None) -> str:
 def main() -> None:
     """Print the table, or the rows as JSON."""
     options = argparse.ArgumentParser(description="cost of the batch codec and of the conflict index")
-    options.add_argument("--keys", type=int, default=20_000, help="live keys (the pure twin takes 1 kB for each)")
+    options.add_argument("--keys", type=int, default=20_000, help="live keys (pure Python takes 1 kB for each)")
     options.add_argument("--rounds", type=int, default=3, help="number of passes, of which the best counts")
     options.add_argument("--json", action="store_true", help="one JSON array instead of a table")
     chosen = options.parse_args()

@@ -1,4 +1,4 @@
-"""The cost of the graph executor, in both twins: `python -m epaxos.bench.micro_executor [--json]`.
+"""The cost of the graph executor, compiled and in pure Python: `python -m epaxos.bench.micro_executor [--json]`.
 
 Three lanes take turns. The first rows have no conflicts: batches are decided at once, or learned first and decided
 later, beside 64 open instances. In the last rows every instance writes one hot key. There each instance follows all
@@ -134,7 +134,7 @@ def measure(twin: str, executor: Callable[[int], Any], rounds: int) -> Iterator[
 def table(rows: Sequence[Row]) -> str:
     """Return the rows as a table."""
     columns = (
-        Column("twin", right=False),
+        Column("build", right=False),
         Column("load", right=False),
         Column("commands\na batch"),
         Column("us an\ninstance"),

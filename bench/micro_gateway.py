@@ -1,4 +1,4 @@
-"""The cost of parsing and applying commands, in both twins: `python -m epaxos.bench.micro_gateway [--json]`.
+"""The cost of parsing and applying commands, in both builds: `python -m epaxos.bench.micro_gateway [--json]`.
 
 Parsing turns the bytes of a pipelining client into packed runs. Applying executes them on the key-value machine, with
 and without replies. Figures are nanoseconds a command, the best of several rounds. Keys and values have 16 bytes, and a
@@ -97,7 +97,7 @@ def main() -> None:
     if chosen.json:
         print(json.dumps([row._asdict() for row in rows]))
         return
-    print(f"{'twin':<10}{'command':<10}{'parse':>8}{'apply':>8}{'unheard':>9}   nanoseconds a command")
+    print(f"{'build':<10}{'command':<10}{'parse':>8}{'apply':>8}{'unheard':>9}   nanoseconds a command")
     for row in rows:
         print(f"{row.twin:<10}{row.command:<10}{row.parse_ns:8.0f}{row.apply_ns:8.0f}{row.apply_unheard_ns:9.0f}")
 

@@ -122,7 +122,7 @@ class _Run:
         lab.cut_power(self.away)
         while sum(self._executed(0)) - sum(had) < options.away:
             lab.run_until(lab.now_us + SHOWN_EVERY_US)
-            self.progress(f"away: {sum(self._executed(0)) - sum(had)} of {options.away} missed")
+            self.progress(f"down: {sum(self._executed(0)) - sum(had)} of {options.away} missed")
         self.back_us = lab.now_us
         return self._come_back(had)
 
@@ -188,9 +188,9 @@ def as_table(result: CatchupResult) -> str:
     pooled = _row("all", [sorted(us for each in by_site.values() for us in each) for by_site in periods.values()])
     took = "never" if result.took_us is None else f"{result.took_us / SECOND_US:.1f} s"
     lines = [
-        f"{result.site} was away on {options.matrix} while the others took {options.rate_per_s:g} commands/s each,"
+        f"{result.site} was down on {options.matrix} while the others took {options.rate_per_s:g} commands/s each,"
         f" seed {options.seed}",
-        "virtual time, modelled links and disks; what the clients of the others waited, in ms",
+        "virtual time, modelled links and disks; latency at the other sites, in ms",
         "",
         render(columns, rows, foot=[pooled]),
         "",
@@ -232,9 +232,13 @@ def to_json(result: CatchupResult) -> dict[str, Any]:
 @click.command()
 @MATRIX
 @click.option(
-    "--away", default=20_000, show_default=True, type=click.IntRange(100, 1_000_000), help="Instances missed."
+    "--away",
+    default=20_000,
+    show_default=True,
+    type=click.IntRange(100, 1_000_000),
+    help="Instances that the replica misses while it is down.",
 )
-@click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
 def catchup(**chosen: Any) -> CatchupOptions:
     """Measure how soon a returning replica catches up, and the latency at the others meanwhile, in virtual time.
 

@@ -1,6 +1,6 @@
 """The price of checkpoints at the tail: the same load with them and without, in virtual time.
 
-A checkpoint conflicts with every command, so those that are under way at one take a round trip more.
+A checkpoint conflicts with every command, so those that are in flight at one take a round trip more.
 """
 
 from __future__ import annotations
@@ -116,18 +116,18 @@ def as_table(result: CheckpointResult) -> str:
 @MATRIX
 @click.option("--seconds", default=60.0, show_default=True, type=Amount(1, 3600), help="Simulated time of load.")
 @click.option(
-    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands a second at each site."
+    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands per second at each site."
 )
 @click.option(
     "--checkpoint-bytes",
     default=CheckpointOptions.checkpoint_bytes,
     show_default=True,
     type=click.IntRange(1),
-    help="limits.checkpoint_bytes.",
+    help="limits.checkpoint_bytes: the log growth between two checkpoints.",
 )
-@click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
 def checkpoint(**chosen: Any) -> CheckpointOptions:
-    """Measure what checkpoints cost the slowest commands, in virtual time.
+    """Measure the effect of checkpoints on tail latency, in virtual time.
 
     \b
     Example: epaxos bench checkpoint --matrix gryff5

@@ -1,8 +1,8 @@
-"""A replica comes back after a long absence: how soon it has caught up, and what the clients of the others pay.
+"""Catch-up after a long downtime: how long it takes, and the client latency at the other replicas.
 
 The two other replicas have a steady open load. Another one, a closed loop, writes what the replica misses.
 
-The replica that returns has one of the processors for itself, as if it were on a machine of its own. All others share
+The replica that returns has one of the CPUs for itself, as if it were on a machine of its own. All others share
 the rest. Choose a steady load that leaves half of that idle.
 """
 
@@ -14,7 +14,6 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from operator import ge
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -23,7 +22,7 @@ import click
 import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
-from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, has_executed, local_cluster
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import PROTOCOL
 from epaxos.bench.harness.processors import pin, used_s
@@ -99,7 +98,7 @@ class ComebackResult:
     back_s: float
     """From the start of its process until it had executed them."""
     busy_share: float
-    """The share of their processors that the others and the load took before."""
+    """The share of their CPUs that the others and the load took before."""
     periods: dict[str, Period]
 
 
@@ -129,7 +128,7 @@ async def run_comeback(options: ComebackOptions, progress: Progress = lambda wor
                 others, began_s = await cluster.status(OTHERS[0]), trio.current_time()
                 await cluster.launch(AWAY)
                 pin(cluster.pid(AWAY), own)
-                caught_up = partial(_has_executed, others["detail"]["executed"])
+                caught_up = partial(has_executed, others)
                 await cluster.wait_until(AWAY, caught_up, within_s=BACK_WITHIN_S, what="catch up")
                 back_s = trio.current_time() - began_s
                 later.end("catching up")
@@ -158,12 +157,6 @@ async def _miss(cluster: LocalCluster, options: ComebackOptions, had: int, progr
         progress(f"{AWAY} is down, and missed {missed:,} of {options.commands:,} commands")
 
 
-def _has_executed(goal: Any, _: str, status: dict[str, Any]) -> bool:
-    """True if a replica has executed what another had: up to an index, or up to a slot of each lane."""
-    executed = status["detail"]["executed"]
-    return all(map(ge, executed, goal)) if isinstance(goal, list) else executed >= goal
-
-
 @contextmanager
 def _one_kept_free() -> Iterator[set[int]]:
     """Yield a processor on which this process, and what it starts, does not run while the block lasts.
@@ -180,7 +173,7 @@ def _one_kept_free() -> Iterator[set[int]]:
 
 
 async def _busy_share(cluster: LocalCluster, seconds: float) -> float:
-    """Return the share of their processors that the others and this process take in a time."""
+    """Return the share of their CPUs that the others and this process take in a time."""
     pids = [os.getpid(), *map(cluster.pid, OTHERS)]
     spent_s, began_s = _spent_s(pids), trio.current_time()
     await trio.sleep(seconds)
@@ -188,10 +181,10 @@ async def _busy_share(cluster: LocalCluster, seconds: float) -> float:
 
 
 def _spent_s(pids: Sequence[int]) -> float:
-    """Return the processor time of these processes. Raises ClusterError if one has ended."""
+    """Return the CPU time of these processes. Raises ClusterError if one has ended."""
     spent_s = used_s(pids)
     if spent_s is None:
-        raise ClusterError("a process has ended, or the kernel does not tell what it took")
+        raise ClusterError("a process has exited, or /proc does not report its CPU time")
     return spent_s
 
 
@@ -205,7 +198,7 @@ class _Steady:
         self.start_s = start_s
         self._pids = pids
         self._ends: list[tuple[str, int, float]] = []
-        """For each period: its name, when it ended, and the processor time up to then."""
+        """For each period: its name, when it ended, and the CPU time up to then."""
 
     def end(self, name: str) -> None:
         """End a period. It began at the end of the one before."""
@@ -264,7 +257,7 @@ def as_table(result: ComebackResult) -> str:
     ]
     columns = [
         Column("", right=False),
-        *map(Column, ("s", "answers\n/s", "failed", "p50\nms", "p99\nms", "processor\nof each")),
+        *map(Column, ("s", "answers\n/s", "failed", "p50\nms", "p99\nms", "CPU\nof each")),
     ]
     return "\n".join(
         [
@@ -274,14 +267,14 @@ def as_table(result: ComebackResult) -> str:
             "",
             f"{result.missed:,} commands missed, and executed {result.back_s:.1f} s after the start of the process,"
             f" from {'a snapshot' if result.fetched else 'records'}",
-            f"before, the others and their clients took {result.busy_share:.0%} of their processors",
+            f"before, the others and their clients took {result.busy_share:.0%} of their CPUs",
         ]
     )
 
 
 @click.command()
 @click.option(
-    "--commands", default=ComebackOptions.commands, show_default=True, type=click.IntRange(1), help="How many to miss."
+    "--commands", default=ComebackOptions.commands, show_default=True, type=click.IntRange(1), help="Commands to miss."
 )
 @click.option(
     "--window",
@@ -295,21 +288,21 @@ def as_table(result: ComebackResult) -> str:
     default=ComebackOptions.rate,
     show_default=True,
     type=POSITIVE,
-    help="Commands a second of the steady load at each other replica.",
+    help="Commands per second of the steady load at each other replica.",
 )
 @click.option(
     "--seconds",
     default=ComebackOptions.seconds,
     show_default=True,
     type=Amount(1),
-    help="Time of each period but the return.",
+    help="Length of each period except the catch-up.",
 )
-@click.option("--snapshot", is_flag=True, help="Delete what the replica misses, so that it fetches a snapshot.")
+@click.option("--snapshot", is_flag=True, help="Compact the log, so that the replica must fetch a snapshot.")
 @PROTOCOL
 def comeback(**chosen: Any) -> ComebackOptions:
-    """Measure what clients pay while a replica that was down for long catches up.
+    """Measure client latency while a replica catches up after a long downtime.
 
-    One of three replicas is stopped, misses commands and comes back. The others have a steady load all the time.
+    One of three replicas is stopped, misses commands and is restarted. The others have a steady load all the time.
 
     \b
     Example: epaxos bench comeback --commands 100000 --seconds 5

@@ -200,7 +200,7 @@ def _sent_bytes(status: dict[str, Any]) -> int:
 
 
 def _groups(seen: list[dict[str, int]]) -> dict[str, int | None]:
-    """Return the median over the replicas of the p50 of group sizes, and the largest group."""
+    """Return the median over the replicas of the p50 of group sizes, and the largest SCC."""
     return {"p50": median_low(each["p50"] for each in seen), "max": max(each["max"] for each in seen)}
 
 
@@ -225,14 +225,14 @@ def _groups(seen: list[dict[str, int]]) -> dict[str, int | None]:
 @click.option(
     "--leaders", default="best,worst", show_default=True, help="Raft's leaders: sites, best, worst, all, none."
 )
-@click.option("--seconds", default=15.0, show_default=True, type=Amount(1, 3600), help="Load for each cell.")
+@click.option("--seconds", default=15.0, show_default=True, type=Amount(1, 3600), help="Time under load for each cell.")
 @click.option(
     "--clients", default=10, show_default=True, type=click.IntRange(1, 1000), help="Open-loop clients of a site."
 )
 @click.option(
-    "--rate", "rate_per_s", type=POSITIVE, default=2.5, show_default=True, help="Commands a second of each client."
+    "--rate", "rate_per_s", type=POSITIVE, default=2.5, show_default=True, help="Commands per second of each client."
 )
-@click.option("--seed", default=1, show_default=True, help="Of the arrivals.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
 def compare(conflicts: str, zipf: str, leaders: str, **chosen: Any) -> CompareOptions:
     """Compare EPaxos with Raft, led from several sites in turn, on the same links under the same load.
 

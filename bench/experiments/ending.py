@@ -1,4 +1,4 @@
-"""What it costs other commands when very many keys end at nearly the same time."""
+"""The latency of other commands while many keys expire at nearly the same time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ APPLIED: Final = b"+OK\r\n"
 SEED: Final = 1
 POLL_S: Final = 1.0
 GONE_WITHIN_S: Final = 120.0
-"""How long the replicas may take to remove the last keys after their end."""
+"""How long the replicas may take to remove the last keys after their expiry time."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +43,7 @@ class EndingOptions:
 
     keys: int = 1_000_000
     seconds: float = 60.0
-    """The time in which all keys end, and the length of both loads."""
+    """The time in which all keys expire, and the length of both loads."""
     rate: float = 50.0
     """Other commands a second, at each replica."""
     protocol: str = "epaxos"
@@ -65,17 +65,17 @@ class EndingResult:
 
     options: EndingOptions
     without: Latency
-    """The load before there was any key with an end."""
+    """The load before there was any key with a TTL."""
     ending: Latency
-    """The load while they ended."""
+    """The load while they expired."""
     gone_s: float
-    """When the last key had left every replica, counted from its end."""
+    """When the last key had left every replica, counted from its expiry time."""
     memory_bytes: tuple[int, int, int]
     """The memory of the largest replica: before there were keys, with all of them, and without them again."""
 
 
 async def run_ending(options: EndingOptions, progress: Progress = lambda words: None) -> EndingResult:
-    """Load three replicas twice: before any key has an end, and while they end.
+    """Load three replicas twice: before any key has a TTL, and while they expire.
 
     Raises ClusterError if a replica ends, or if keys stay.
     """
@@ -86,7 +86,7 @@ async def run_ending(options: EndingOptions, progress: Progress = lambda words: 
             await cluster.wait_ready(within_s=READY_WITHIN_S)
             without = _latency(await load_sites(cluster, shape, "without", progress))
             before_bytes = _memory_bytes(cluster)
-            progress("writing keys that end")
+            progress("writing keys that expire")
             first_s = await trio.to_thread.run_sync(partial(_write, cluster.socket_to("r1"), options))
             last_s = first_s + options.seconds
             full_bytes = _memory_bytes(cluster)
@@ -95,7 +95,7 @@ async def run_ending(options: EndingOptions, progress: Progress = lambda words: 
             progress("waiting until the last keys are removed")
             while await _any_ends(cluster):
                 if time.time() > last_s + GONE_WITHIN_S:
-                    raise ClusterError(f"some keys are still there {GONE_WITHIN_S:.0f} s after their end")
+                    raise ClusterError(f"some keys are still there {GONE_WITHIN_S:.0f} s after their expiry time")
                 await trio.sleep(POLL_S)
             gone_s = max(0.0, time.time() - last_s)
             return EndingResult(
@@ -108,7 +108,7 @@ async def run_ending(options: EndingOptions, progress: Progress = lambda words: 
 
 
 def _write(connection: socket.socket, options: EndingOptions) -> float:
-    """Write all keys, each with an end within `options.seconds`. Return the wall time of the first end.
+    """Write all keys, each to expire within `options.seconds`. Return the wall time of the first expiry.
 
     Raises ClusterError if that comes before the last key is written, or if a reply is an error.
     """
@@ -121,11 +121,11 @@ def _write(connection: socket.socket, options: EndingOptions) -> float:
             _write_keys(connection, range(options.keys), first_s, options.seconds)
             if time.time() <= first_s:
                 return first_s
-    raise ClusterError("the first keys ended before the last one was written: is this machine busy?")
+    raise ClusterError("the first keys expired before the last one was written: is this machine busy?")
 
 
 def _write_keys(connection: socket.socket, keys: range, first_s: float, seconds: float) -> None:
-    """Write keys that end within `seconds` from `first_s` on."""
+    """Write keys that expire within `seconds` from `first_s` on."""
     rng = Random(SEED)
     for at in range(0, len(keys), PIPELINE):
         together = keys[at : at + PIPELINE]
@@ -144,7 +144,7 @@ def _read_all(connection: socket.socket, count: int) -> None:
 
 
 async def _any_ends(cluster: LocalCluster) -> bool:
-    """True if some replica still has a key with an end."""
+    """True if some replica still has a key with a TTL."""
     told = [(await cluster.ask(name, "INFO", "keyspace")).decode() for name in cluster.spec.names]
     return any("expires=" in each and "expires=0" not in each for each in told)
 
@@ -168,16 +168,16 @@ def as_table(result: EndingResult) -> str:
     options = result.options
     rows = [
         [name, f"{each.commands:,}", str(each.failed), ms(each.p50_us), ms(each.p99_us)]
-        for name, each in (("without", result.without), ("while keys end", result.ending))
+        for name, each in (("without", result.without), ("while keys expire", result.ending))
     ]
     columns = [Column("", right=False), Column("commands"), Column("failed"), Column("p50\nms"), Column("p99\nms")]
     return "\n".join(
         [
-            f"three replicas ({options.protocol}), {options.keys:,} keys that end within {options.seconds:g} s",
+            f"three replicas ({options.protocol}), {options.keys:,} keys that expire within {options.seconds:g} s",
             "",
             render(columns, rows),
             "",
-            f"the last key was removed everywhere {result.gone_s:.0f} s after its end",
+            f"the last key was removed everywhere {result.gone_s:.0f} s after its expiry time",
             "a replica had {} MB before, {} with all keys, {} at the end".format(
                 *(round(each / 1e6) for each in result.memory_bytes)
             ),
@@ -186,19 +186,19 @@ def as_table(result: EndingResult) -> str:
 
 
 @click.command()
-@click.option("--keys", default=EndingOptions.keys, show_default=True, type=click.IntRange(1), help="How many end.")
+@click.option("--keys", default=EndingOptions.keys, show_default=True, type=click.IntRange(1), help="Keys that expire.")
 @click.option(
     "--seconds",
     default=EndingOptions.seconds,
     show_default=True,
     type=Amount(1),
-    help="Time in which all end.",
+    help="Time in which all expire.",
 )
 @PROTOCOL
 def ending(**chosen: Any) -> EndingOptions:
-    """Measure other commands while very many keys end.
+    """Measure the latency of other commands while many keys expire.
 
-    Three replicas get a steady load twice: before any key has an end, and while all of them end.
+    Three replicas get a steady load twice: before any key has a TTL, and while all of them expire.
 
     \b
     Example: epaxos bench ending --keys 100000 --seconds 10

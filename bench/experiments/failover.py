@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from epaxos.topology.lab import Lab
 
 LATE_US: Final = 50_000
-"""The delay of the load generator above which the processors have no time left."""
+"""The delay of the load generator above which the CPUs have no time left."""
 VIRTUAL_RATE: Final = 100.0
 """The commands a second at each site in virtual time, which has no capacity to measure."""
 
@@ -269,7 +269,7 @@ def _late(result: FailoverResult) -> list[str]:
         if dead.serving_us > dead.until_us
     ] + [
         f"{timeline.protocol}: one command in a hundred left {ms(lag_us)} ms late: this machine is too slow for"
-        " the load, and the gaps contain the wait for a processor: lower --rate"
+        " the load, and the gaps contain the wait for a CPU: lower --rate"
         for timeline in result.timelines
         if (lag_us := timeline.lag_p99_us or 0) > LATE_US
     ]
@@ -342,13 +342,17 @@ def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
 @click.command()
 @MATRIX
 @BACKEND
-@click.option("--seconds", "phase_s", default=5.0, show_default=True, type=Amount(1, 600), help="A phase.")
-@click.option("--rate", "rate_per_s", type=Amount(1), help="Commands a second at each site; default half of capacity.")
+@click.option("--seconds", "phase_s", default=5.0, show_default=True, type=Amount(1, 600), help="Length of each phase.")
+@click.option(
+    "--rate", "rate_per_s", type=Amount(1), help="Commands per second at each site; default half of capacity."
+)
 @click.option("--shared", default=10.0, show_default=True, type=PERCENT, help="% on a key that all sites write.")
 @click.option("--leader", metavar="SITE", help="Raft's leader, the second site to die. Default: the best-placed.")
 @click.option("--victim", metavar="SITE", help="The first site to die. Default: the leader's nearest.")
-@click.option("--bucket-ms", default=250, show_default=True, type=click.IntRange(10, 10_000), help="Of the timeline.")
-@click.option("--seed", default=1, show_default=True, help="Of the arrivals.")
+@click.option(
+    "--bucket-ms", default=250, show_default=True, type=click.IntRange(10, 10_000), help="Resolution of the timeline."
+)
+@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
 @click.option("--virtual", is_flag=True, help="Run many crashes of a leader in virtual time instead.")
 @click.option(
     "--protocol",

@@ -154,7 +154,7 @@ def as_plot(result: GrowthResult) -> str:
 
 @click.command()
 @click.option(
-    "--commands", default=GrowthOptions.commands, show_default=True, type=click.IntRange(1), help="How many to write."
+    "--commands", default=GrowthOptions.commands, show_default=True, type=click.IntRange(1), help="Commands to write."
 )
 @PROTOCOL
 @click.option("--plot", type=click.Path(dir_okay=False, path_type=Path), help="Also draw the result, as SVG.")

@@ -1,7 +1,7 @@
 """One hot key, open loop, at every site of a matrix, in virtual time: does it execute, how soon, in how large groups?
 
 Commands come whether or not earlier ones were answered, and each meets those of all other sites. In a protocol without
-a leader that is where execution may starve: what is decided depends on what is not, for ever. The window of a busy key
+a leader that is where execution may starve: what is decided depends on what is not, for ever. The window of a hot key
 (`limits.entangled_window`) ends that; the control is the same load with the windows wide open.
 """
 
@@ -52,7 +52,7 @@ class Load:
     """The outcome of one load. Times are in microseconds."""
 
     window: int
-    """Of a busy key."""
+    """Of a hot key."""
     seconds: float
     asked: int
     while_loaded: int
@@ -90,7 +90,7 @@ class HotkeyResult:
         if slowest > self.bound_us:
             found.append(f"a command took {ms(slowest)} ms; the bound is {ms(self.bound_us)} ms")
         if load.largest_group > self.group_bound:
-            found.append(f"a group of {load.largest_group}; the bound is {self.group_bound}")
+            found.append(f"an SCC of {load.largest_group}; the bound is {self.group_bound}")
         return found
 
 
@@ -152,9 +152,9 @@ def as_table(result: HotkeyResult) -> str:
         render(columns, rows, foot=[_row("all", load.all_us)]),
         "",
         f"window {load.window} of a key: {load.answered} of {load.asked} executed, bound {ms(result.bound_us)} ms;"
-        f" largest group {load.largest_group}, bound {result.group_bound}",
+        f" largest SCC {load.largest_group}, bound {result.group_bound}",
         f"without it: {control.while_loaded} of {control.asked} executed in the {control.seconds:g} s of load;"
-        f" largest group {control.largest_group}, longest wait {ms(max(control.all_us, default=None))} ms",
+        f" largest SCC {control.largest_group}, longest wait {ms(max(control.all_us, default=None))} ms",
         *result.wrong,
         "every command executed within the bound: " + ("NO" if result.wrong else "yes"),
     ]
@@ -196,16 +196,16 @@ def to_json(result: HotkeyResult) -> dict[str, Any]:
 @MATRIX
 @click.option("--seconds", default=20.0, show_default=True, type=Amount(1, 600), help="Simulated time of load.")
 @click.option(
-    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands a second at each site."
+    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands per second at each site."
 )
 @click.option(
     "--window",
     default=DEFAULT_LIMITS.entangled_window,
     show_default=True,
     type=click.IntRange(1, 1 << 16),
-    help="limits.entangled_window.",
+    help="limits.entangled_window: the most unexecuted batches of a replica on one contended key.",
 )
-@click.option("--seed", default=1, show_default=True, help="Seed of the times of arrival.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
 def hotkey(**chosen: Any) -> HotkeyOptions:
     """Load one hot key from every site, open loop, in virtual time: every command must execute within a bound.
 

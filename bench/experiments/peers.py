@@ -1,7 +1,7 @@
 """This project beside other replicated systems, on one machine in one run: latency, rate and cost of a command.
 
 The systems take turns. In every round each system starts on empty data, gets every load, and is stopped. Figures depend
-on the machine and its other work, so the ratios between systems of one run say more than the figures.
+on the machine and its other work, so the ratios between systems of one run say more than the results.
 """
 
 from __future__ import annotations
@@ -92,11 +92,11 @@ class Run:
     p50: int | None
     p99: int | None
     cpu_us: float | None
-    """The processor time of all replicas for each command."""
+    """The CPU time of all replicas for each command."""
     syncs: float | None
     """The number of syncs of all disks for each command."""
     load_us: float | None
-    """The processor time of the load for each command, or None if it runs inside the replicas."""
+    """The CPU time of the load for each command, or None if it runs inside the replicas."""
 
 
 @dataclass(kw_only=True)
@@ -234,7 +234,7 @@ def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
 @click.command()
 @click.option("--replicas", default="3,5", show_default=True, metavar="N,N,…", help="Sizes of the clusters.")
 @click.option("--runs", default=3, show_default=True, type=click.IntRange(1, 100), help="Runs of each system.")
-@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 30), help="Counted time for each load.")
+@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 30), help="Measured time for each load.")
 @click.option("--systems", default=",".join(SYSTEMS), show_default=True, help="Systems, with commas.")
 @click.option(
     "--against",
@@ -243,7 +243,7 @@ def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
     help="Another checkout of this project to measure. May be repeated.",
 )
 def peers(replicas: str, systems: str, **chosen: Any) -> PeersOptions:
-    """Compare this project with etcd, Redis and PySyncObj on this machine: rate, latency, processor time, syncs.
+    """Compare this project with etcd, Redis and PySyncObj on this machine: rate, latency, CPU time, syncs.
 
     Systems that are not installed are skipped, with the command that installs them.
 

@@ -1,7 +1,7 @@
 """Throughput and latency of durable replicas on the bare loopback, for a growing number of clients.
 
 Each client is a closed loop with one command in flight, and every replica has clients. Replicas and load share one
-machine and the rates depend on it, so the processor time of a command says more.
+machine and the rates depend on it, so the CPU time of a command says more.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ class ThroughputOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class Step:
-    """The figures for one number of clients."""
+    """The results for one number of clients."""
 
     clients: int
     per_s: float
     """Commands answered a second."""
     took_us: Percentiles
     cpu_us: float | None
-    """The processor time of all replicas for each command, or None if the system does not tell."""
+    """The CPU time of all replicas for each command, or None if the system does not tell."""
     errors: dict[str, int]
 
 
@@ -125,7 +125,7 @@ async def _step(cluster: LocalCluster, options: ThroughputOptions, clients: int)
 
 
 def _cpu_us(closed: Closed, before_s: float | None, after_s: float | None) -> float | None:
-    """Return the processor time for each command, including the warm-up."""
+    """Return the CPU time for each command, including the warm-up."""
     if before_s is None or after_s is None or not closed.all_answered:
         return None
     return 1e6 * (after_s - before_s) / closed.all_answered
@@ -158,7 +158,7 @@ def as_table(result: ThroughputResult) -> str:
             "",
             render(columns, rows),
             "",
-            f"CPU: all replicas together, without the load. {ABSENT}: too few commands for the figure.",
+            f"CPU: all replicas together, without the load. {ABSENT}: too few samples.",
             *sorted(texts),
         ]
     )
@@ -169,7 +169,7 @@ def as_table(result: ThroughputResult) -> str:
     "--replicas", default=3, show_default=True, type=click.IntRange(1, REPLICAS_MAX), help="Size of the cluster."
 )
 @click.option("--clients", default="1,8,64,256,1024", show_default=True, metavar="N,N,…", help="Numbers of clients.")
-@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 600), help="Counted time for each step.")
+@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 600), help="Measured time for each step.")
 @click.option("--conflict", default=0.0, show_default=True, type=PERCENT, help="Percent on one key.")
 @click.option("--protocols", default=",".join(PROTOCOLS), show_default=True, help="Protocols, with commas.")
 @click.option("--seed", default=1, show_default=True, help="Seed of the keys.")

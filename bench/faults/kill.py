@@ -98,7 +98,7 @@ class KillResult:
     history: History = field(default_factory=History)
     wrong: list[str] = field(default_factory=list)
     undecided: int = 0
-    """The number of shared keys whose history was too entangled to check."""
+    """The number of shared keys whose history was too contended to check."""
 
     def quiet_gap_us(self, site: str, kind: str) -> int | None:
         """Return the longest time without an acknowledgement at a site before the first kill."""
@@ -351,7 +351,7 @@ def as_table(result: KillResult) -> str:
         f"{counts[Outcome.DONE]} commands on shared keys and {increments} increments acknowledged, {unknown} unknown",
         *result.wrong,
         f"nothing acknowledged is lost, replicas are equal, histories linearizable: {'NO' if result.wrong else 'yes'}"
-        + (f" ({result.undecided} keys were too entangled to check)" if result.undecided else ""),
+        + (f" ({result.undecided} keys were too contended to check)" if result.undecided else ""),
     ]
     return "\n".join(lines)
 
@@ -382,7 +382,7 @@ def to_json(result: KillResult) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--matrix", default="epaxos5", show_default=True, help="A region matrix by name or path.")
+@click.option("--matrix", default="epaxos5", show_default=True, help="A latency matrix by name or path.")
 @PROTOCOL
 @click.option(
     "--victims",

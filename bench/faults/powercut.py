@@ -139,7 +139,7 @@ async def _cut(cuts: int, synced: bool, rng: Random, progress: Progress) -> Outc
             last = number == cuts
             heard = sum(outcome.acknowledged.values())
             mode = "" if synced else ", without syncs"
-            progress(f"cut {number} of {cuts}{mode}: {heard} increments acknowledged, {len(outcome.lost)} things lost")
+            progress(f"cut {number} of {cuts}{mode}: {heard} increments acknowledged, {len(outcome.lost)} losses")
             try:
                 await _life(guest, outcome, None if last else rng.uniform(*LOADED_S))
             except PowercutError as error:

@@ -102,7 +102,7 @@ class Cell:
     before: dict[str, dict[str, Any]]
     """site -> its status after the warm-up."""
     busy_share: float | None
-    """The share of this machine's processor time that was used under the load."""
+    """The share of this machine's CPU time that was used under the load."""
 
 
 async def run_cell(spec: ClusterSpec, matrix: Matrix, load_: CellLoad, progress: Progress) -> Cell:
@@ -130,8 +130,8 @@ async def run_cell(spec: ClusterSpec, matrix: Matrix, load_: CellLoad, progress:
 async def _measure(
     cluster: LocalCluster, matrix: Matrix, load_: CellLoad, progress: Progress
 ) -> tuple[str | None, dict[str, Measured], dict[str, dict[str, Any]], float | None]:
-    """Load a started cluster. Return its leader if it has one, the figures of each site, the status of each site after
-    the warm-up, and the busy share of the processors."""
+    """Load a started cluster. Return its leader if it has one, the results of each site, the status of each site after
+    the warm-up, and the busy share of the CPUs."""
     await cluster.wait_ready(within_s=READY_WITHIN_S)
     progress("measuring the links")
     links_us = await check_links(cluster, matrix)

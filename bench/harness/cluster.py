@@ -15,6 +15,7 @@ import subprocess
 import sys
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from operator import ge
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -163,7 +164,7 @@ class LocalCluster:
                     if _at_rest([await self.status(name) for name in self.spec.names]):
                         return
                 await trio.sleep(POLL_S)
-        raise ClusterError(f"the replicas did not come to rest within {within_s:g} s")
+        raise ClusterError(f"the replicas did not finish their commands in flight within {within_s:g} s")
 
     async def _answers(self, name: str, holds: Callable[[str, dict[str, Any]], bool]) -> bool:
         """True if the replica answers and `holds` accepts its status."""
@@ -171,6 +172,17 @@ class LocalCluster:
             return holds(name, await self.status(name))
         except (OSError, ConnectionLost, ErrorReply):
             return False
+
+    @property
+    def launched(self) -> list[str]:
+        """The replicas that were not killed or stopped."""
+        return list(self._processes)
+
+    def events(self, name: str) -> Iterator[dict[str, Any]]:
+        """Yield the event log of a replica, over all its starts."""
+        for line in self._log(name).read_bytes().splitlines():
+            with suppress(ValueError):  # a kill cut the line, or it is no event
+                yield json.loads(line)
 
     def running(self) -> bool:
         """True if no replica has ended unexpectedly."""
@@ -181,7 +193,7 @@ class LocalCluster:
         for name, process in self._processes.items():
             code = process.poll()
             if code is not None:
-                raise ClusterError(f"replica {name} ended with code {code}\n{self._tail(name)}".rstrip())
+                raise ClusterError(f"replica {name} exited with code {code}\n{self._tail(name)}".rstrip())
 
     async def connect(self, name: str) -> trio.SocketStream:
         """Connect to the client port of `name`, from its own region. Raises OSError."""
@@ -285,6 +297,12 @@ async def local_cluster(spec: ClusterSpec) -> AsyncIterator[LocalCluster]:
         yield cluster
     finally:
         await cluster.stop()
+
+
+def has_executed(other: dict[str, Any], _: str, status: dict[str, Any]) -> bool:
+    """True if a replica has executed all that the status `other` shows: up to an index, or to a slot of each lane."""
+    executed, goal = status["detail"]["executed"], other["detail"]["executed"]
+    return all(map(ge, executed, goal)) if isinstance(goal, list) else executed >= goal
 
 
 def _at_rest(statuses: Sequence[dict[str, Any]]) -> bool:

@@ -70,7 +70,7 @@ class Cell:
     bytes_a_command: float | None
     """The number of bytes on all links for each command."""
     busy_share: float | None
-    """The share of the machine's processor time that was used under the load, or None in virtual time."""
+    """The share of the machine's CPU time that was used under the load, or None in virtual time."""
 
     @property
     def workload(self) -> str:
@@ -140,9 +140,9 @@ def as_table(result: Comparison) -> str:
             _cells(result),
             "",
             "Execution in milliseconds, from the intended send time to the reply. Percentiles are over all sites.",
-            f"{ABSENT}: too few commands for the figure. Bounds are computed. Group: the batches that execute",
-            "together. Syncs, and bytes between replicas, are sums over all replicas. Busy: the processors of this",
-            "machine. Near 100 % the latencies contain the wait for a processor: lower --rate.",
+            f"{ABSENT}: too few samples. Bounds are computed. SCC: the batches that execute",
+            "together. Syncs, and bytes between replicas, are sums over all replicas. Busy: the CPUs of this",
+            "machine. Near 100 % the latencies contain the wait for a CPU: lower --rate.",
             "",
             _sites(result),
         ]
@@ -171,7 +171,7 @@ def _cells(result: Comparison) -> str:
     columns = [
         *(Column("conflict"), Column("protocol", right=False), Column("bound\nmean"), Column("execution\nmean p50")),
         *(Column("p90"), Column("p99"), Column("p99.9"), Column("fast\npath"), Column("best Raft\n/ this")),
-        *(Column("group\np50/max"), Column("a command\nsyncs"), Column("bytes"), Column("CPU\nbusy")),
+        *(Column("SCC\np50/max"), Column("a command\nsyncs"), Column("bytes"), Column("CPU\nbusy")),
     ]
     return render(columns, rows)
 

@@ -165,7 +165,7 @@ class Programs:
         for number, process in enumerate(self.processes):
             if process.poll() is not None:
                 said = (self._directory / f"{number}.log").read_bytes()[-2_000:].decode(errors="replace")
-                raise ClusterError(f"{process.args!r} ended with code {process.returncode}\n{said}".rstrip())
+                raise ClusterError(f"{process.args!r} exited with code {process.returncode}\n{said}".rstrip())
 
     async def wait(self, ready: Callable[[], bool]) -> None:
         """Wait until `ready`, which may raise OSError. Raises ClusterError if a program ends, or at the limit."""

@@ -20,7 +20,7 @@ OUT = click.option(
 PROTOCOL = click.option(
     "--protocol", type=click.Choice(list(PROTOCOLS)), default=DEFAULT_PROTOCOL, show_default=True, help="Protocol."
 )
-MATRIX = click.option("--matrix", default="gryff5", show_default=True, help="A region matrix by name or path.")
+MATRIX = click.option("--matrix", default="gryff5", show_default=True, help="A latency matrix by name or path.")
 BACKEND = click.option(
     "--backend",
     type=click.Choice(BACKENDS),

@@ -215,7 +215,7 @@ def _enter(record: Record, site: str, tally: Tally) -> None:
 
 
 async def capacity(spec: ClusterSpec, shared: float, progress: Progress) -> float:
-    """Return the commands a second at each site that a cluster takes before they queue for this machine's processors.
+    """Return the commands a second at each site that a cluster takes before they queue for this machine's CPUs.
 
     `shared` is the share of them on one key. Raises ClusterError."""
     async with local_cluster(spec) as cluster:

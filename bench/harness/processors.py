@@ -1,4 +1,4 @@
-"""The load of this machine's processors. If they have no time left, latencies contain the wait for them."""
+"""The load of this machine's CPUs. If they have no time left, latencies contain the wait for them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def pin(pid: int, processors: Iterable[int]) -> None:
 
 
 def used_s(pids: Iterable[int]) -> float | None:
-    """Return the processor seconds of these processes, or None if the kernel does not tell or one has ended."""
+    """Return the CPU seconds of these processes, or None if the kernel does not tell or one has ended."""
     ticks = 0
     for pid in pids:
         try:

@@ -16,7 +16,7 @@ _PACKAGES: Final = ("trio", "cbor2", "lmdb", "hiredis")
 
 
 def machine_words() -> str:
-    """Return the machine of the figures and its load before the start, which costs milliseconds."""
+    """Return the machine of the results and its load before the start, which costs milliseconds."""
     cpus = f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f} before the start"
     return f"{platform.system()} {platform.machine()}, {cpus}, Python {platform.python_version()}, epaxos {VERSION}"
 

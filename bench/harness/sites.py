@@ -1,4 +1,4 @@
-"""The figures of each site of a loaded cluster beside the bounds of the matrix, and their table.
+"""The results of each site of a loaded cluster beside the bounds of the matrix, and their table.
 
 The bounds are computed from the protocol and the matrix alone (`topology.bounds`).
 """
@@ -32,7 +32,7 @@ would not be that of the matrix, and there is none."""
 
 @dataclass(frozen=True, kw_only=True)
 class SiteResult:
-    """The figures of one site. Latencies are in microseconds, or None if there are too few samples."""
+    """The results of one site. Latencies are in microseconds, or None if there are too few samples."""
 
     site: str
     edge: str
@@ -124,7 +124,7 @@ def leader_of(matrix: Matrix, statuses: Iterable[dict[str, Any]]) -> str | None:
 def judge(
     matrix: Matrix, protocol: str, site: str, measured: Measured, *, hot_key: str, leader: str | None = None
 ) -> SiteResult:
-    """Return the figures of one site, under `leader` if the protocol has one. Raises ConfigError for a protocol without
+    """Return the results of one site, under `leader` if the protocol has one. Raises ConfigError for a protocol without
     a bound."""
     edge_rtt_us, edge = bounds.waits_for(protocol, matrix, site, leader)
     tally, status = measured.tally, measured.status
@@ -222,7 +222,7 @@ def _notes(sites: Sequence[SiteResult]) -> list[str]:
     lag = f"; of it, the load generator's own delay: p99 {tables.ms(max(lags))}" if lags else ""
     notes.append(f"Times in ms. Execution: from the intended send time to the reply{lag}.")
     if any(None in (site.commit_p99_us, site.execute_p99_us) for site in sites):
-        notes.append(f"{tables.ABSENT}: too few commands for the figure.")
+        notes.append(f"{tables.ABSENT}: too few samples.")
     return notes
 
 

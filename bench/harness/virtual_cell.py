@@ -1,6 +1,6 @@
 """One cell of a comparison in virtual time, with the shipped engines and the same arrivals.
 
-Processing takes no time here, so the figures show the protocol alone, without queues in a process or a scheduler. They
+Processing takes no time here, so the results show the protocol alone, without queues in a process or a scheduler. They
 are the same on every machine, and a report calls them modelled.
 """
 

@@ -2,7 +2,7 @@
 
 It finds the highest throughput of a cluster, and the latency at each number of clients. It does not measure the latency
 under a given load: clients that wait do not send, so a stall hides the commands that would have arrived. `schedule`
-does. One thread and one epoll serve all connections. The load uses the same processors as the replicas, so commands are
+does. One thread and one epoll serve all connections. The load uses the same CPUs as the replicas, so commands are
 encoded beforehand, and `Closed.load_us` is the cost of one.
 """
 
@@ -63,7 +63,7 @@ class Closed:
     all_answered: int = 0
     """The number of answered commands, including the warm-up."""
     load_us: float | None = None
-    """The processor time that the load itself spends on a command."""
+    """The CPU time that the load itself spends on a command."""
 
     @property
     def per_s(self) -> float:

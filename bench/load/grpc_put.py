@@ -99,7 +99,7 @@ class EtcdSpeech:
             elif kind in (_SETTINGS, _PING) and not flags & _ACK:
                 back += _frame(kind, _ACK, 0, data[at + _HEAD_BYTES : end] if kind == _PING else b"")
             elif kind == _GOAWAY:
-                raise ValueError("etcd ends the connection")
+                raise ValueError("etcd closed the connection")
             at = end
         self._rest = data[at:]
         return applied, errors, back

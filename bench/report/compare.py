@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from typing import Any, Final
 
 from epaxos.bench.harness.comparison import SHARES
@@ -47,21 +48,20 @@ def section(result: Result) -> Iterator[str]:
 def _headline(result: Result) -> str:
     """Return the main result in a sentence."""
     workload = _workloads(result)[0]
-    means = {cell["label"]: cell["mean_p50_us"] for cell in _at(result, workload) if cell["mean_p50_us"]}
-    rafts = {label: us for label, us in means.items() if label.startswith("raft")}
-    if "epaxos" not in means or not rafts:
+    cells = sorted((cell for cell in _at(result, workload) if cell["mean_p50_us"]), key=itemgetter("mean_p50_us"))
+    free, led = (next((cell for cell in cells if bool(cell["leader"]) == has), None) for has in (False, True))
+    if free is None or led is None:
         return f"Execution latency ({_with_words(result, workload)}) beside the physical optimum."
-    best = min(rafts, key=lambda label: rafts[label])
-    ratio = rafts[best] / means["epaxos"]
+    free_us, led_us = free["mean_p50_us"], led["mean_p50_us"]
     return (
-        f"With {_with_words(result, workload)} a client waits {means['epaxos'] / 1000:.1f} ms with EPaxos and"
-        f" {rafts[best] / 1000:.1f} ms with the best Raft leader ({best.removeprefix('raft, leader ')}), {ratio:.2f}"
+        f"With {_with_words(result, workload)} a client waits {ms(free_us)} ms with {free['protocol']} and"
+        f" {ms(led_us)} ms with {led['protocol']} under its best leader ({led['leader']}), {ratio(led_us / free_us)}"
         " times as long: the mean over the sites of the median execution."
     )
 
 
 def _cells_table(result: Result) -> str:
-    head = ["keys", "protocol", "bound", "p50", *list(SHARES)[1:], "fast path", "group", "syncs", "bytes", "busy"]
+    head = ["keys", "protocol", "bound", "p50", *list(SHARES)[1:], "fast path", "SCC", "syncs", "bytes", "busy"]
     rows = [
         [
             cell["workload"],
@@ -79,10 +79,10 @@ def _cells_table(result: Result) -> str:
     ]
     return table(head, rows) + (
         '<p class="dim">Execution in milliseconds, from the intended send time to the reply. Bound (computed) and p50'
-        " are means over the sites, the other percentiles are over all sites. –: too few commands for the figure, or"
-        " not measured. Group: the number of batches that execute together, p50/max. Syncs, and bytes between"
-        " replicas, are for each command, over all replicas. Busy: the processors of the machine. Near 100 % the"
-        " latencies contain the wait for a processor.</p>"
+        " are means over the sites, the other percentiles are over all sites. –: too few samples, or"
+        " not measured. SCC: the number of batches that execute together, p50/max. Syncs, and bytes between"
+        " replicas, are for each command, over all replicas. Busy: the CPUs of the machine. Near 100 % the"
+        " latencies contain the wait for a CPU.</p>"
     )
 
 

@@ -53,7 +53,7 @@ def page(results: Sequence[Result]) -> str:
 
 
 def provenance_lines(results: Sequence[Result]) -> str:
-    """Return the origin of the figures."""
+    """Return the origin of the results."""
     rows = [
         [
             result["what"],
@@ -66,7 +66,7 @@ def provenance_lines(results: Sequence[Result]) -> str:
         for result in results
         for where in [result["provenance"]]
     ]
-    return "<h2>Origin of the figures</h2>" + table(
+    return "<h2>Origin of the results</h2>" + table(
         ["part", "machine", "epaxos", "kernel", "packages", "taken at"], rows
     )
 

@@ -9,10 +9,8 @@ from typing import Any
 from epaxos.bench.harness.places import in_words
 from epaxos.bench.report.page import figure, legend, scrolled, table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.bench.report.svg import Band, Line, line_chart
+from epaxos.bench.report.svg import COLOURS, Band, Line, line_chart
 from epaxos.terminal.tables import ms
-
-_COLOURS = {"epaxos": 0, "raft": 1}
 
 
 def section(result: Result) -> Iterator[str]:
@@ -29,7 +27,7 @@ def section(result: Result) -> Iterator[str]:
         f" {first} is killed and comes back, then {second}{', which leads Raft' if second == leader else ''}; shaded"
         f" while dead. {html.escape(in_words(result['backend'])).capitalize()}.</p>"
     )
-    colours = {each["protocol"]: _COLOURS.get(each["protocol"], 2) for each in timelines}
+    colours = {each["protocol"]: at % COLOURS for at, each in enumerate(timelines)}
     syncs = [f"{each['protocol']} {ms(each['longest_sync_us'])} ms" for each in timelines if each["longest_sync_us"]]
     if syncs:
         yield f'<p class="dim">The longest sync of a disk, which delays answers: {", ".join(syncs)}.</p>'

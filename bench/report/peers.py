@@ -15,7 +15,7 @@ HEAD: Final = ("commands/s", "p50, ms", "p99, ms", "CPU µs a command", "syncs a
 
 NOTES: Final = (
     "CPU: all replicas together, for one command. Load: the load generator, for one command. For an embedded library it"
-    " runs inside the replicas and is part of their figure.",
+    " runs inside the replicas and is part of their CPU time.",
     "Syncs: all disks together, as epaxos and etcd count them. Redis and PySyncObj have no such counter.",
     "Durable when answered: epaxos, etcd, Redis. PySyncObj writes its journal and does not sync it.",
 )
@@ -41,7 +41,7 @@ def section(result: Result) -> Iterator[str]:
             )
             for replicas in dict.fromkeys(row["replicas"] for row in there)
         ]
-        yield figure(scrolled(bar_chart(groups, title=f"Rate, {load}", y="commands/s")), f"Commands a second: {load}")
+        yield figure(scrolled(bar_chart(groups, title=f"Rate, {load}", y="commands/s")), f"Commands per second: {load}")
     yield "</div>"
     yield table(
         ["load", "replicas", "system", *HEAD],

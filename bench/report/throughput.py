@@ -18,7 +18,7 @@ def section(result: Result) -> Iterator[str]:
     yield (
         f'<p class="dim">{options["replicas"]} durable replicas and the load on one machine without any distance'
         f" between them; closed loop, {options['seconds']:g} s a step, {percent(options['conflict'])} conflicts. The"
-        " load takes its share of the same processors.</p>"
+        " load takes its share of the same CPUs.</p>"
     )
     yield legend(colours)
     yield '<div class="many">'
@@ -50,11 +50,11 @@ def section(result: Result) -> Iterator[str]:
         for step in curve["steps"]
     ]
     yield table(["clients", "protocol", "commands/s", "p50, ms", "p90", "p99", "CPU µs a command", "errors"], rows)
-    yield '<p class="dim">Processor time: all replicas together, without the load.</p>'
+    yield '<p class="dim">CPU time: all replicas together, without the load.</p>'
 
 
 def metrics(result: Result) -> Iterator[tuple[Key, float]]:
-    """Yield commands a second, milliseconds and processor time."""
+    """Yield commands a second, milliseconds and CPU time."""
     for curve in result["curves"]:
         for step in curve["steps"]:
             found = {"commands/s": step["per_s"], "CPU us a command": step["cpu_us"]}

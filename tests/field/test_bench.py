@@ -100,6 +100,14 @@ def test_failover_shows_both_protocols_through_the_death_of_a_site_and_of_the_le
     assert lost == [], "EPaxos answers at the other sites whoever is dead"
 
 
+def test_the_fast_path_share_of_real_processes_includes_conflicting_commands(tmp_path: Path) -> None:
+    matrix = tmp_path / "far.toml"
+    matrix.write_text(FAR)
+    words = ["--backend", "none", "--seconds", "1", "--conflicts", "90", "--leaders", "none"]
+    (cell,) = invoke("compare", "--matrix", str(matrix), *words)["cells"]
+    assert cell["mean_fast_share"] < 0.75
+
+
 @pytest.mark.alone
 def test_throughput_counts_what_clients_of_both_protocols_get(tmp_path: Path) -> None:
     out = tmp_path / "throughput.json"

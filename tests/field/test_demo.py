@@ -155,7 +155,7 @@ def test_a_demo_whose_replica_dies_says_which_and_stops_the_others(matrix: Path)
         os.kill(started[0], signal.SIGKILL)
         stdout, _ = demo.communicate()
         assert demo.returncode == 1
-        assert json.loads(stdout)["error"].splitlines()[0].endswith("ended with code -9")
+        assert json.loads(stdout)["error"].splitlines()[0].endswith("exited with code -9")
         assert replicas(matrix.parent) == []
 
 

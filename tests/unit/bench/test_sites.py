@@ -80,7 +80,7 @@ def test_a_figure_without_enough_samples_is_not_claimed() -> None:
     assert (result.commit_p50_us, result.execute_p50_us) == (73_000, 72_000)
     assert (result.commit_p99_us, result.execute_p99_us, result.lag_p99_us) == (None, None, None)
     text = sites.render([result], "epaxos", "CA")
-    assert "–: too few commands for the figure." in text
+    assert "–: too few samples." in text
     assert text.splitlines()[3].split()[6:10] == ["–", "72.0", "–", "1.00"]
     none = Measured(links(GRYFF5, "CA"), Tally(), status(0, count=0, fast=0, slow=24))
     silent = judge(GRYFF5, "epaxos", "CA", none, hot_key="hot")

@@ -1,0 +1,74 @@
+"""What every experiment gets from its record. The files in `released/` were written by commit 3770731."""
+
+import json
+import signal
+from pathlib import Path
+
+import click
+import pytest
+import trio
+from click.testing import CliRunner
+
+from epaxos.bench.__main__ import bench
+from epaxos.bench.catalog import EXPERIMENTS
+from epaxos.bench.harness.experiment import Experiment
+from epaxos.errors import ConfigError
+
+
+def invoke(*arguments, command=bench):
+    return CliRunner().invoke(command, list(map(str, arguments)), catch_exceptions=False)
+
+
+def experiment(run):
+    @click.command()
+    @click.option("--lost", default=0)
+    def options(lost):
+        return lost
+
+    return Experiment("new", options, run, "<{}>".format, lambda lost: {"lost": lost, "wrong": ["lost"] * lost})
+
+
+def test_a_record_is_all_that_a_new_experiment_needs(tmp_path, monkeypatch):
+    new = experiment(lambda lost, progress: lost)
+    monkeypatch.setitem(EXPERIMENTS, "new", new)
+    good, bad, page = (tmp_path / name for name in ("good.json", "bad.json", "page.html"))
+    ran = invoke("--out", good, "--json", command=new.command())
+    assert ran.exit_code == 0 and json.loads(ran.stdout) == json.loads(good.read_text())
+    assert invoke("--out", bad, "--lost", 2, command=new.command()).exit_code == 1
+    assert "1 of 1 metrics changed" in invoke("diff", good, bad).output
+    invoke("report", good, bad, "--out", page)
+    assert "&lt;2&gt;" in page.read_text()
+
+
+def test_a_file_that_cannot_be_written_is_refused_before_the_run(tmp_path):
+    with pytest.raises(ConfigError, match="cannot be written"):
+        invoke("--out", tmp_path / "absent" / "x.json", command=experiment(None).command())
+
+
+def test_sigterm_lets_an_experiment_clean_up():
+    cleaned = []
+
+    async def run(lost, progress):
+        assert callable(signal.getsignal(signal.SIGTERM))
+        try:
+            signal.raise_signal(signal.SIGTERM)
+            await trio.sleep_forever()
+        finally:
+            signal.raise_signal(signal.SIGTERM)
+            cleaned.append(True)
+
+    with pytest.raises(KeyboardInterrupt):
+        experiment(run).perform(0, None, False)
+    assert cleaned and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+@pytest.mark.parametrize("name", ["compare", "failover", "ending"])
+def test_released_result_files_load(name, tmp_path):
+    path = Path(__file__).with_name("released") / f"{name}.json"
+    assert json.loads(invoke("diff", path, path, "--json").stdout)
+    invoke("report", path, "--out", tmp_path / "page.html")
+    assert "3770731" in (tmp_path / "page.html").read_text()
+
+
+def test_the_help_names_only_commands_that_an_installed_package_has():
+    assert not [each.name for each in (bench, *bench.commands.values()) if "-m bench" in each.help]
