@@ -32,7 +32,7 @@ Status = dict[str, Any]
 async def show(config: Config, console: Console, *, at: str | None, watch: bool) -> int:
     """Ask every replica, or the one named `at`, and show the answers. With `watch`, repeat that.
 
-    Returns the exit code: done if one of them answers and has a quorum, so that it can serve clients.
+    Returns the exit code: done if one of them is ready.
     """
     while True:
         found = await gather(config, at)
@@ -40,7 +40,7 @@ async def show(config: Config, console: Console, *, at: str | None, watch: bool)
             console.clear()
         console.result(found, table(found, config.names))
         if not watch:
-            return EXIT_DONE if any(_has_quorum(each) for each in found) else EXIT_FAILED
+            return EXIT_FAILED if all(map(_why_not_ready, found)) else EXIT_DONE
         await trio.sleep(WATCH_EVERY_S)
 
 
@@ -69,13 +69,15 @@ async def wait(config: Config, console: Console, within_s: float, *, at: str | N
         await trio.sleep(WAIT_EVERY_S)
 
 
-def _has_quorum(status: Status) -> bool:
-    """Return True if a replica answered and has a quorum. Release 0.1.0 does not say whether it has one."""
-    return "error" not in status and bool(status.get("quorum", True))
+def _why_not_ready(status: Status) -> str:
+    """Return why a replica is not ready, or an empty text. Earlier releases report only their quorum, or nothing."""
+    if "error" in status:
+        return str(status["error"])
+    return str(status.get("not_ready_reason", "" if status.get("quorum", True) else _NO_QUORUM))
 
 
 def _apart(found: list[Status]) -> Iterator[str]:
-    """Yield what keeps replicas apart, for each that does not answer or lacks a link to one that does."""
+    """Yield a line for each replica that does not answer, lacks a link to one that does, or is not ready."""
     silent = {status["name"] for status in found if "error" in status}
     for status in found:
         if status["name"] in silent:
@@ -84,6 +86,8 @@ def _apart(found: list[Status]) -> Iterator[str]:
         lost = [peer for peer, link in status["peers"].items() if not link["up"] and peer not in silent]
         if lost:
             yield f"{status['name']} has no link to {' '.join(lost)}"
+        elif why := _why_not_ready(status):
+            yield f"{status['name']} is not ready: {why}"
 
 
 def metrics(config: Config, console: Console, at: str) -> int:
@@ -148,8 +152,8 @@ def table(found: list[Status], names: Sequence[str]) -> str:
 
 def _troubles(status: Status) -> Iterator[str]:
     """Yield what is wrong with a replica."""
-    if not _has_quorum(status):
-        yield status.get("error", _NO_QUORUM)
+    if why := _why_not_ready(status):
+        yield why
     ahead_us = status.get("clock_ahead_us") or 0
     if abs(ahead_us) >= _CLOCK_OFF_US:
         word = "ahead of" if ahead_us > 0 else "behind"

@@ -110,6 +110,7 @@ class Metrics:
         yield from _family(
             "epaxos_quorum", "gauge", "1 if this replica is connected to a majority", [({}, status["quorum"])]
         )
+        yield from _family("epaxos_ready", "gauge", "1 if this replica can serve commands", [({}, status["ready"])])
         yield from _family(
             "epaxos_cluster_version",
             "gauge",

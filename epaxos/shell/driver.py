@@ -39,6 +39,7 @@ from epaxos.observe.metrics import Metrics
 from epaxos.observe.progress import AloudView, Progress
 from epaxos.protocols.interface import Durable, Now, ProtocolConfig
 from epaxos.protocols.registry import build
+from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
@@ -117,6 +118,7 @@ class Driver:
             delays_us=delays_us,
             carry=self.loop.carry,
         )
+        self.readiness = Readiness(config, self.engine, self.links, self.store, log)
         WALL.set(WALL.get())  # trio finds a value faster than a default
         self._clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
@@ -161,6 +163,7 @@ class Driver:
                 nursery.start_soon(self.witness.run)
                 nursery.start_soon(self._watch_disk)
                 nursery.start_soon(self._watch_room)
+                nursery.start_soon(self.readiness.run)
                 nursery.start_soon(self._drive)
                 await self.witness.introduced()
                 self.log.event("serving", incarnation=self.incarnation, compiled=accel.summary())
@@ -239,6 +242,8 @@ class Driver:
 
     def _observe(self, turn: Turn) -> None:
         self.metrics.observe(turn)
+        if turn.groups or turn.executions:
+            self.readiness.has_executed = True
         for note in turn.notes:
             self.log.note(note)
         if turn.delivered > self._delivered:

@@ -10,7 +10,6 @@ from epaxos import accel
 from epaxos.engine.room import advice
 from epaxos.net.signal import wall_us
 from epaxos.protocols.interface import Now
-from epaxos.quorums import quorums
 from epaxos.shell.driver import Driver
 
 
@@ -18,7 +17,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
     """Return the fields that `epaxos status --json` shows."""
     engine = driver.engine.status()
     disk = driver.store.counters
-    peers = driver.links.status()
+    why_not = driver.readiness.why_not()
     return {
         "name": driver.name,
         "protocol": driver.config.protocol,
@@ -30,8 +29,11 @@ def status_of(driver: Driver) -> dict[str, Any]:
         "clock_ahead_us": engine["clock_ahead_us"],
         "state_age_ms": driver.engine.freshness.age_ms(Now(driver.now_us(), wall_us())),
         "checkpoints": {**driver.engine.checkpoints.status(), "pause_us_max": driver.metrics.pause_us_max},
-        "quorum": 1 + sum(peer["up"] for peer in peers.values()) >= quorums(driver.config.n).majority,
-        "peers": peers,
+        "quorum": driver.readiness.has_quorum,
+        "ready": not why_not,
+        "not_ready_reason": why_not,
+        "not_ready_s": driver.readiness.not_ready_s if why_not else 0,
+        "peers": driver.links.status(),
         **driver.metrics.status(),
         "detail": engine["protocol"],
         "disk": {

@@ -100,7 +100,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
             ("pubsubshard_channels", len(channels.names(SHARD))),
         ],
     )
-    yield "Replication", _replication(serves=bool(status.get("quorum", True)), age_ms=status.get("state_age_ms"))
+    yield "Replication", _replication(serves=bool(status.get("ready", True)), age_ms=status.get("state_age_ms"))
     yield "CPU", [("used_cpu_sys", f"{usage.ru_stime:.6f}"), ("used_cpu_user", f"{usage.ru_utime:.6f}")]
     yield "Cluster", [("cluster_enabled", 0)]
     yield "Keyspace", [("db0", f"keys={keys},expires={ends},avg_ttl=0")] if keys else []
@@ -111,7 +111,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
 def _replication(*, serves: bool, age_ms: object) -> Lines:
     """Return the role, and the age of the state or -1 if it is unknown.
 
-    Load balancers send clients to a master, so a replica without a quorum calls itself a slave.
+    Load balancers send clients to a master, so a replica that is not ready calls itself a slave.
     """
     role = [("role", "master")] if serves else [("role", "slave"), ("master_link_status", "down")]
     return [*role, ("connected_slaves", 0), ("state_age_ms", -1 if age_ms is None else age_ms)]

@@ -44,6 +44,7 @@ def status(**changes: Any) -> dict[str, Any]:
         "behind": 1,
         "in_flight": 2,
         "quorum": True,
+        "ready": True,
         "cluster_version": 1,
         "newest_version": 2,
         "clock_ahead_us": -1_500_000,

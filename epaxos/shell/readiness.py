@@ -1,0 +1,74 @@
+"""The one definition of *ready*: the replica can serve commands now. Status, INFO and exit codes all report it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from epaxos.config import Config
+from epaxos.engine.core import Engine
+from epaxos.net.link import Links
+from epaxos.observe.log import Log
+from epaxos.quorums import quorums
+from epaxos.storage.interface import LiveStore
+
+DISK_STALL_S: Final = 3
+"""A disk is hung if writes wait and none becomes durable for this long."""
+LOG_AFTER_S: Final = 2
+"""Shorter outages are not logged: every start and every election has one."""
+
+
+class Readiness:
+    """Observes a replica once a second. Durations count these samples, so that a pause of the process adds nothing."""
+
+    def __init__(self, config: Config, engine: Engine, links: Links, store: LiveStore, log: Log) -> None:
+        self.not_ready_s = 0
+        """How long the replica had not been ready at the last sample."""
+        self.has_executed = False
+        """Set by the driver when a turn executes commands."""
+        self._majority = quorums(config.n).majority
+        self._timeout_s = max(config.limits.request_timeout_ms / 1_000, DISK_STALL_S)
+        self._engine = engine
+        self._links = links
+        self._store = store
+        self._log = log
+        self._durable = store.durable
+        self._disk_stall_s = 0
+        self._stall_s = 0
+
+    @property
+    def has_quorum(self) -> bool:
+        """True if the replica has links to a majority."""
+        return 1 + sum(peer["up"] for peer in self._links.status().values()) >= self._majority
+
+    def why_not(self) -> str:
+        """Return why the replica is not ready, or an empty text if it is."""
+        if self._disk_stall_s >= DISK_STALL_S:
+            return f"its disk has completed no write for {self._disk_stall_s} s"
+        if not self.has_quorum:
+            return "no quorum: it serves only stale reads until it has links to a majority"
+        if self._engine.checkpoints.fetching.source is not None:
+            return "it is fetching a snapshot"
+        if self._stall_s >= self._timeout_s and not self.has_executed:
+            return f"commands wait, and none has executed for {self._stall_s} s: check the other replicas"
+        return ""
+
+    async def run(self) -> None:
+        """Sample until cancelled, and log the changes."""
+        while True:
+            await trio.sleep(1)
+            self._sample()
+            why = self.why_not()
+            if not why and self.not_ready_s >= LOG_AFTER_S:
+                self._log.event("ready", after_s=self.not_ready_s)
+            self.not_ready_s = self.not_ready_s + 1 if why else 0
+            if self.not_ready_s == LOG_AFTER_S:
+                self._log.event("not_ready", why)
+
+    def _sample(self) -> None:
+        store, engine = self._store, self._engine
+        self._disk_stall_s = self._disk_stall_s + 1 if store.backlog_bytes and store.durable == self._durable else 0
+        has_work = engine.admission.undecided or engine.executor.waiting()
+        self._stall_s = self._stall_s + 1 if has_work and not self.has_executed else 0
+        self._durable, self.has_executed = store.durable, False
