@@ -76,6 +76,10 @@ class Endpoint(abc.ABC):
     def outgoing(self) -> bytes:
         """Return what can be sent now; empty when there is nothing. It is sent before this is called again."""
 
+    def input_ended(self) -> None:
+        """Handle the end of the input. The other end may still read; by default the connection ends."""
+        self.carrier.end(CLOSED)
+
     def sent(self, size_bytes: int) -> None:  # noqa: B027
         """The system took so many further bytes of what `outgoing` gave."""
 
@@ -151,7 +155,7 @@ class _Tasks(Carrier):
                 endpoint.received(bytes(data))
                 await self._reading.wait()
                 data = await stream.receive_some(READ_BYTES)
-            self.end(CLOSED)
+            endpoint.input_ended()
         except BROKEN as error:
             self.end(reason(error))
 

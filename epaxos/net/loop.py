@@ -204,6 +204,7 @@ class _Socket(Carrier):
 
     __slots__ = (
         "ended", "due_us", "fd", "why", "_crowded", "_endpoint", "_expected", "_loop", "_open", "_rest", "_woken",
+        "_half_closed",
     )  # fmt: skip
 
     def __init__(self, loop: Loop, fd: int, endpoint: Endpoint) -> None:
@@ -215,6 +216,7 @@ class _Socket(Carrier):
         self._endpoint = endpoint
         self._expected = select.EPOLLIN
         self._open = True
+        self._half_closed = False
         self._rest = memoryview(b"")
         """What the endpoint gave and the system has not taken yet."""
         self._woken = False
@@ -243,7 +245,8 @@ class _Socket(Carrier):
 
     def resume(self) -> None:
         """As `Carrier.resume`."""
-        self._expect(self._expected | select.EPOLLIN)
+        if not self._half_closed:
+            self._expect(self._expected | select.EPOLLIN)
 
     def end(self, why: str = "") -> None:
         """As `Carrier.end`."""
@@ -279,12 +282,20 @@ class _Socket(Carrier):
         if not self._open:
             return
         if not data:
-            self.end(CLOSED)
+            self._end_input()
             return
         try:
             self._endpoint.received(data)
         except ProtocolError as error:
             self.end(reason(error))
+
+    def _end_input(self) -> None:
+        if self._half_closed:  # only a broken connection is reported again
+            self.end(CLOSED)
+        else:
+            self._half_closed = True
+            self.hold()
+            self._endpoint.input_ended()
 
     def send(self) -> None:
         """Write what there is to send, until the system takes no more."""

@@ -16,10 +16,11 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire
 from tests.conftest import ClusterText
-from tests.shell.test_virtual_clients import Site
+from tests.shell.fake_replica import request
+from tests.shell.test_virtual_clients import Site, ask
 from tests.shell.virtual import linked, set_world
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
 
 class World(Site):
@@ -29,7 +30,7 @@ class World(Site):
         super().__init__(cluster, nursery)
         self.wires = {name: (Wire(), Wire()) for name in cluster.config.names}
         for gateway in self.gateways.values():
-            nursery.start_soon(gateway.room.run)
+            nursery.start_soon(gateway.run)
 
     async def connect(self, address: Address) -> trio.abc.Stream:
         await trio.lowlevel.checkpoint()
@@ -187,3 +188,49 @@ async def test_a_wait_of_zero_tries_a_lock_once(autojump_clock: MockClock, world
         with trio.fail_after(1), pytest.raises(TimeoutError, match="still held after 0 s"):
             async with kv.lock("job", wait_s=0):
                 pytest.fail("two holders")
+
+
+@every_protocol
+@pytest.mark.parametrize(("fault", "reason"), [(World.cut_off, "no quorum"), (World.hang_disk, "its disk")])
+async def test_a_replica_that_is_not_ready_says_so_and_disconnects_waiting_clients(
+    autojump_clock: MockClock, world: World, fault: Fault, reason: str
+) -> None:
+    blocked, subscriber, plain = (world.call("CA") for _ in range(3))
+    await blocked.send_all(request(b"BLPOP", b"jobs", b"0"))
+    await ask(subscriber, b"SUBSCRIBE", b"news")
+    await trio.sleep(7)
+    assert world.gateways["CA"].connections == 3
+    fault(world, "CA")
+    with trio.fail_after(11):
+        reply = await ask(plain, b"INCR", b"n")
+        assert reply.startswith((b"-UNKNOWN", b":1")), "Raft can commit on the disks of the others"
+        assert await blocked.receive_some() == await subscriber.receive_some() == b""
+    assert b"role:slave" in await ask(plain, b"INFO", b"replication")
+    status = world.cluster.replicas["CA"].status()
+    assert not status["ready"] and reason in status["not_ready_reason"]
+    world.heal("CA")
+    await trio.sleep(8)
+    assert b"role:master" in await ask(plain, b"INFO", b"replication")
+    assert len(world.cluster.events("CA", "ready")) == len(world.cluster.events("CA", "not_ready")) > 0
+
+
+async def test_a_replica_is_not_ready_while_the_disks_of_its_peers_hang(
+    autojump_clock: MockClock, world: World
+) -> None:
+    world.hang_disk("VA")
+    world.hang_disk("IR")
+    await ask(world.call("CA"), b"INCR", b"n")
+    await trio.sleep(2)
+    status = world.cluster.replicas["CA"].status()
+    assert status["quorum"] and "none has executed" in status["not_ready_reason"]
+
+
+async def test_a_short_outage_disconnects_no_subscriber(autojump_clock: MockClock, world: World) -> None:
+    subscriber = world.call("CA")
+    await ask(subscriber, b"SUBSCRIBE", b"news")
+    world.cluster.network.cut()
+    await trio.sleep(2)
+    assert not world.cluster.replicas["CA"].status()["ready"]
+    world.heal("CA")
+    await trio.sleep(7)
+    assert b"pong" in await ask(subscriber, b"PING")

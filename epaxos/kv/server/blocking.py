@@ -169,6 +169,10 @@ class Room:
         """The number of clients that wait."""
         return len(self._clients)
 
+    def __contains__(self, client: int) -> bool:
+        """True if the client with this id is blocked."""
+        return client in self._clients
+
     # -- from clients
 
     def enter(self, waiting: Waiting) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol as Interface
 
 from epaxos.kv.keyspace.channels import Channels
@@ -49,6 +49,9 @@ class Client:
     """The number of channels and patterns that it has subscribed to."""
     reads_here: bool = False
     """True if its reads are answered from the state of this replica, which may be old."""
+    connected_us: int = 0
+    active_us: int = 0
+    """When it last sent something."""
 
     @property
     def is_subscribed(self) -> bool:
@@ -108,10 +111,13 @@ class Server:
     """The clients that wait for an element."""
     channels: Channels
     """The pub/sub subscribers at this replica."""
+    connected: dict[int, Client] = field(default_factory=dict)
+    """The open connections by id, the oldest first."""
 
     def client(self, number: int) -> Client:
         """Return the state of a new connection."""
-        return Client(number, authenticated=self.password is None)
+        now_us = self.host.now_us()
+        return Client(number, authenticated=self.password is None, connected_us=now_us, active_us=now_us)
 
     def is_password(self, password: bytes) -> bool:
         """True if this is the password."""

@@ -45,6 +45,9 @@ from epaxos.observe.log import Log
 KEEPALIVE_S: Final = 300
 """The silence after which the system probes the client's machine. The value is that of Redis."""
 
+NOT_READY_MAX_S: Final = 5
+"""Blocked clients and subscribers are disconnected when the replica has not been ready for this long."""
+
 HINT_EVERY_S: Final = 3600.0
 """The shortest time between two log lines about scripts."""
 TELL_EVERY_S: Final = 60.0
@@ -143,6 +146,23 @@ class Connection(Endpoint):
             return
         self._parse(data)
 
+    def input_ended(self) -> None:
+        """Send the outstanding replies, then close: the client may have closed only its sending side.
+
+        It may also be gone, and an element sent to it would be lost. So a blocking command is withdrawn.
+        """
+        self.finish()
+        self._behind = b""
+        first = next((at for at, each in enumerate(self._queue) if isinstance(each, Waiting)), len(self._queue))
+        while len(self._queue) > first:
+            self._queue.pop().leave(self._replica)
+        self.carrier.wake()
+
+    @property
+    def is_waiting(self) -> bool:
+        """True if the client is blocked or subscribed. No deadline tells it that the replica has failed."""
+        return self._is_blocked or self._client.subscriptions > 0
+
     def _parse(self, data: bytes) -> None:
         self._items.extend(self._parser.feed(data, self._gateway.parse_limits(self._client)))
         self._take_items()
@@ -154,6 +174,7 @@ class Connection(Endpoint):
     def _take_items(self) -> None:
         """Take parsed commands. Stop reading if there is no room for more."""
         limits, now_us = self._gateway.limits, self._replica.now_us()
+        self._client.active_us = now_us
         while self._items and not self._ending and not self._is_blocked:
             if self._outstanding >= limits.pipeline_commands or self.unsent >= limits.client_reply_bytes:
                 self.carrier.hold()
@@ -381,11 +402,25 @@ class Gateway:
         self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
         news = machine.news if isinstance(machine, Publisher) else News(lambda key: None)
         self.room = Room(replica, limits.request_timeout_ms * 1_000, news)
-        """The clients that wait for an element. Its `run` must be running."""
+        """The clients that wait for an element."""
         self._server = context.Server(
             replica, password, limits.connections, count_keys, count_ends, port, self.traffic, self.room, self.channels
         )
         self._ids = itertools.count(1)
+
+    async def run(self) -> None:
+        """Wake blocked clients, and disconnect waiting ones while the replica is not ready. Runs until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.room.run)
+            while True:
+                await trio.sleep(1)
+                not_ready_s = self.replica.status().get("not_ready_s") if self._has_waiting() else 0
+                if isinstance(not_ready_s, int) and not_ready_s >= NOT_READY_MAX_S:
+                    for connection in [each for each in self._listening if each.is_waiting]:
+                        connection.carrier.end()
+
+    def _has_waiting(self) -> bool:
+        return bool(self.room) or any(client.subscriptions for client in self._server.connected.values())
 
     async def serve(self, stream: trio.abc.Stream) -> None:
         """Serve one connection until it is closed."""
@@ -403,10 +438,12 @@ class Gateway:
                 client.address, client.local_address = _addresses(stream)
             connection = Connection(self, client)
             self._listening.add(connection)
+            self._server.connected[client.id] = client
             try:
                 await self._carry(stream, connection)
             finally:
                 connection.ended()
+                del self._server.connected[client.id]
                 self.connections -= 1
 
     def _refuse(self) -> None:
@@ -505,5 +542,5 @@ async def serve_clients(
         carry=replica.carry,
     )
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(gateway.room.run)
+        nursery.start_soon(gateway.run)
         await trio.serve_listeners(gateway.serve, list(listeners), handler_nursery=nursery)
