@@ -49,7 +49,8 @@ from os import urandom
 from epaxos import command as packed
 from epaxos.kv.commands import operations, registry, strings
 from epaxos.kv import machine as pure
-from epaxos.kv.keyspace import ends, events, store
+from epaxos.kv.keyspace import budget, ends, events, store
+from epaxos.kv.keyspace.order import Order
 from epaxos.machines.interface import Unanswered
 from epaxos.packing import check_run
 
@@ -82,6 +83,7 @@ cdef enum:
     FORM_AT = 4
 
 cdef int64_t GRACE_MS = ends.GRACE_MS
+cdef Py_ssize_t SHORT_BYTES = budget.SHORT_BYTES, FRAME_BYTES = budget.FRAME_BYTES
 cdef bytes NOT_AN_INTEGER = store.refuse(operations.NOT_AN_INTEGER).reply
 cdef bytes OVERFLOW = store.refuse(operations.OVERFLOW).reply
 cdef bytes TOO_LONG = store.refuse(strings.TOO_LONG).reply
@@ -340,7 +342,6 @@ cdef class Kv:
                     count += self.drop(at)
         if count:
             self.pure.store.ended += count
-            self.pure.store.deletions += count
         return 0
 
     cdef bint reads_ended(self, const Walk *walk, uint32_t first, uint32_t end) except -1:
@@ -380,10 +381,15 @@ cdef class Kv:
         cdef Part at = part(walk, first)
         if PyDict_Size(self.followed) and op in registry.OPERATIONS:
             self.pure.store.event = registry.OPERATIONS[op].event
-        if op == SET and not options & ~SET_OPTIONS:
+        if op == SET and not options & ~SET_OPTIONS and not (options & SET_GET and self.is_long(walk, first, end)):
             return self.set(at, options, out)
         if options:
             return self.run_pure(walk, first, end, out)
+        if op == GET or op == MGET:
+            if out == NULL and walk.table[first].flags & READ:
+                return 0
+            if self.is_long(walk, first, end):
+                return self.run_pure(walk, first, end, out)
         if op == GET:
             return self.get_string(at, out)
         if op == INCRBY and at.payload_bytes == sizeof(int64_t):
@@ -407,6 +413,16 @@ cdef class Kv:
         if op == SWEEP and self.is_bare(walk, first, end):  # `end_written` has done it
             return say(out, b"+OK\r\n", 5)
         return self.run_pure(walk, first, end, out)
+
+    cdef inline bint is_long(self, const Walk *walk, uint32_t first, uint32_t end) noexcept:
+        """True if a reply with the strings of these keys may count against the budget, which `run_pure` keeps."""
+        cdef Py_ssize_t size = FRAME_BYTES * (end - first + 1)
+        cdef PyObject *value
+        for i in range(first, end):
+            value = self.look(part(walk, i))
+            if value != NULL and not wrong_type(value):
+                size += PyBytes_GET_SIZE(<bytes>value)
+        return size > SHORT_BYTES
 
     cdef inline bint is_bare(self, const Walk *walk, uint32_t first, uint32_t end) noexcept:
         """True if no entry has more than a key."""
@@ -435,7 +451,7 @@ cdef class Kv:
         return self.values.set_end(<uint32_t>self.values.place(at.key, at.key_bytes, at.hash)[0] - 1, end_ms)
 
     cdef bint drop(self, Part at) except -1:
-        """As `Store.drop`, for a caller that counts the deletions."""
+        """As `Store.drop`."""
         if not self.values.drop(at.key, at.key_bytes, at.hash):
             return False
         if self.is_watched():
@@ -497,7 +513,7 @@ cdef class Kv:
             return True
         self.values.put_string(at.key, at.key_bytes, at.hash, at.payload + sizeof(value_bytes), size)
         if form[1] != FORM_KEEP and (end_ms < 0 or <uint64_t>end_ms < self.now_ms):
-            self.pure.store.deletions += self.drop(at)
+            self.drop(at)
         else:
             if form[1] != FORM_KEEP:
                 self.end_at(at, end_ms)
@@ -516,8 +532,6 @@ cdef class Kv:
         cdef int64_t count = 0
         for i in range(first, end):
             count += self.drop(part(walk, i))
-        if count:
-            self.pure.store.deletions += count
         return say_number(out, c":", count)
 
     cdef int exists(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:

@@ -66,6 +66,7 @@ cdef class Table:
     cdef uint32_t hole
     cdef uint32_t behind
     cdef Index index
+    cdef readonly object order  # see `PyKeys`
     cdef unsigned char secret[16]
     cdef PyObject *view  # the newest `View`, while somebody holds it
     cdef End *ends  # one for each cell, from the first key on that has one
@@ -76,6 +77,7 @@ cdef class Table:
     def __cinit__(self):
         memcpy(self.secret, PyBytes_AS_STRING(urandom(16)), 16)
         self.rings, self.seconds = {}, []
+        self.order = Order()
         start_index(&self.index)
         self.grow()
 
@@ -132,6 +134,7 @@ cdef class Table:
         if self.used == self.room:
             self.grow()
         name = PyBytes_FromStringAndSize(key, size)
+        self.order.add(name)
         Py_INCREF(name)
         Py_INCREF(value)
         self.cells[self.used] = Cell(<PyObject *>name, <PyObject *>value)
@@ -164,6 +167,7 @@ cdef class Table:
         if self.ending:
             self.leave_ring(i)
         taken = self.cells[i]
+        self.order.remove(<object>taken.key)
         self.cells[i].key = self.cells[i].value = NULL
         self.live -= 1
         take_out(&self.index, hash, place)
@@ -374,6 +378,7 @@ cdef class Table:
         self.view, old.view = old.view, self.view
         self.cells, old.cells = old.cells, self.cells
         self.index, old.index = old.index, self.index
+        self.order, old.order = old.order, self.order
         self.used, old.used = old.used, self.used
         self.live, old.live = old.live, self.live
         self.room, old.room = old.room, self.room

@@ -14,6 +14,7 @@ from typing import Final
 from epaxos.accel import choose
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
 from epaxos.kv.commands import (
+    legacy,
     transactions,
 )
 from epaxos.kv.commands.registry import OPERATIONS, apply
@@ -23,7 +24,7 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.ends import Ends
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.keyspace.store import Store, Value
-from epaxos.kv.keyspace.table import PyTable
+from epaxos.kv.keyspace.table import PyKeys
 from epaxos.kv.saved import FrozenStore, digest_chunks, load_records, records, save_records
 from epaxos.kv.scripting import scripts
 from epaxos.machines.interface import BatchMachine, Frozen, Unanswered
@@ -35,14 +36,14 @@ __all__ = ["OPERATIONS", "Kv", "PyKv"]
 SWEPT_KEYS: Final = 300
 """The most keys of a command that removes ended ones. Other commands wait for about a millisecond meanwhile."""
 
-_DECLARING: Final = (scripts, transactions)
+_DECLARING: Final = (legacy, scripts, transactions)
 """Importing these modules declares the operations that the table of commands does not."""
 
 
 class PyKv(BatchMachine):
     """Values under keys. `apply_batch` answers in RESP2, or in RESP3 for a command that says so."""
 
-    def __init__(self, values: PyTable[Value] | None = None, ends: Ends | None = None) -> None:
+    def __init__(self, values: PyKeys[Value] | None = None, ends: Ends | None = None) -> None:
         self.store = Store(values, ends)
         """The store, which the compiled twin shares. That twin has tables of its own."""
         self.unanswered: list[Unanswered] = []
@@ -90,12 +91,16 @@ class PyKv(BatchMachine):
     def begin(self, batch: Batch) -> None:
         """Prepare for the commands of a batch."""
         self.store.now_ms, self.store.version = batch.time_ms, batch.version
+        self.store.budget.begin_batch(batch.version)
         self._header = batch.data[: HEADER.size]
 
     def apply_at(self, position: int, command: Command) -> bytes:
         """Run the command at this position of the batch, and return its reply."""
         self.store.dice.seed(self._header, position)
-        return self.apply(command)
+        self.store.budget.begin(command)
+        reply = self.apply(command)
+        self.store.budget.end(command, reply)
+        return reply
 
     def _end_written(self, commands: Iterable[Command]) -> None:
         """Remove the keys that have ended and that one of the commands writes."""

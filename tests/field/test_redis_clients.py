@@ -77,7 +77,7 @@ def of_hashes(kv: redis.Redis) -> None:
 def of_sets(kv: redis.Redis) -> None:
     assert kv.sadd("s", "a", "b", "c") == 3 and kv.smembers("s") == {b"a", b"b", b"c"}
     assert bool(kv.sismember("s", "a")) and kv.smismember("s", ["a", "z"]) == [1, 0]
-    assert kv.spop("s") == b"a" and kv.scard("s") == 2 and set(kv.sscan_iter("s")) == {b"b", b"c"}
+    assert {kv.spop("s"), *kv.sscan_iter("s")} == {b"a", b"b", b"c"} and kv.scard("s") == 2
 
 
 def of_sorted_sets(kv: redis.Redis) -> None:

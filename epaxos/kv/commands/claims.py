@@ -10,7 +10,7 @@ from epaxos.kv import replies
 from epaxos.kv.commands.groups import change, is_idle, require, shown
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import STREAM
-from epaxos.kv.commands.streams import entry
+from epaxos.kv.commands.streams import charge, entry
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Refusal, refuse
 from epaxos.kv.keyspace.stream import MAX_ID, Pending
@@ -43,6 +43,7 @@ def xclaim(call: Call) -> bytes:
     ids = list(_leading_ids(call.words[3:]))
     options = _claim_options(call, 3 + len(ids))
     stream, group = change(call.store, call.key, call.words[0])
+    charge(call, (None if options.just_id else stream.entries.get(id_) for id_ in ids))
     group.last_id = max(group.last_id, options.last_id)
     delivered_ms = options.delivered_ms if 0 <= options.delivered_ms <= now_ms else now_ms
     found: list[bytes] = []
@@ -109,7 +110,7 @@ def xautoclaim(call: Call) -> bytes:
     next_id = 0
     claimed: list[tuple[int, int]] = []
     deleted: list[int] = []
-    for number, (id_, pending) in enumerate(looked_at):
+    for number, (id_, pending) in enumerate(call.budget.each(looked_at)):
         if number == count * _LOOKED_AT or len(claimed) + len(deleted) == count:
             next_id = id_
             break
@@ -117,13 +118,14 @@ def xautoclaim(call: Call) -> bytes:
             deleted.append(id_)
         elif is_idle(pending, idle_ms, now_ms):
             claimed.append((id_, pending.deliveries + (not just_id)))
+    ids = [id_ for id_, _ in claimed]
+    charge(call, (None if just_id else stream.entries.get(id_) for id_ in ids + deleted))
     for id_ in deleted:
         group.settle(id_)
     if claimed:
         group.see(call.words[1], now_ms)
     for id_, deliveries in claimed:
         group.deliver(id_, Pending(call.words[1], now_ms, deliveries))
-    ids = [id_ for id_, _ in claimed]
     shown_ = map(stream_ids.reply, ids) if just_id else (entry(id_, stream.entries.get(id_) or b"") for id_ in ids)
     return replies.array(
         (stream_ids.reply(next_id), replies.array(shown_), replies.array(map(stream_ids.reply, deleted)))

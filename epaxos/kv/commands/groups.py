@@ -12,7 +12,7 @@ from typing import Final
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import ANY, SYNTAX_ERROR, Call, Misfit
 from epaxos.kv.commands.registry import STREAM, operation
-from epaxos.kv.commands.streams import LAST, NEW, by_key, entries, entry
+from epaxos.kv.commands.streams import LAST, NEW, by_key, charge, entries, entry
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Refusal, Store, refuse
 from epaxos.kv.keyspace.stream import MAX_ID, Group, Pending, Stream
@@ -166,6 +166,7 @@ def xreadgroup(call: Call) -> bytes:
         raise Misfit
     count, name, consumer = call.integer(0) or None, call.words[2], call.words[3]
     after = [_after(call.store, key, name, text) for key, text in zip(call.keys, call.words[4:], strict=True)]
+    _charge_reading(call, after, count)
     found: list[tuple[bytes, bytes]] = []
     for key, id_ in zip(call.keys, after, strict=True):
         if id_ == MAX_ID and not has_new(call.store.get(key, Stream), name):
@@ -190,6 +191,24 @@ def xreadgroup_again(call: Call) -> bytes:
         if call.words[2] not in stream.groups:
             raise no_group(b"the consumer group this client was blocked on no longer exists")
     return xreadgroup(call)
+
+
+def _charge_reading(call: Call, after: list[int], count: int | None) -> None:
+    """Charge for the entries that XREADGROUP is going to return."""
+    seen: set[bytes] = set()
+    for key, id_ in zip(call.keys, after, strict=True):
+        stream = call.store.get(key, Stream)
+        assert stream is not None, key
+        group = stream.groups[call.words[2]]
+        if key in seen:  # the earlier read changes what this one finds, so it counts as a read of everything
+            charge(call, (fields for _, fields in stream.entries.walk(0, MAX_ID)))
+            charge(call, (None for _ in range(len(group.pending))))
+        elif id_ == MAX_ID:
+            charge(call, (fields for _, fields in islice(stream.entries.walk(group.last_id + 1, MAX_ID), count)))
+        elif consumer := group.consumers.get(call.words[3]):
+            pending = islice(consumer.pending.walk(id_ + 1, MAX_ID), count)
+            charge(call, (stream.entries.get(each) for each, _ in pending))
+        seen.add(key)
 
 
 def has_new(stream: Stream | None, name: bytes) -> bool:
@@ -255,7 +274,7 @@ def xpending(call: Call) -> bytes:
     """Count or list the pending entries of a group (IDLE)."""
     words = call.words[1:]
     if not words:
-        return _pending_summary(require(call))
+        return _pending_summary(call, require(call))
     if not 3 <= len(words) <= 6:
         raise refuse(SYNTAX_ERROR)
     idle_ms, at = 0, 1
@@ -272,7 +291,9 @@ def xpending(call: Call) -> bytes:
     else:
         ids = group.consumers[name].pending.walk(*between) if name in group.consumers else ()
         walk = ((id_, pending) for id_, _ in ids if (pending := group.pending.get(id_)))
-    idle = ((id_, pending) for id_, pending in walk if is_idle(pending, idle_ms, now_ms))
+    idle = ((id_, pending) for id_, pending in call.budget.each(walk) if is_idle(pending, idle_ms, now_ms))
+    found = list(islice(idle, count))
+    charge(call, (pending.consumer for _, pending in found))
     return replies.array(
         replies.array(
             (
@@ -280,13 +301,14 @@ def xpending(call: Call) -> bytes:
                 *(replies.integer(max(now_ms - pending.delivered_ms, 0)), counter(pending.deliveries)),
             )
         )
-        for id_, pending in islice(idle, count)
+        for id_, pending in found
     )
 
 
-def _pending_summary(group: Group) -> bytes:
+def _pending_summary(call: Call, group: Group) -> bytes:
     if not group.pending:
         return replies.array((replies.integer(0), replies.NIL, replies.NIL, replies.NIL_ARRAY))
+    charge(call, group.consumers)
     consumers = [
         replies.array((replies.bulk(name), replies.bulk(b"%d" % len(consumer.pending))))
         for name, consumer in sorted(group.consumers.items())

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from epaxos.kv import replies
-from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
 from epaxos.kv.commands.operations import OVERFLOW, Call, wrong_arity
 from epaxos.kv.commands.registry import HASH, Undo
 from epaxos.kv.commands.strings import add_decimals, parse_decimal
-from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, parse_i64
 from epaxos.kv.keyspace.store import Hash, refuse
 
@@ -30,7 +28,7 @@ def _put(call: Call, name: str) -> int:
         raise wrong_arity(name)
     found = call.store.need(call.key, Hash)
     before = len(found)
-    found.update(zip(call.words[::2], call.words[1::2], strict=True))
+    found.update(dict(zip(call.words[::2], call.words[1::2], strict=True)))
     call.store.touch(call.key)
     return len(found) - before
 
@@ -50,33 +48,35 @@ def hsetnx(call: Call) -> bytes:
 @HASH.command(0x23, "hget 3 2.0.0 readonly fast")
 def hget(call: Call) -> bytes:
     """Get a field of a hash."""
-    return replies.bulk(call.value(Hash).get(call.words[0]))
+    return call.bulk(call.value(Hash).get(call.words[0]))
 
 
 @HASH.command(0x24, "hmget -3 2.0.0 readonly fast")
 def hmget(call: Call) -> bytes:
     """Get fields of a hash."""
     found = call.value(Hash)
-    return replies.array(replies.bulk(found.get(field)) for field in call.words)
+    return call.bulks([found.get(field) for field in call.words])
 
 
 @HASH.command(0x25, "hgetall 2 2.0.0 readonly", typed=True)
 def hgetall(call: Call) -> bytes:
     """Get all fields of a hash and their values."""
-    pairs = [(replies.bulk(field), replies.bulk(value)) for field, value in call.value(Hash).items()]
+    found = call.budget.reply(call.value(Hash))
+    call.budget.reply(found.values())
+    pairs = [(replies.bulk(field), replies.bulk(value)) for field, value in found.items()]
     return replies.mapping(pairs, 3 if call.typed else 2)
 
 
 @HASH.command(0x26, "hkeys 2 2.0.0 readonly")
 def hkeys(call: Call) -> bytes:
     """Get all fields of a hash."""
-    return replies.array(map(replies.bulk, call.value(Hash)))
+    return call.bulks(call.value(Hash))
 
 
 @HASH.command(0x27, "hvals 2 2.0.0 readonly")
 def hvals(call: Call) -> bytes:
     """Get the values of all fields of a hash."""
-    return replies.array(map(replies.bulk, call.value(Hash).values()))
+    return call.bulks(call.value(Hash).values())
 
 
 @HASH.command(0x28, "hlen 2 2.0.0 readonly fast")
@@ -129,18 +129,7 @@ def hincrbyfloat(call: Call) -> bytes:
     if increment is None:
         raise refuse(b"value is NaN or Infinity")
     before = parse_decimal(call.value(Hash).get(field, b"0"), b"hash value is not a float")
-    text = add_decimals(before, increment)
+    text = add_decimals(call, before, increment)
     call.store.need(call.key, Hash)[field] = text
     call.store.touch(call.key)
     return replies.bulk(text)
-
-
-@HASH.command(0x2D, "hscan -3 2.8.0 readonly")
-def hscan(call: Call) -> bytes:
-    """List the fields of a hash and their values (MATCH, COUNT)."""
-    parse_cursor(call.words[0])
-    found = call.store.get(call.key, Hash)
-    if found is None:
-        return scan_reply(0, ())
-    matches = matcher(scan_options(call.words[1:], kinds=False).match)
-    return scan_reply(0, [word for pair in found.items() if matches(pair[0]) for word in pair])

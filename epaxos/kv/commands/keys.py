@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call
+from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import ALL, GENERIC, NONE, SERVER, TWO
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.keyspace.glob import matcher
-from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.keyspace.glob import matching
 from epaxos.kv.keyspace.store import NAMES, refuse
 
-_PAGE: Final = 10
-"""The number of keys on a page of SCAN, unless COUNT says otherwise."""
-_CURSOR_MAX: Final = (1 << 64) - 1
-_CURSOR_DIGITS: Final = 21
-"""A number with this many digits is beyond every cursor."""
+_TRIES: Final = 16
+"""RANDOMKEY draws this many keys. If all have expired, it searches."""
 
 
 @GENERIC.command(Op.DEL, "del -2 1.0.0 write", ALL, raw=True)
@@ -86,18 +81,32 @@ def dbsize(call: Call) -> bytes:
 @GENERIC.command(0x15, "keys 2 1.0.0 readonly", NONE)
 def keys(call: Call) -> bytes:
     """List the keys that match a pattern."""
-    matches = matcher(call.words[0])
-    found = (key for key in sorted(call.store.values) if matches(key) and not call.store.has_ended(key))
-    return replies.array(map(replies.bulk, found))
+    found = matching(call.budget, call.words[0], call.store.values)
+    live = call.budget.reply([key for key in found if not call.store.has_ended(key)])
+    return replies.array(map(replies.bulk, sorted(live)))
 
 
 @GENERIC.command(0x16, "randomkey 1 1.0.0 readonly", NONE)
 def randomkey(call: Call) -> bytes:
-    """Get some key: the first in the order of SCAN."""
-    found, next_ = call.store.page(0, 1)
-    while next_ and all(map(call.store.has_ended, found)):
-        found, next_ = call.store.page(next_, 1)
-    return replies.bulk(next((key for key in found if not call.store.has_ended(key)), None))
+    """Get a random key."""
+    store, size = call.store, len(call.store.values)
+    for _ in range(_TRIES if size else 0):
+        (key,) = store.values.order.at([store.dice.below(size)])
+        if not store.has_ended(key):
+            return call.bulk(key)
+    return call.bulk(first_live(call))
+
+
+def first_live(call: Call) -> bytes | None:
+    """Return the first key in the order of SCAN that has not expired."""
+    cursor = 1
+    while cursor:
+        found, cursor = call.store.values.order.page(cursor, _TRIES)
+        call.budget.visit(found)
+        for key in found:
+            if not call.store.has_ended(key):
+                return key
+    return None
 
 
 @SERVER.command(0x17, "flushall -1 1.0.0 write", NONE)
@@ -105,68 +114,9 @@ def flush(call: Call) -> bytes:
     """Delete all keys."""
     if call.words and (len(call.words) > 1 or call.words[0].lower() not in (b"async", b"sync")):
         raise refuse(SYNTAX_ERROR)
-    call.store.clear()
+    if call.store.values:
+        call.store.clear()
     return replies.OK
 
 
 SERVER.alias(flush, "flushdb -1 1.0.0 write", "Delete all keys: the same as FLUSHALL", NONE)
-
-
-# ---------------------------------------------------------------------------------------------------------- scanning
-
-
-class Wanted(NamedTuple):
-    """The options of a scan."""
-
-    keys: int
-    match: bytes
-    kind: bytes | None
-
-
-@GENERIC.command(Op.SCAN, "scan -2 2.8.0 readonly", NONE)
-def scan(call: Call) -> bytes:
-    """List all keys page by page (MATCH, COUNT, TYPE). A key that exists all the time is returned, and none twice."""
-    cursor = parse_cursor(call.words[0])
-    wanted = scan_options(call.words[1:], kinds=True)
-    found, next_ = call.store.page(cursor, wanted.keys)
-    matches = matcher(wanted.match)
-    shown = [key for key in found if matches(key) and not call.store.has_ended(key)]
-    if wanted.kind is not None:
-        shown = [key for key in shown if NAMES[type(call.store.values[key])] == wanted.kind]
-    return scan_reply(next_, shown)
-
-
-def scan_reply(next_: int, found: Sequence[bytes]) -> bytes:
-    """Return a page, and where the next begins."""
-    return replies.array((replies.bulk(b"%d" % next_), replies.array(map(replies.bulk, found))))
-
-
-def parse_cursor(text: bytes) -> int:
-    """Return a cursor as a number. Raises Refusal."""
-    if not text:
-        return 0
-    digits = text[1:] if text[:1] in (b"+", b"-") else text
-    value = int(digits.lstrip(b"0")[:_CURSOR_DIGITS] or b"0") if digits.isdigit() else _CURSOR_MAX + 1
-    if value > _CURSOR_MAX:
-        raise refuse(b"invalid cursor")
-    return (-value if text[:1] == b"-" else value) & _CURSOR_MAX
-
-
-def scan_options(words: Sequence[bytes], *, kinds: bool) -> Wanted:
-    """Return the options behind the cursor. TYPE is allowed if there are `kinds`. Raises Refusal."""
-    wanted = Wanted(_PAGE, b"*", None)
-    for at in range(0, len(words), 2):
-        option = words[at].lower()
-        if at + 1 == len(words) or option not in (b"count", b"match", b"type") or (option == b"type" and not kinds):
-            raise refuse(SYNTAX_ERROR)
-        value = words[at + 1]
-        if option == b"count":
-            count = parse_i64(value)
-            if count is None:
-                raise refuse(NOT_AN_INTEGER)
-            if count < 1:
-                raise refuse(SYNTAX_ERROR)
-            wanted = wanted._replace(keys=count)
-        else:
-            wanted = wanted._replace(match=value) if option == b"match" else wanted._replace(kind=value.lower())
-    return wanted

@@ -179,11 +179,12 @@ def getex(call: Call) -> bytes:
     value = call.store.get(call.key, bytes)
     if value is None:
         return replies.NIL
+    reply = call.bulk(value)
     if len(call.words) == 1:
         call.store.keep(call.key)
     else:
         _end(call, _positive_end(call, b"getex", CLOCKS[call.words[0]], call.integer(1)))
-    return replies.bulk(value)
+    return reply
 
 
 def _positive_end(call: Call, name: bytes, clock: Clock, number: int) -> int:
@@ -216,15 +217,13 @@ def setex(call: Call) -> bytes:
     end_ms = number
     if how < KEEP:
         end_ms = end_of(SET_NAMES[how], CLOCKS[b"px"], number, store.now_ms)
-    before = store.get(key, bytes) if options & GET else None
+    before = call.bulk(store.get(key, bytes)) if options & GET else None
     refused = bool(options & (NX if key in store.values else XX))
     if not refused:
         store.put(key, value)
         if how != KEEP:
             store.end_at(key, end_ms)
-    if options & GET:
-        return replies.bulk(before)
-    return replies.NIL if refused else replies.OK
+    return before or (replies.NIL if refused else replies.OK)
 
 
 # ------------------------------------------------------------------------------------------------------------ cleaning

@@ -8,6 +8,7 @@ from typing import Final
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import ANY, NOT_AN_INTEGER, SYNTAX_ERROR, Call, Misfit, wrong_arity
 from epaxos.kv.commands.registry import LIST, Undo, operation
+from epaxos.kv.keyspace.budget import BYTES_A_STEP, FRAME_BYTES
 from epaxos.kv.keyspace.numbers import I64_MIN, parse_i64
 from epaxos.kv.keyspace.store import List, refuse
 
@@ -15,6 +16,10 @@ LEFT: Final = b"left"
 RIGHT: Final = b"right"
 BEFORE: Final = b"before"
 AFTER: Final = b"after"
+
+_SEARCHED_A_STEP: Final = 16
+_SKIPPED_A_STEP: Final = 1024
+"""Access by index walks blocks of elements from the nearer end."""
 
 _NO_RANK: Final = (
     b"RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
@@ -70,14 +75,11 @@ def rpop(call: Call) -> bytes:
 def _pop(call: Call, name: str) -> bytes:
     if len(call.words) > 1:
         raise wrong_arity(name)
-    outside = b"value is out of range, must be positive"
-    count = call.integer(0, outside) if call.words else 1
-    if count < 0:
-        raise refuse(outside)
+    count = call.count_to_pop()
     found = call.change(List)
     if not found:
         return replies.NIL_ARRAY if call.words else replies.NIL
-    gone = _take(found, left=name == "lpop", count=count)
+    gone = _take(call, found, left=name == "lpop", count=count)
     if gone:
         call.store.shrunk(call.key, found)
     return replies.array(map(replies.bulk, gone)) if call.words else replies.bulk(gone[0])
@@ -95,7 +97,10 @@ def lrange(call: Call) -> bytes:
     first, last = call.integer(0), call.integer(1)
     found = call.value(List)
     first, end = _bounds(first, last, len(found))
-    return replies.array(map(replies.bulk, islice(found, first, end)))
+    call.budget.work(min(end, len(found) - first) // _SEARCHED_A_STEP)
+    if end <= len(found) - first:
+        return call.bulks(list(islice(found, first, end)))
+    return call.bulks(list(islice(reversed(found), len(found) - end, len(found) - first))[::-1])
 
 
 @LIST.command(0x48, "lindex 3 1.0.0 readonly")
@@ -105,7 +110,8 @@ def lindex(call: Call) -> bytes:
     if not found:
         return replies.NIL
     at = call.integer(0)
-    return replies.bulk(found[at] if -len(found) <= at < len(found) else None)
+    call.budget.work(min(abs(at), len(found)) // _SKIPPED_A_STEP)
+    return call.bulk(found[at] if -len(found) <= at < len(found) else None)
 
 
 @LIST.command(0x4D, "lpos -3 6.0.6 readonly", since=2)
@@ -115,6 +121,7 @@ def lpos(call: Call) -> bytes:
     rank, count = options.get(b"rank", 1), options.get(b"count")
     most = 1 if count is None else count  # 0: all
     found = call.value(List)
+    _charge_search(call, min(len(found), options.get(b"maxlen") or len(found)), call.words[0])
     places: list[int] = []
     skipped = 0 if rank == I64_MIN else abs(rank) - 1  # Redis cannot negate that one
     for at, element in enumerate(islice(found if rank > 0 else reversed(found), options.get(b"maxlen") or None)):
@@ -123,6 +130,7 @@ def lpos(call: Call) -> bytes:
         if skipped:
             skipped -= 1
             continue
+        call.budget.send(FRAME_BYTES)
         places.append(at if rank > 0 else len(found) - 1 - at)
         if len(places) == most:
             break
@@ -158,6 +166,7 @@ def lset(call: Call) -> bytes:
     at = call.integer(0)
     if not -len(found) <= at < len(found):
         raise refuse(b"index out of range")
+    call.budget.work(abs(at) // _SKIPPED_A_STEP)
     found[at] = call.words[1]
     call.store.touch(call.key)
     return replies.OK
@@ -171,9 +180,10 @@ def ltrim(call: Call) -> bytes:
     if not found:
         return replies.OK
     first, end = _bounds(first, last, len(found))
-    kept = list(islice(found, first, end))
-    found.clear()
-    found.extend(kept)
+    for _ in range(len(found) - end):
+        found.pop()
+    for _ in range(first):
+        found.popleft()
     call.store.shrunk(call.key, found)
     return replies.OK
 
@@ -186,6 +196,7 @@ def lrem(call: Call) -> bytes:
     """
     count = call.integer(0)
     found, left = call.change(List), abs(count)
+    _charge_search(call, len(found), call.words[1])
     kept: list[bytes] = []
     for element in reversed(found) if count < 0 else found:
         if element != call.words[1] or (count and not left):
@@ -209,6 +220,7 @@ def linsert(call: Call) -> bytes:
     found = call.change(List)
     if not found:
         return replies.integer(0)
+    _charge_search(call, len(found), pivot)
     if pivot not in found:
         return replies.integer(-1)
     found.insert(found.index(pivot) + (place == AFTER), element)
@@ -224,7 +236,7 @@ def lmove(call: Call) -> bytes:
     if not found:
         return replies.NIL
     call.store.get(target, List)
-    element = found.popleft() if where_from else found.pop()
+    (element,) = _take(call, found, left=where_from, count=1)
     into = call.store.need(target, List)
     if where_to:
         into.appendleft(element)
@@ -274,16 +286,22 @@ def _pop_first(call: Call, count: int) -> tuple[bytes, list[bytes]]:
     for key in call.keys:
         found = call.store.change(key, List)
         if found:
-            gone = _take(found, left=left, count=count)
+            gone = _take(call, found, left=left, count=count)
             call.store.shrunk(key, found)
             return key, gone
     return b"", []
 
 
-def _take(found: List, *, left: bool, count: int) -> list[bytes]:
+def _take(call: Call, found: List, *, left: bool, count: int) -> list[bytes]:
     """Take so many elements out at an end, or all."""
+    call.budget.work(min(count, len(found)) // _SEARCHED_A_STEP)
+    call.budget.reply(list(islice(found if left else reversed(found), count)))
     take = found.popleft if left else found.pop
     return [take() for _ in range(min(count, len(found)))]
+
+
+def _charge_search(call: Call, elements: int, wanted: bytes) -> None:
+    call.budget.work(elements // _SEARCHED_A_STEP + elements * len(wanted) // BYTES_A_STEP)
 
 
 def _is_left(side: bytes) -> bool:

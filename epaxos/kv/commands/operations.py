@@ -9,13 +9,14 @@ releases would silently diverge, since the newer one executes it.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from epaxos._version import VERSION
 from epaxos.command import OPTION_4, Command, Entry
 from epaxos.errors import MachineError
 from epaxos.kv import replies
+from epaxos.kv.keyspace.budget import FRAME_BYTES, Budget
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import C, Refusal, Set, Store, T, refuse
@@ -87,6 +88,27 @@ class Call(NamedTuple):
         """The first key."""
         return self.keys[0]
 
+    @property
+    def budget(self) -> Budget:
+        """The budget of the command."""
+        return self.store.budget
+
+    def bulk(self, value: bytes | None) -> bytes:
+        """Return a stored string as a reply. Raises Refusal over the budget, so call it before any change."""
+        if value is not None:
+            self.store.budget.send(len(value) + FRAME_BYTES)
+        return replies.bulk(value)
+
+    def bulks(self, values: Collection[bytes | None]) -> bytes:
+        """As `bulk`, for an array."""
+        self.store.budget.work(len(values))
+        self.store.budget.send(sum(map(len, filter(None, values))) + FRAME_BYTES * len(values))
+        return replies.array(map(replies.bulk, values))
+
+    def members(self, values: Collection[bytes]) -> bytes:
+        """As `bulk`, for a set."""
+        return replies.members(list(self.budget.reply(values)), 3 if self.typed else 2)
+
     def value(self, kind: type[T]) -> T:
         """Return the value of the key to look at, or an empty one. Raises Refusal for another type."""
         value = self.store.get(self.key, kind)
@@ -99,6 +121,7 @@ class Call(NamedTuple):
 
     def keep(self, result: Set | SortedSet) -> bytes:
         """Store a result under the first key, which goes if the result is empty. Return its length."""
+        self.budget.store(result if isinstance(result, Set) else result.scores)
         if result:
             self.store.put_new(self.key, result)
         else:
@@ -108,6 +131,16 @@ class Call(NamedTuple):
     def only(self, kind: type[C]) -> Call:
         """Return the call without the keys that have no value of this type."""
         return self._replace(keys=[key for key in self.keys if isinstance(self.store.values.get(key), kind)])
+
+    def count_to_pop(self) -> int:
+        """Return the only argument as a count, or 1 without any. Raises Refusal."""
+        if len(self.words) > 1:
+            raise refuse(SYNTAX_ERROR)
+        outside = b"value is out of range, must be positive"
+        count = self.integer(0, outside) if self.words else 1
+        if count < 0:
+            raise refuse(outside)
+        return count
 
     def positive(self, at: int) -> int:
         """Return the word at that place as a number above zero. Raises Misfit."""

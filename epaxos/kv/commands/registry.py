@@ -118,14 +118,30 @@ def operation(
     return declare
 
 
+_EARLIER: Final[dict[int, dict[int, Function]]] = {}
+"""code -> version of a batch -> the function that runs instead of the declared one."""
+
+
+def before(version: int, *changed: Operation) -> Callable[[Function], Function]:
+    """Declare the function of operations whose results changed with `version`. Declare the oldest change first."""
+
+    def declare(run: Function) -> Function:
+        for each in changed:
+            _EARLIER[each.code] = dict.fromkeys(range(version), run) | _EARLIER.get(each.code, {})
+        return run
+
+    return declare
+
+
 def apply(store: Store, command: Command) -> bytes:
     """Run one command and return its reply. Raises MachineError for one that this release cannot run."""
     found = OPERATIONS.get(command[0].op)
     if found is None or command[0].flags & OPTIONS & ~found.options:
         raise unreadable(command[0])
     store.event = found.event
+    run = _EARLIER[found.code].get(store.version, found.run) if found.code in _EARLIER else found.run
     try:
-        return found.run(Call(store, [entry.key for entry in command], found.arguments(command), command))
+        return run(Call(store, [entry.key for entry in command], found.arguments(command), command))
     except Refusal as refusal:
         return refusal.reply
     except Misfit:

@@ -1,60 +1,93 @@
-"""SRANDMEMBER and ZRANDMEMBER: members that Redis would choose at random, and that every replica must choose alike.
-
-They are the first in the order of the set. Redis repeats members if the count is negative, and so does this.
-"""
+"""Commands that choose members at random. Every member has the same chance, and every replica chooses alike."""
 
 from __future__ import annotations
 
-from itertools import cycle, islice
+from typing import Final
 
-from epaxos.kv import replies
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import SET, SORTED_SET
 from epaxos.kv.commands.zsets import items_reply
+from epaxos.kv.keyspace.budget import BYTES_A_STEP
+from epaxos.kv.keyspace.members import SMALL, Members, V
 from epaxos.kv.keyspace.numbers import I64_MAX
-from epaxos.kv.keyspace.sorted_set import Item, SortedSet
-from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Set, refuse
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import Set, refuse
+
+_STEPS_A_DRAW: Final = 4
+_COUNTED_A_STEP: Final = 4096
+"""Finding a rank adds up the lengths of blocks."""
 
 
 @SET.command(0x9F, "srandmember -2 1.0.0 readonly", since=2)
 def srandmember(call: Call) -> bytes:
-    """Get the members that came first."""
-    if not call.words:
-        return replies.bulk(next(iter(call.value(Set)), None))
-    if len(call.words) > 1:
-        raise refuse(SYNTAX_ERROR)
-    count = _count(call)
-    chosen = _choose([(1.0, member) for member in islice(call.value(Set), abs(count))], count)
-    return items_reply(call, chosen, scores=False)
+    """Get random members of a set."""
+    count, _ = sample_options(call)
+    return _reply(call, _choose(call, call.value(Set), count))
 
 
 @SORTED_SET.command(0x89, "zrandmember -2 6.2.0 readonly", typed=True, since=2)
 def zrandmember(call: Call) -> bytes:
-    """Get the members with the lowest scores (WITHSCORES)."""
-    if not call.words:
-        return replies.bulk(next((member for _, member in call.value(SortedSet)), None))
-    count = _count(call)
-    scores = len(call.words) == 2 and call.words[1].lower() == b"withscores"
-    if len(call.words) > 1 and not scores:
+    """Get random members of a sorted set (WITHSCORES)."""
+    count, with_scores = sample_options(call, b"withscores")
+    scores = call.value(SortedSet).scores
+    chosen = _choose(call, scores, count)
+    if not with_scores:
+        return _reply(call, chosen)
+    return items_reply(call, [(scores[member], member) for member in chosen], scores=True)
+
+
+@SET.command(0x36, "spop -2 1.0.0 write fast", typed=True)
+def spop(call: Call) -> bytes:
+    """Remove random members from a set."""
+    count = call.count_to_pop()
+    return pop_members(call, _choose(call, call.value(Set), count))
+
+
+def pop_members(call: Call, gone: list[bytes]) -> bytes:
+    """Remove these members from the set, and return the reply of SPOP."""
+    reply = call.members(gone) if call.words else _reply(call, gone)
+    found = call.change(Set)
+    for member in gone:
+        del found[member]
+    if gone:
+        call.store.shrunk(call.key, found)
+    return reply
+
+
+def sample_options(call: Call, option: bytes | None = None) -> tuple[int, bool]:
+    """Return the count, and whether the command's option follows it. Raises Refusal."""
+    if option is None and len(call.words) > 1:
         raise refuse(SYNTAX_ERROR)
-    if scores and abs(count) > I64_MAX // 2:
-        raise refuse(b"value is out of range")
-    found = call.value(SortedSet)
-    return items_reply(call, _choose(found.items(range(len(found))[: abs(count)]), count), scores=scores)
-
-
-def _count(call: Call) -> int:
-    count = call.integer(0)
+    count = call.integer(0) if call.words else 1
     if count < -I64_MAX:
         raise refuse(b"value is out of range, value must between %d and %d" % (-I64_MAX, I64_MAX))
-    return count
-
-
-def _choose(first: list[Item], count: int) -> list[Item]:
-    """Return the first items, again and again if the count is negative."""
-    if count >= 0 or not first:
-        return first
-    longest = max(len(member) for _, member in first)
-    if -count > len(first) and -count * (longest + 32) > MAX_VALUE_BYTES:
+    rest = [word.lower() for word in call.words[1:]]
+    if rest and rest != [option]:
+        raise refuse(SYNTAX_ERROR)
+    if rest and abs(count) > I64_MAX // 2:
         raise refuse(b"value is out of range")
-    return list(islice(cycle(first), -count))
+    return count, bool(rest)
+
+
+def _reply(call: Call, chosen: list[bytes]) -> bytes:
+    return call.bulks(chosen) if call.words else call.bulk(chosen[0] if chosen else None)
+
+
+def _choose(call: Call, members: Members[V], count: int) -> list[bytes]:
+    """Return up to `count` distinct members, or exactly `-count` that may repeat."""
+    size, below = len(members), call.store.dice.below
+    if count >= size or not size:
+        call.budget.work(size)
+        return members.at(range(size))
+    call.budget.work(abs(count) * _STEPS_A_DRAW + size // _COUNTED_A_STEP)
+    if size <= SMALL:  # they are sorted
+        call.budget.work(sum(map(len, members)) // BYTES_A_STEP)
+    if count < 0:
+        return members.at([below(size) for _ in range(-count)])
+    ranks: list[int] = []
+    moved: dict[int, int] = {}
+    for last in range(size - 1, size - 1 - count, -1):  # a Fisher-Yates shuffle that stores only the moved ranks
+        drawn = below(last + 1)
+        ranks.append(moved.get(drawn, drawn))
+        moved[drawn] = moved.get(last, last)
+    return members.at(ranks)

@@ -1,15 +1,11 @@
-"""Operations on sets. SMEMBERS and SPOP take the members in the order of their arrival."""
+"""Operations on sets. SMEMBERS lists the members in the order of their arrival."""
 
 from __future__ import annotations
 
-from itertools import islice
-
 from epaxos.kv import replies
-from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
-from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
+from epaxos.kv.commands.operations import Call
 from epaxos.kv.commands.registry import SET, TWO, Undo
-from epaxos.kv.keyspace.glob import matcher
-from epaxos.kv.keyspace.store import Set, refuse
+from epaxos.kv.keyspace.store import Set
 
 
 @SET.command(0x30, "sadd -3 1.0.0 write denyoom fast", undo=Undo.MEMBERS)
@@ -51,38 +47,13 @@ def smismember(call: Call) -> bytes:
 @SET.command(0x34, "smembers 2 1.0.0 readonly", typed=True)
 def smembers(call: Call) -> bytes:
     """Get all members of a set."""
-    return replies.members(list(call.value(Set)), 3 if call.typed else 2)
+    return call.members(call.value(Set))
 
 
 @SET.command(0x35, "scard 2 1.0.0 readonly fast")
 def scard(call: Call) -> bytes:
     """Count the members of a set."""
     return replies.integer(len(call.value(Set)))
-
-
-@SET.command(0x36, "spop -2 1.0.0 write fast", typed=True)
-def spop(call: Call) -> bytes:
-    """Remove the members that came first."""
-    if len(call.words) > 1:
-        raise refuse(SYNTAX_ERROR)
-    if not call.words:
-        gone = _pop(call, 1)
-        return replies.bulk(gone[0]) if gone else replies.NIL
-    outside = b"value is out of range, must be positive"
-    count = call.integer(0, outside)
-    if count < 0:
-        raise refuse(outside)
-    return replies.members(_pop(call, count), 3 if call.typed else 2)
-
-
-def _pop(call: Call, count: int) -> list[bytes]:
-    found = call.change(Set)
-    gone = list(islice(found, min(count, len(found))))
-    for member in gone:
-        del found[member]
-    if gone:
-        call.store.shrunk(call.key, found)
-    return gone
 
 
 @SET.command(0x3F, "smove 4 1.0.0 write fast", TWO, since=2)
@@ -101,14 +72,3 @@ def smove(call: Call) -> bytes:
         call.store.need(target, Set)[member] = None
         call.store.touch(target)
     return replies.integer(1)
-
-
-@SET.command(0x37, "sscan -3 2.8.0 readonly")
-def sscan(call: Call) -> bytes:
-    """List the members of a set (MATCH, COUNT)."""
-    parse_cursor(call.words[0])
-    found = call.store.get(call.key, Set)
-    if found is None:
-        return scan_reply(0, ())
-    matches = matcher(scan_options(call.words[1:], kinds=False).match)
-    return scan_reply(0, [member for member in found if matches(member)])

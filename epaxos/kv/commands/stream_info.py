@@ -10,11 +10,13 @@ from epaxos.kv import replies
 from epaxos.kv.commands.groups import counter, no_group, shown
 from epaxos.kv.commands.operations import Call, Misfit
 from epaxos.kv.commands.registry import operation
-from epaxos.kv.commands.streams import NODE, entries, entry
+from epaxos.kv.commands.streams import NODE, charge, entry, read_entries
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.store import Refusal, refuse
 from epaxos.kv.keyspace.stream import MAX_ID, Consumer, Group, Stream
 
+_MAP_ROWS: Final = 3
+"""The size of the map of a group or consumer, for `charge`."""
 _SHOWN: Final = 10
 """The most entries of each list of FULL without COUNT."""
 
@@ -42,6 +44,7 @@ def _known(value: int | None) -> bytes:
 
 
 def _groups(call: Call, stream: Stream) -> bytes:
+    charge(call, stream.groups, _MAP_ROWS)
     return replies.array(
         _mapping(
             call,
@@ -60,6 +63,7 @@ def _consumers(call: Call, stream: Stream) -> bytes:
     name = call.words[1]
     if name not in stream.groups:
         raise no_group(b"No such consumer group '%b' for key name '%b'" % (shown(name), shown(call.key)))
+    charge(call, stream.groups[name].consumers)
     return replies.array(
         _mapping(
             call,
@@ -85,9 +89,11 @@ def _stream(call: Call, stream: Stream) -> bytes:
         "recorded_first_entry_id": stream_ids.reply(stream.entries.first),
     }
     if count is not None:
+        charge(call, stream.groups, _MAP_ROWS)
         groups = [_group(call, stream, name, count) for name in sorted(stream.groups)]
-        found = entries(islice(stream.entries.walk(0, MAX_ID), count or None))
+        found = read_entries(call, stream.entries.walk(0, MAX_ID), count or None)
         return _mapping(call, **common, entries=found, groups=replies.array(groups))
+    charge(call, map(stream.entries.get, (stream.entries.first, stream.entries.last)))
     ends = [
         entry(id_, stream.entries.get(id_) or b"") if id_ else replies.NIL
         for id_ in (stream.entries.first, stream.entries.last)
@@ -115,6 +121,8 @@ def _miscalled(call: Call) -> Refusal:
 
 def _group(call: Call, stream: Stream, name: bytes, count: int) -> bytes:
     group = stream.groups[name]
+    charge(call, group.consumers, _MAP_ROWS)
+    charge(call, (each.consumer for _, each in islice(group.pending.walk(0, MAX_ID), count or None)))
     pending = [
         replies.array(
             (
@@ -138,6 +146,7 @@ def _group(call: Call, stream: Stream, name: bytes, count: int) -> bytes:
 
 
 def _consumer(call: Call, group: Group, name: bytes, consumer: Consumer, count: int) -> bytes:
+    charge(call, (None for _ in range(len(consumer.pending))[: count or None]))
     pending = [
         replies.array((stream_ids.reply(id_), replies.integer(each.delivered_ms), counter(each.deliveries)))
         for id_, _ in islice(consumer.pending.walk(0, MAX_ID), count or None)

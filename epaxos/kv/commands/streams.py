@@ -6,7 +6,7 @@ The time in a new id is that of the batch. Ids grow even if that steps back.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import islice
+from itertools import islice, tee
 from typing import Final, NamedTuple
 
 from epaxos.kv import replies
@@ -20,6 +20,8 @@ NODE: Final = 100
 """The number of entries in a node of the tree that Redis has by default."""
 _NEAR_MOST: Final = 100 * NODE
 """The most entries that `~` removes without LIMIT."""
+_ROW_BYTES: Final = 112
+"""An id and two numbers in a reply, with their framing."""
 AUTOMATIC: Final = b"*"
 LAST: Final = b"$"
 """The id of the last entry."""
@@ -35,6 +37,19 @@ def entry(id_: int, fields: bytes) -> bytes:
 def entries(found: Iterable[tuple[int, bytes]]) -> bytes:
     """Return entries as a reply."""
     return replies.array(entry(id_, fields) for id_, fields in found)
+
+
+def charge(call: Call, words: Iterable[bytes | None], rows: int = 1) -> None:
+    """Charge for `rows` rows of a reply for each word: the fields of an entry, or a name. Raises Refusal."""
+    for word in call.budget.each(words):
+        call.budget.send(len(word or b"") + _ROW_BYTES * rows)
+
+
+def read_entries(call: Call, walk: Iterable[tuple[int, bytes]], count: int | None) -> bytes:
+    """Return at most `count` entries as a reply. Raises Refusal over the budget."""
+    counted, found = tee(islice(walk, count))
+    charge(call, (fields for _, fields in counted))
+    return entries(found)
 
 
 def by_key(found: list[tuple[bytes, bytes]], *, typed: bool) -> bytes:
@@ -254,7 +269,7 @@ def _range(call: Call, first: bytes, last: bytes, *, back: bool) -> bytes:
     if count == 0:
         return replies.NIL_ARRAY
     walk = stream.entries.walk_back if back else stream.entries.walk
-    return entries(islice(walk(*between), count))
+    return read_entries(call, walk(*between), count)
 
 
 @operation(0x77, -3, keys=ANY, since=2)
@@ -299,7 +314,7 @@ def _read(call: Call, positions: list[_Position]) -> bytes:
     count = call.integer(0) or None
     return by_key(
         [
-            (key, entries(islice(stream.entries.walk(id_ + 1, MAX_ID), count)))
+            (key, read_entries(call, stream.entries.walk(id_ + 1, MAX_ID), count))
             for key, stream, id_ in positions
             if stream and id_ < stream.entries.last
         ],

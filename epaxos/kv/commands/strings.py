@@ -8,6 +8,7 @@ from typing import Final
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import NOT_AN_INTEGER, OVERFLOW, Call, Misfit
 from epaxos.kv.commands.registry import ALL, EVERY_OTHER, STRING, operation
+from epaxos.kv.keyspace.budget import BYTES_A_STEP
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_OPTIONS, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, format_float, is_infinite, parse_float, parse_i64, round_float
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, refuse
@@ -18,20 +19,18 @@ TOO_LONG: Final = b"string exceeds maximum allowed size (proto-max-bulk-len)"
 @STRING.command(Op.GET, "get 2 1.0.0 readonly fast", raw=True)
 def get(call: Call) -> bytes:
     """Get the value of a key."""
-    return replies.bulk(call.store.get(call.key, bytes))
+    return call.bulk(call.store.get(call.key, bytes))
 
 
 @operation(Op.SET, grows=True, raw=True, options=SET_OPTIONS)
 def set_(call: Call) -> bytes:
     """SET."""
     _, flags, key, value = call.command[0]
-    before = call.store.get(key, bytes) if flags & SET_GET else None
+    before = call.bulk(call.store.get(key, bytes)) if flags & SET_GET else None
     refused = bool(flags & (SET_NX if key in call.store.values else SET_XX))
     if not refused:
         call.store.put_new(key, value)
-    if flags & SET_GET:
-        return replies.bulk(before)
-    return replies.NIL if refused else replies.OK
+    return before or (replies.NIL if refused else replies.OK)
 
 
 STRING.alias(
@@ -81,6 +80,7 @@ def append(call: Call) -> bytes:
     before = call.store.get(key, bytes) or b""
     if len(before) + len(suffix) > MAX_VALUE_BYTES:
         raise refuse(TOO_LONG)
+    call.budget.work(len(before) // BYTES_A_STEP)
     call.store.put(key, before + suffix)
     return replies.integer(len(before) + len(suffix))
 
@@ -95,7 +95,7 @@ def strlen(call: Call) -> bytes:
 def mget(call: Call) -> bytes:
     """Get the values of keys, all at one moment."""
     values = map(call.store.values.get, call.keys)
-    return replies.array(replies.bulk(value if isinstance(value, bytes) else None) for value in values)
+    return call.bulks([value if isinstance(value, bytes) else None for value in values])
 
 
 @STRING.command(Op.MSET, "mset -3 1.0.1 write denyoom", EVERY_OTHER, raw=True, event=b"set")
@@ -118,9 +118,9 @@ def msetnx(call: Call) -> bytes:
 @STRING.command(0x0C, "getdel 2 6.2.0 write fast")
 def getdel(call: Call) -> bytes:
     """Delete a key and return its value."""
-    value = call.store.get(call.key, bytes)
+    reply = call.bulk(call.store.get(call.key, bytes))
     call.store.drop(call.key)
-    return replies.bulk(value)
+    return reply
 
 
 @STRING.command(0x0E, "getrange 4 2.4.0 readonly")
@@ -131,6 +131,7 @@ def getrange(call: Call) -> bytes:
     if first < 0 and last < 0 and first > last:
         return replies.bulk(b"")
     first, last = (max(at + len(value), 0) if at < 0 else at for at in (first, last))
+    call.budget.send(len(range(len(value))[first : last + 1]))
     return replies.bulk(value[first : last + 1])
 
 
@@ -147,18 +148,26 @@ def setrange(call: Call) -> bytes:
     value = call.value(bytes)
     if not part:
         return replies.integer(len(value))
+    return replies.integer(_overwrite(call, value, offset, part))
+
+
+def _overwrite(call: Call, value: bytes, offset: int, part: bytes) -> int:
+    """Store `value` with `part` at `offset`, and return the new length. Raises Refusal."""
     if offset + len(part) > MAX_VALUE_BYTES:
         raise refuse(TOO_LONG)
-    after = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
+    call.budget.work(len(value) // BYTES_A_STEP)
+    view, gap = memoryview(value), max(offset - len(value), 0)
+    call.budget.grow(gap)
+    after = b"".join((view[:offset], bytes(gap), part, view[offset + len(part) :]))
     call.store.put(call.key, after)
-    return replies.integer(len(after))
+    return len(after)
 
 
 @STRING.command(0x0F, "incrbyfloat 3 2.6.0 write denyoom fast")
 def incrbyfloat(call: Call) -> bytes:
     """Increment the value of a key by a decimal number."""
     before = call.store.get(call.key, bytes)
-    text = add_decimals(parse_decimal(b"0" if before is None else before), parse_decimal(call.words[0]))
+    text = add_decimals(call, parse_decimal(b"0" if before is None else before), parse_decimal(call.words[0]))
     call.store.put(call.key, text)
     return replies.bulk(text)
 
@@ -171,9 +180,12 @@ def parse_decimal(text: bytes, otherwise: bytes = b"value is not a valid float")
     return value
 
 
-def add_decimals(value: Fraction | None, increment: Fraction | None) -> bytes:
+def add_decimals(call: Call, value: Fraction | None, increment: Fraction | None) -> bytes:
     """Return the sum of two numbers of `parse_decimal`. Raises Refusal if it is infinite."""
     after = None if value is None or increment is None else round_float(value + increment)
     if after is None:
         raise refuse(b"increment would produce NaN or Infinity")
-    return format_float(after)
+    text = format_float(after)
+    call.budget.send(len(text))
+    call.budget.grow(len(text))
+    return text

@@ -19,44 +19,44 @@ from epaxos.kv.keyspace.store import Set, refuse
 @SET.command(0x38, "sinter -2 1.0.0 readonly", ALL, typed=True, since=2)
 def sinter(call: Call) -> bytes:
     """Get the members that all sets have."""
-    return _answer(call, _intersection(_sets(call, call.keys)))
+    return call.members(list(_intersection(call, _sets(call, call.keys))))
 
 
 @SET.command(0x39, "sunion -2 1.0.0 readonly", ALL, typed=True, since=2)
 def sunion(call: Call) -> bytes:
     """Get the members of all sets."""
-    return _answer(call, _union(_sets(call, call.keys)))
+    return call.members(list(_union(call, _sets(call, call.keys))))
 
 
 @SET.command(0x3A, "sdiff -2 1.0.0 readonly", ALL, typed=True, since=2)
 def sdiff(call: Call) -> bytes:
     """Get the members of the first set that no other has."""
-    return _answer(call, _difference(_sets(call, call.keys)))
+    return call.members(list(_difference(call, _sets(call, call.keys))))
 
 
 @SET.command(0x3B, "sinterstore -3 1.0.0 write denyoom", ALL, since=2)
 def sinterstore(call: Call) -> bytes:
     """Store the members that all sets have. Return the number of members. The first key is the target."""
-    return call.keep(Set(dict.fromkeys(_intersection(_sets(call, call.keys[1:])))))
+    return call.keep(Set(dict.fromkeys(_intersection(call, _sets(call, call.keys[1:])))))
 
 
 @SET.command(0x3C, "sunionstore -3 1.0.0 write denyoom", ALL, since=2)
 def sunionstore(call: Call) -> bytes:
     """Store the members of all sets."""
-    return call.keep(Set(dict.fromkeys(_union(_sets(call, call.keys[1:])))))
+    return call.keep(Set(dict.fromkeys(_union(call, _sets(call, call.keys[1:])))))
 
 
 @SET.command(0x3D, "sdiffstore -3 1.0.0 write denyoom", ALL, since=2)
 def sdiffstore(call: Call) -> bytes:
     """Store the members of the first set that no other has."""
-    return call.keep(Set(dict.fromkeys(_difference(_sets(call, call.keys[1:])))))
+    return call.keep(Set(dict.fromkeys(_difference(call, _sets(call, call.keys[1:])))))
 
 
 @operation(0x3E, -1, keys=ANY, since=2)
 def sintercard(call: Call) -> bytes:
     """SINTERCARD: the number of members, counted up to LIMIT."""
     limit = parse_limit(call.words)
-    return count_reply(_intersection(_sets(call, call.keys)), limit)
+    return count_reply(_intersection(call, _sets(call, call.keys)), limit)
 
 
 def parse_limit(words: list[bytes]) -> int | None:
@@ -77,24 +77,24 @@ def count_reply(found: Iterable[object], limit: int | None) -> bytes:
     return replies.integer(sum(1 for _ in islice(found, limit)))
 
 
-def _answer(call: Call, found: Iterable[bytes]) -> bytes:
-    return replies.members(list(found), 3 if call.typed else 2)
-
-
 def _sets(call: Call, keys: list[bytes]) -> list[Set]:
     """Return the first set and the others, each of which counts once."""
     return [call.store.get(key, Set) or Set() for key in (keys[0], *dict.fromkeys(keys[1:]))]
 
 
-def _union(sets: list[Set]) -> Iterable[bytes]:
+def _union(call: Call, sets: list[Set]) -> Iterable[bytes]:
+    for each in sets:
+        call.budget.visit(each)
     return dict.fromkeys(chain.from_iterable(sets))
 
 
-def _intersection(sets: list[Set]) -> Iterator[bytes]:
+def _intersection(call: Call, sets: list[Set]) -> Iterator[bytes]:
     smallest = min(sets, key=len)
+    call.budget.visit(smallest, len(sets))
     return (member for member in smallest if all(member in each for each in sets))
 
 
-def _difference(sets: list[Set]) -> Iterator[bytes]:
+def _difference(call: Call, sets: list[Set]) -> Iterator[bytes]:
     first, *others = sets
+    call.budget.visit(first, len(sets))
     return (member for member in first if not any(member in each for each in others))

@@ -7,7 +7,7 @@ from typing import Final
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import ANY, Call, Misfit
 from epaxos.kv.commands.registry import operation
-from epaxos.kv.commands.zsets import item_reply, score_reply
+from epaxos.kv.commands.zsets import ITEM_FRAMES, item_reply, ranked, score_reply
 from epaxos.kv.keyspace.sorted_set import Item, SortedSet
 
 LOWEST: Final = b"min"
@@ -53,8 +53,9 @@ def _pop_first(call: Call, count: int) -> tuple[bytes, list[Item]]:
     for key in call.keys:
         found = call.store.change(key, SortedSet)
         if found:
-            ranks = range(len(found))
-            gone = found.take((ranks if end == LOWEST else ranks[::-1])[:count])
+            ranks = range(len(found))[:: 1 if end == LOWEST else -1][:count]
+            call.budget.reply([member for _, member in ranked(call, found, ranks)], ITEM_FRAMES)
+            gone = found.take(ranks)
             call.store.shrunk(key, found)
             return key, gone
     return b"", []

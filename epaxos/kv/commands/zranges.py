@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import SORTED_SET, TWO
-from epaxos.kv.commands.zsets import item_reply, items_reply
+from epaxos.kv.commands.zsets import item_reply, items_reply, ranked
 from epaxos.kv.keyspace.numbers import parse_i64, read_double
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import refuse
@@ -135,7 +135,7 @@ def _range(call: Call, form: _Form) -> bytes:
     form = _options(call.words[2:], form)
     find = _finder(call.words[0], call.words[1], form)
     found = call.value(SortedSet)
-    return items_reply(call, found.items(find(found)), scores=form.scores)
+    return items_reply(call, ranked(call, found, find(found)), scores=form.scores)
 
 
 @SORTED_SET.command(0x8C, "zrange -4 1.2.0 readonly", typed=True, since=2)
@@ -182,7 +182,7 @@ def zrangestore(call: Call) -> bytes:
     """
     find = _finder(call.words[0], call.words[1], _options(call.words[2:], _Form(), store=True))
     found = call.store.get(call.keys[1], SortedSet) or SortedSet()
-    return call.keep(SortedSet((member, score) for score, member in found.items(find(found))))
+    return call.keep(SortedSet((member, score) for score, member in ranked(call, found, find(found))))
 
 
 @SORTED_SET.command(0x8A, "zcount 4 2.0.0 readonly fast", since=2)
@@ -241,17 +241,11 @@ def zpopmax(call: Call) -> bytes:
 
 def _pop(call: Call, *, highest: bool) -> bytes:
     """Return the members that went, with their scores."""
-    if len(call.words) > 1:
-        raise refuse(SYNTAX_ERROR)
-    outside = b"value is out of range, must be positive"
-    count = call.integer(0, outside) if call.words else 1
-    if count < 0:
-        raise refuse(outside)
+    count = call.count_to_pop()
     found = call.change(SortedSet)
-    ranks = range(len(found))
-    gone = found.take((ranks[::-1] if highest else ranks)[:count])
-    if gone:
+    ranks = range(len(found))[:: -1 if highest else 1][:count]
+    gone = ranked(call, found, ranks)
+    reply = items_reply(call, gone, scores=True)
+    if found.take(ranks):
         call.store.shrunk(call.key, found)
-    if gone and not call.words:
-        return item_reply(call, gone[0])
-    return items_reply(call, gone, scores=True)
+    return item_reply(call, gone[0]) if gone and not call.words else reply

@@ -9,17 +9,15 @@ import math
 from typing import Final, NamedTuple
 
 from epaxos.kv import replies
-from epaxos.kv.commands.keys import parse_cursor, scan_options, scan_reply
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import SORTED_SET, Undo
-from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import parse_double
 from epaxos.kv.keyspace.sorted_set import Item, SortedSet
 from epaxos.kv.keyspace.store import refuse
 
 NOT_A_FLOAT: Final = b"value is not a valid float"
-_SCANNED_MAX: Final = 1 << 62
-"""The largest score that ZSCAN returns as an integer."""
+ITEM_FRAMES: Final = 3
+"""What a member with its score counts in `Budget.reply`."""
 _OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
 
 
@@ -34,10 +32,17 @@ def score_reply(call: Call, score: float | None) -> bytes:
 def items_reply(call: Call, items: list[Item], *, scores: bool) -> bytes:
     """Return members, with their scores or without. RESP3 has an array for each pair."""
     if not scores:
-        return replies.array(replies.bulk(member) for _, member in items)
+        return call.bulks([member for _, member in items])
+    call.budget.reply([member for _, member in items], ITEM_FRAMES)
     if call.typed:
         return replies.array(item_reply(call, item) for item in items)
     return replies.array(word for score, member in items for word in (replies.bulk(member), replies.double(score, 2)))
+
+
+def ranked(call: Call, found: SortedSet, ranks: range) -> list[Item]:
+    """Return the items with these ranks. Raises Refusal over the budget."""
+    call.budget.work(len(ranks))
+    return found.items(ranks)
 
 
 def item_reply(call: Call, item: Item) -> bytes:
@@ -177,19 +182,3 @@ def zrevrank(call: Call) -> bytes:
     found = call.value(SortedSet)
     rank = found.rank(call.words[0])
     return replies.NIL if rank is None else replies.integer(len(found) - 1 - rank)
-
-
-@SORTED_SET.command(0x88, "zscan -3 2.8.0 readonly", since=2)
-def zscan(call: Call) -> bytes:
-    """List the members of a sorted set and their scores (MATCH, COUNT)."""
-    parse_cursor(call.words[0])
-    found = call.store.get(call.key, SortedSet)
-    if found is None:
-        return scan_reply(0, ())
-    matches = matcher(scan_options(call.words[1:], kinds=False).match)
-    return scan_reply(0, [word for score, member in found if matches(member) for word in (member, _scanned(score))])
-
-
-def _scanned(score: float) -> bytes:
-    """Return a score as ZSCAN does: with all digits if it is an integer."""
-    return b"%d" % score if abs(score) <= _SCANNED_MAX and score.is_integer() else b"%.17g" % score

@@ -6,13 +6,14 @@ As in `unions.py`, a command that stores its result writes all of its keys.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from epaxos.kv.commands.operations import ANY, SYNTAX_ERROR, TARGET_AND_ANY, Call
 from epaxos.kv.commands.registry import operation
 from epaxos.kv.commands.unions import count_reply, parse_limit
 from epaxos.kv.commands.zsets import items_reply
+from epaxos.kv.keyspace.budget import Budget
 from epaxos.kv.keyspace.numbers import parse_double
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import WRONG_TYPE, Refusal, Set, refuse
@@ -27,6 +28,11 @@ class _Source(NamedTuple):
     value: Set | SortedSet
     weight: float = 1.0
 
+    @property
+    def members(self) -> Collection[bytes]:
+        """The members, in no particular order."""
+        return self.value.scores if isinstance(self.value, SortedSet) else self.value
+
     def score(self, member: bytes) -> float | None:
         """Return the score of a member, without the factor."""
         if isinstance(self.value, SortedSet):
@@ -40,12 +46,14 @@ class _Source(NamedTuple):
         return ((member, 1.0) for member in self.value)
 
 
-Calculate = Callable[[list[_Source], Combine], Scores]
+Calculate = Callable[[Budget, list[_Source], Combine], Scores]
 
 # --------------------------------------------------------------------------------------------------------- calculation
 
 
-def _union(sources: list[_Source], combine: Combine) -> Scores:
+def _union(budget: Budget, sources: list[_Source], combine: Combine) -> Scores:
+    for source in sources:
+        budget.visit(source.members)
     found: dict[bytes, float] = {}
     for source in _ascending(sources):
         for member, score in source.scores():
@@ -55,8 +63,9 @@ def _union(sources: list[_Source], combine: Combine) -> Scores:
     return found.items()
 
 
-def _intersection(sources: list[_Source], combine: Combine) -> Iterator[tuple[bytes, float]]:
+def _intersection(budget: Budget, sources: list[_Source], combine: Combine) -> Iterator[tuple[bytes, float]]:
     smallest, *others = _ascending(sources)
+    budget.visit(smallest.members, len(sources))
     for member, score in smallest.scores():
         total = _number(score * smallest.weight)
         for source in others:
@@ -68,8 +77,9 @@ def _intersection(sources: list[_Source], combine: Combine) -> Iterator[tuple[by
             yield member, total
 
 
-def _difference(sources: list[_Source], combine: Combine) -> Scores:
+def _difference(budget: Budget, sources: list[_Source], combine: Combine) -> Scores:
     first, *others = sources
+    budget.visit(first.members, len(sources))
     return ((member, score) for member, score in first.scores() if all(each.score(member) is None for each in others))
 
 
@@ -104,7 +114,8 @@ def _parse(words: list[bytes], sources: int, allowed: frozenset[bytes]) -> _Opti
     """Return the options of a command with this number of sources. Raises Refusal."""
     found, at = _Options([1.0] * sources), 0
     while at < len(words):
-        option, rest = words[at].lower(), words[at + 1 :]
+        option = words[at].lower()
+        rest = words[at + 1 : at + 1 + (sources if option == b"weights" else 1)]
         if option not in allowed:
             raise refuse(SYNTAX_ERROR)
         if option == b"weights" and len(rest) >= sources:
@@ -175,20 +186,20 @@ def zintercard(call: Call) -> bytes:
     """ZINTERCARD: the number of members, counted up to LIMIT."""
     sources = _sources(call, call.keys)
     limit = parse_limit(call.words)
-    return count_reply(_intersection(sources, min), limit)
+    return count_reply(_intersection(call.budget, sources, min), limit)
 
 
 def _answer(call: Call, calculate: Calculate, allowed: frozenset[bytes]) -> bytes:
     sources = _sources(call, call.keys)
     options = _parse(call.words, len(sources), allowed)
-    found = calculate(_weighted(sources, options), options.combine)
+    found = calculate(call.budget, _weighted(sources, options), options.combine)
     return items_reply(call, sorted((score, member) for member, score in found), scores=options.scores)
 
 
 def _store(call: Call, calculate: Calculate, allowed: frozenset[bytes]) -> bytes:
     sources = _sources(call, call.keys[1:])
     options = _parse(call.words, len(sources), allowed)
-    return call.keep(SortedSet(calculate(_weighted(sources, options), options.combine)))
+    return call.keep(SortedSet(calculate(call.budget, _weighted(sources, options), options.combine)))
 
 
 def _sources(call: Call, keys: list[bytes]) -> list[_Source]:

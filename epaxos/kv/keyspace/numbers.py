@@ -33,8 +33,8 @@ _EXPONENT_DIGITS: Final = 8
 _EXPONENT_BOUND: Final = {10: 2 * _FLOAT_BYTES, 2: 8 * _FLOAT_BYTES}
 """For each base, the exponent beyond which no digits bring a value back into range."""
 _DECIMALS: Final = 17
-_CONVERTED: Final = 4_000
-"""The most digits that Python converts at once."""
+_CONVERTED: Final = 640
+"""The most digits that Python converts at once, however it is configured."""
 
 
 def parse_i64(text: bytes) -> int | None:

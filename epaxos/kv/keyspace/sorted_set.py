@@ -14,6 +14,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
+from epaxos.kv.keyspace.members import Members
+
 BLOCK: Final = 4096
 """The most members of a block."""
 LEAST: Final = BLOCK // 8
@@ -29,37 +31,38 @@ _MEMBER: Final = itemgetter(1)
 class SortedSet:
     """member -> score. A score is never NaN, and a zero has no sign."""
 
-    __slots__ = ("_blocks", "_scores", "moment")
+    __slots__ = ("_blocks", "moment", "scores")
     moment: int
     """As `Hash.moment`."""
 
     def __init__(self, scores: SortedSet | Iterable[tuple[bytes, float]] = ()) -> None:
         """`scores` are members with their scores, or a set to copy."""
-        self._scores: dict[bytes, float]
+        self.scores: Members[float]
         self._blocks: list[list[Item]]
         """No block is empty."""
         if isinstance(scores, SortedSet):
-            self._scores = scores._scores.copy()
+            self.scores = Members(scores.scores)
             self._blocks = [block.copy() for block in scores._blocks]
         else:
-            self._scores = {member: score + 0.0 for member, score in scores}
-            order = sorted((score, member) for member, score in self._scores.items())
+            self.scores = Members((member, score + 0.0) for member, score in scores)
+            order = sorted((score, member) for member, score in self.scores.items())
             self._blocks = [order[at : at + BLOCK // 2] for at in range(0, len(order), BLOCK // 2)]
 
     def __len__(self) -> int:
-        return len(self._scores)
+        return len(self.scores)
 
     def score(self, member: bytes) -> float | None:
         """Return the score of `member`, or None if it is not here."""
-        return self._scores.get(member)
+        return self.scores.get(member)
 
     # -- changes
 
     def put(self, member: bytes, score: float) -> None:
         """Add `member`, or give it another score."""
-        self.remove(member)
+        if member in self.scores:
+            self._unlink((self.scores[member], member))
         score += 0.0  # the sum of both zeros has no sign
-        self._scores[member] = score
+        self.scores[member] = score
         item = (score, member)
         if not self._blocks:
             self._blocks.append([item])
@@ -72,16 +75,18 @@ class SortedSet:
 
     def remove(self, member: bytes) -> bool:
         """Remove `member`. Return False if it is not here."""
-        score = self._scores.pop(member, None)
+        score = self.scores.pop(member, None)
         if score is None:
             return False
-        item = (score, member)
+        self._unlink((score, member))
+        return True
+
+    def _unlink(self, item: Item) -> None:
         at = bisect_left(self._blocks, item, key=_last)
         block = self._blocks[at]
         del block[bisect_left(block, item)]
         if len(block) < LEAST:
             self._mend(at)
-        return True
 
     def take(self, ranks: range) -> list[Item]:
         """Remove the members with these ranks and return them, in the order of `ranks`."""
@@ -90,7 +95,7 @@ class SortedSet:
             return gone
         (first, start), (last, stop) = map(self._locate, sorted((ranks[0], ranks[-1])))
         for _, member in gone:
-            del self._scores[member]
+            del self.scores[member]
         if first == last:
             del self._blocks[first][start : stop + 1]
         else:
@@ -145,7 +150,7 @@ class SortedSet:
 
     def rank(self, member: bytes) -> int | None:
         """Return the number of members before this one, or None if it is not here."""
-        score = self._scores.get(member)
+        score = self.scores.get(member)
         return None if score is None else self._count(bisect_left, (score, member), None)
 
     def below(self, score: float, *, equal: bool) -> int:

@@ -2,33 +2,33 @@
 an order for SCAN.
 
 A string is `bytes`. Sorted sets and streams have an order of their own. The other types keep their content in the order
-of its arrival, which conflicting commands agree on. Nothing here iterates in an order of hashes. An empty hash, set,
+of its arrival, which conflicting commands agree on. No result depends on Python's hashes. An empty hash, set,
 list or sorted set does not exist: its key goes with its last member. An empty stream does.
 """
 
 from __future__ import annotations
 
-import hashlib
-from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable
-from itertools import islice
 from typing import Final, TypeVar
 from weakref import ref
 
 from epaxos.command import LAST_VERSION
 from epaxos.kv import replies
 from epaxos.kv.keyspace import events
+from epaxos.kv.keyspace.budget import Budget
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.dice import Dice
 from epaxos.kv.keyspace.ends import Ends
+from epaxos.kv.keyspace.members import Members
 from epaxos.kv.keyspace.news import News
+from epaxos.kv.keyspace.refusal import Refusal as Refusal, refuse as refuse
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.stream import Stream
-from epaxos.kv.keyspace.table import PyTable
+from epaxos.kv.keyspace.table import PyKeys, PyTable
 
 
-class Hash(dict[bytes, bytes]):
+class Hash(Members[bytes]):
     """field -> value, in the order of the fields' arrival."""
 
     __slots__ = ("moment",)
@@ -36,7 +36,7 @@ class Hash(dict[bytes, bytes]):
     """The number of the last moment when a command made this. It is set by `Store.need` and `Store.change`."""
 
 
-class Set(dict[bytes, None]):
+class Set(Members[None]):
     """The members, in the order of their arrival."""
 
     __slots__ = ("moment",)
@@ -81,19 +81,6 @@ class Script(bytes):
     __slots__ = ()
 
 
-class Refusal(Exception):
-    """The command is wrong, and `reply` says why. Raised before anything was changed."""
-
-    def __init__(self, reply: bytes) -> None:
-        super().__init__(reply)
-        self.reply = reply
-
-
-def refuse(why: bytes) -> Refusal:
-    """Return the refusal with this error. The code ERR is added."""
-    return Refusal(replies.error(b"ERR " + why))
-
-
 WRONG_TYPE: Final = replies.error(b"WRONGTYPE Operation against a key holding the wrong kind of value")
 
 
@@ -119,9 +106,9 @@ class Moment:
 class Store:
     """The keys. Every change goes through `put`, `drop` or `touch`, which tell the connections that watch or wait."""
 
-    def __init__(self, values: PyTable[Value] | None = None, ends: Ends | None = None) -> None:
+    def __init__(self, values: PyKeys[Value] | None = None, ends: Ends | None = None) -> None:
         """Both are empty, and of the same twin."""
-        self.values = PyTable[Value]() if values is None else values
+        self.values = PyKeys[Value]() if values is None else values
         self.marks = PyTable[Mark]()
         """The watching connections of each key. A change of the key removes them."""
         self.ends = Ends() if ends is None else ends
@@ -133,15 +120,13 @@ class Store:
         self.version = LAST_VERSION
         """The version of that batch. It selects the results that differ between releases."""
         self.dice = Dice()
-        self.deletions = 0
-        """The number of deletions in this life."""
+        self.budget = Budget()
         self.channels = Channels()
         self.event = events.ENDED
         """The keyspace notification of the running operation."""
         self.scripts = PyTable[Script]()
         """The scripts that clients have loaded, by the hexadecimal SHA1 of their source."""
         self.news = News(self.values.get)
-        self._order = _Order(0)
         self._moments = 0
         """The number of the last moment that was frozen."""
         self._moment: Callable[[], Moment | None] = lambda: None
@@ -200,7 +185,6 @@ class Store:
             return False
         if self.ends:
             self.ends.pop(key, None)
-        self.deletions += 1
         self.touch(key)
         return True
 
@@ -223,7 +207,6 @@ class Store:
     def clear(self) -> None:
         """Remove everything."""
         watched = [key for key in (self.values if self.channels.followed else self.marks) if key in self.values]
-        self.deletions += len(self.values)
         self.values.clear()
         self.ends.clear()
         for key in watched:
@@ -245,7 +228,6 @@ class Store:
         self.ends.update(ends)
         self.scripts.clear()
         self.scripts.update(scripts)
-        self._order = _Order(self.deletions)
 
     def renew(self, key: bytes, value: Container) -> None:
         """Let later commands change a copy of `value`, which is the value of `key`."""
@@ -302,55 +284,3 @@ class Store:
         else:
             self.marks[key] = {each: None for each in marks if each != who}
         return True
-
-    # -- all keys in an order
-
-    def page(self, first: int, count: int) -> tuple[list[bytes], int]:
-        """Return about `count` keys from place `first` on, in order, and the place of the next page, or 0
-        at the end."""
-        return self._order.page(self.values, self.deletions, first, count)
-
-
-class _Order:
-    """The keys by place: a hash of 64 bits, so a cursor is a number, and no key has to be remembered.
-
-    The order is a function of the keys alone. What is kept here saves sorting them for every page. Removed keys are
-    skipped, and new keys stand at the end of the dictionary.
-    """
-
-    def __init__(self, deletions: int) -> None:
-        self._sorted: list[tuple[int, bytes]] = []
-        self._keys = 0
-        self._deletions = deletions
-
-    def page(self, values: dict[bytes, Value], deletions: int, first: int, count: int) -> tuple[list[bytes], int]:
-        """See `Store.page`."""
-        self._follow(values, deletions)
-        keys: list[bytes] = []
-        last = -1
-        for at in range(bisect_left(self._sorted, (first, b"")), len(self._sorted)):
-            place, key = self._sorted[at]
-            if len(keys) >= count and place != last:
-                return keys, place
-            if key in values:
-                keys.append(key)
-                last = place
-        return keys, 0
-
-    def _follow(self, values: dict[bytes, Value], deletions: int) -> None:
-        deleted = deletions - self._deletions
-        created = len(values) - self._keys + deleted
-        if created + deleted > len(self._sorted) // 8 or len(self._sorted) > 2 * len(values):
-            self._sorted = sorted((_place(key), key) for key in values)
-        else:
-            for key in islice(reversed(values), created):
-                entry = (_place(key), key)
-                at = bisect_left(self._sorted, entry)
-                if at == len(self._sorted) or self._sorted[at] != entry:
-                    insort(self._sorted, entry)
-        self._keys, self._deletions = len(values), deletions
-
-
-def _place(key: bytes) -> int:
-    """Return the place of a key, from 1. A cursor of 0 means the beginning and the end."""
-    return int.from_bytes(hashlib.blake2b(key, digest_size=8).digest(), "big") or 1

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Generic, TypeVar
 from weakref import ref
 
+from epaxos.kv.keyspace.order import Order
+
 V = TypeVar("V")
 
 
@@ -70,6 +72,31 @@ class PyTable(dict[bytes, V]):
         """See `dict.update`."""
         for key, value in values.items():
             self[key] = value
+
+
+class PyKeys(PyTable[V]):
+    """A table that also keeps its keys in the order of SCAN."""
+
+    __slots__ = ("order",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.order = Order()
+
+    def __setitem__(self, key: bytes, value: V) -> None:
+        if key not in self:
+            self.order.add(key)
+        super().__setitem__(key, value)
+
+    def __delitem__(self, key: bytes) -> None:
+        if key in self:
+            self.order.remove(key)
+        super().__delitem__(key)
+
+    def clear(self) -> None:
+        """See `dict.clear`."""
+        self.order = Order()
+        super().clear()
 
 
 class PyView(Generic[V]):

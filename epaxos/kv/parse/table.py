@@ -8,7 +8,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Final
 
-from epaxos.kv.commands import claims, hashes, keys, samples, sets, zranges
+from epaxos.kv.commands import claims, hashes, keys, samples, scans, sets, zranges
 from epaxos.kv.commands.registry import ALL, NONE, SPECS, Shape, Spec, Subcommand
 from epaxos.kv.parse import encode_blocking, encode_streams
 
@@ -143,7 +143,7 @@ _SPECS: Final = (
 )
 # fmt: on
 
-_DECLARING: Final = (claims, hashes, keys, samples, sets, zranges, encode_blocking, encode_streams)
+_DECLARING: Final = (claims, hashes, keys, samples, scans, sets, zranges, encode_blocking, encode_streams)
 """Importing these modules, and those that they import, declares the replicated commands."""
 
 TABLE: Final = {spec.name.encode(): spec for spec in (*sorted(SPECS.values(), key=attrgetter("op", "name")), *_SPECS)}

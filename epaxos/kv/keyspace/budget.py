@@ -1,0 +1,109 @@
+"""The bounds on the work, the reply and the new data of a command, from cluster version 3 on.
+
+A command charges before it builds a reply or changes anything. The counts follow from the state and the batch, so all
+replicas refuse the same writes. That is why the bounds are no settings, and why a change needs a new cluster version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final, TypeVar
+
+from epaxos.command import READ, Command
+from epaxos.kv.keyspace.refusal import refuse
+
+T = TypeVar("T")
+W = TypeVar("W", bound=Collection[bytes])
+
+SINCE: Final = 3
+STEPS: Final = 10_000_000
+"""The work of one command, transaction or script. A step is about one element."""
+BYTES_A_STEP: Final = 4096
+"""Copying or comparing this many bytes is a step."""
+REPLY_BYTES: Final = 1 << 27
+"""The reply of one command or transaction."""
+BATCH_BYTES: Final = 1 << 28
+"""Each of three sums in a batch: long replies to reads, long replies to writes, and data that no client has sent."""
+SHORT_BYTES: Final = 1 << 15
+"""A reply or new data of this size does not count against the batch, so other commands cannot cause its refusal."""
+FRAME_BYTES: Final = 16
+"""Each string counts this much more than its length."""
+_UNBOUNDED: Final = 1 << 200
+
+
+class Budget:
+    """What the running command and its batch have left. Methods that charge raise Refusal."""
+
+    __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "reply_bytes", "steps")
+
+    def __init__(self) -> None:
+        self.begin_batch(0)
+        self.begin(())
+
+    def begin_batch(self, version: int) -> None:
+        """Begin a batch of this version."""
+        self._bounded = version >= SINCE
+        self._growth = BATCH_BYTES if self._bounded else _UNBOUNDED
+        self._replied: dict[bool, int] = {}
+        """only reads -> bytes. Some replicas skip a read that others run, so it must not take from the writes."""
+
+    def begin(self, command: Command) -> None:
+        """Begin a command of the batch."""
+        self.steps, self.reply_bytes = (STEPS, REPLY_BYTES) if self._bounded else (_UNBOUNDED, _UNBOUNDED)
+        self._short_growth = SHORT_BYTES
+        if self._replied:
+            left = BATCH_BYTES - self._replied.get(_only_reads(command), 0)
+            self.reply_bytes = min(REPLY_BYTES, max(left, SHORT_BYTES))
+
+    def end(self, command: Command, reply: bytes) -> None:
+        """Count the reply against the batch."""
+        if len(reply) > SHORT_BYTES and self._bounded:
+            reads = _only_reads(command)
+            self._replied[reads] = self._replied.get(reads, 0) + len(reply)
+
+    def work(self, steps: int) -> None:
+        """Charge steps."""
+        if steps > self.steps:
+            raise refuse(b"over budget: more than %d steps, not applied. Work in smaller parts" % STEPS)
+        self.steps -= steps
+
+    def visit(self, words: Collection[bytes], times: int = 1) -> None:
+        """Charge for looking up each word `times` times."""
+        self.work(len(words) * times)
+        self.work(sum(map(len, words)) * times // BYTES_A_STEP)
+
+    def each(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield items whose number is unknown, for a step each."""
+        for item in items:
+            self.work(1)
+            yield item
+
+    def send(self, size: int) -> None:
+        """Charge bytes of the reply."""
+        if size > self.reply_bytes:
+            raise refuse(b"over budget: the reply is too large, not applied. Ask for less at a time")
+        self.reply_bytes -= size
+
+    def reply(self, words: W, frames: int = 1) -> W:
+        """Charge for words in the reply and return them. More `frames` stand for the numbers beside each word."""
+        self.work(len(words))
+        self.send(sum(map(len, words)) + FRAME_BYTES * frames * len(words))
+        return words
+
+    def grow(self, size: int) -> None:
+        """Charge bytes that are stored although no client has sent them."""
+        if size <= self._short_growth:
+            self._short_growth -= size
+        elif size <= self._growth:
+            self._growth -= size
+        else:
+            raise refuse(b"over budget: too much new data in one batch, not applied. Create less at a time")
+
+    def store(self, words: Collection[bytes]) -> None:
+        """Charge for copies of these elements, with their overhead in memory."""
+        self.work(len(words))
+        self.grow(sum(map(len, words)) + 4 * FRAME_BYTES * len(words))
+
+
+def _only_reads(command: Command) -> bool:
+    return all(entry.flags & READ for entry in command)

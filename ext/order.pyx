@@ -1,0 +1,191 @@
+# cython: boundscheck=False, wraparound=False, cdivision=True
+"""The compiled version of `epaxos/kv/keyspace/order.py`.
+
+A new name is appended to its block, and a block is sorted when it is read. So writes touch little memory.
+"""
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from cpython.ref cimport Py_XDECREF, Py_XINCREF, PyObject
+from libc.stdint cimport uint8_t, uint64_t
+from libc.stdlib cimport free, malloc, realloc
+from libc.string cimport memcpy, memmove
+
+from blake2b cimport blake2b_8
+
+cdef extern from *:
+    uint64_t swapped "__builtin_bswap64"(uint64_t value) noexcept nogil
+
+cdef enum:
+    BLOCK = 128
+
+
+cdef struct Item:
+    uint64_t place
+    PyObject *name
+
+
+cdef struct Block:
+    uint64_t low  # it has the places from here up to the next block's
+    Py_ssize_t count
+    Item *items
+
+
+cdef inline uint64_t place_of(bytes name) noexcept:
+    return swapped(blake2b_8(<const uint8_t *>PyBytes_AS_STRING(name), PyBytes_GET_SIZE(name))) or 1
+
+
+cdef int sort(Block *block) except -1:
+    cdef Py_ssize_t i, to
+    cdef Item item
+    cdef Item *items = block.items
+    for i in range(1, block.count):
+        item, to = items[i], i
+        while to and items[to - 1].place >= item.place:
+            if items[to - 1].place == item.place and <bytes>items[to - 1].name < <bytes>item.name:
+                break
+            items[to] = items[to - 1]
+            to -= 1
+        items[to] = item
+    return 0
+
+
+cdef class Order:
+    """See `PyOrder`."""
+
+    cdef Block *blocks
+    cdef Py_ssize_t count
+
+    def __cinit__(self, names=()):
+        self.insert(0, 0)
+        for name in names:
+            self.add(name)
+
+    def __dealloc__(self):
+        cdef Py_ssize_t at, i
+        for at in range(self.count):
+            for i in range(self.blocks[at].count):
+                Py_XDECREF(self.blocks[at].items[i].name)
+            free(self.blocks[at].items)
+        free(self.blocks)
+
+    cdef int insert(self, Py_ssize_t at, uint64_t low) except -1:
+        """Insert an empty block."""
+        cdef Block *blocks = <Block *>realloc(self.blocks, (self.count + 1) * sizeof(Block))
+        if blocks == NULL:
+            raise MemoryError
+        self.blocks = blocks
+        cdef Item *items = <Item *>malloc(BLOCK * sizeof(Item))
+        if items == NULL:
+            raise MemoryError
+        memmove(blocks + at + 1, blocks + at, (self.count - at) * sizeof(Block))
+        blocks[at] = Block(low, 0, items)
+        self.count += 1
+        return 0
+
+    cdef inline Py_ssize_t find(self, uint64_t place) noexcept:
+        """Return the number of the block for a place."""
+        cdef Py_ssize_t at = 0, half, left = self.count
+        while left > 1:
+            half = left // 2
+            at += half if self.blocks[at + half].low <= place else 0
+            left -= half
+        return at
+
+    cdef int split(self, Py_ssize_t at) except -1:
+        """Divide a full block between its lowest and highest place. They differ: 128 equal hashes cannot be found."""
+        cdef Item *items = self.blocks[at].items
+        cdef uint64_t low = items[0].place, high = low
+        cdef Py_ssize_t i
+        cdef Block *to
+        for i in range(BLOCK):
+            low, high = min(low, items[i].place), max(high, items[i].place)
+        self.insert(at + 1, high - (high - low) // 2)
+        self.blocks[at].count = 0
+        for i in range(BLOCK):
+            to = &self.blocks[at + (items[i].place >= self.blocks[at + 1].low)]
+            to.items[to.count] = items[i]
+            to.count += 1
+        return 0
+
+    cdef void join(self, Py_ssize_t at) noexcept:
+        """Join a block and the next if they are small."""
+        if not 0 <= at < self.count - 1:
+            return
+        cdef Block *pair = self.blocks + at
+        if pair[0].count + pair[1].count <= BLOCK // 2:
+            memcpy(pair[0].items + pair[0].count, pair[1].items, pair[1].count * sizeof(Item))
+            pair[0].count += pair[1].count
+            free(pair[1].items)
+            self.count -= 1
+            memmove(pair + 1, pair + 2, (self.count - at - 1) * sizeof(Block))
+
+    def add(self, bytes name not None):
+        """See `PyOrder.add`."""
+        cdef uint64_t place = place_of(name)
+        cdef Py_ssize_t at = self.find(place)
+        while self.blocks[at].count == BLOCK:
+            self.split(at)
+            at = self.find(place)
+        Py_XINCREF(<PyObject *>name)
+        self.blocks[at].items[self.blocks[at].count] = Item(place, <PyObject *>name)
+        self.blocks[at].count += 1
+
+    def remove(self, bytes name not None):
+        """See `PyOrder.remove`."""
+        cdef uint64_t place = place_of(name)
+        cdef Py_ssize_t i, at = self.find(place)
+        cdef Block *block = self.blocks + at
+        for i in range(block.count):
+            if block.items[i].place == place and <bytes>block.items[i].name == name:
+                Py_XDECREF(block.items[i].name)
+                block.count -= 1
+                block.items[i] = block.items[block.count]
+                break
+        self.join(at)
+        self.join(at - 1)
+
+    def copy(self):
+        """See `PyOrder.copy`."""
+        cdef Order other = Order()
+        cdef Py_ssize_t at, i
+        for at in range(self.count):
+            if at:
+                other.insert(at, self.blocks[at].low)
+            for i in range(self.blocks[at].count):
+                other.blocks[at].items[i] = self.blocks[at].items[i]
+                Py_XINCREF(self.blocks[at].items[i].name)
+            other.blocks[at].count = self.blocks[at].count
+        return other
+
+    def page(self, uint64_t first, Py_ssize_t count):
+        """See `PyOrder.page`."""
+        cdef list names = []
+        cdef uint64_t last = 0
+        cdef Py_ssize_t at, i
+        cdef Item item
+        for at in range(self.find(first), self.count):
+            sort(self.blocks + at)
+            for i in range(self.blocks[at].count):
+                item = self.blocks[at].items[i]
+                if item.place >= first:
+                    if len(names) >= count and item.place != last:
+                        return names, item.place
+                    names.append(<bytes>item.name)
+                    last = item.place
+        return names, 0
+
+    def at(self, ranks):
+        """See `PyOrder.at`."""
+        cdef dict names = {}
+        cdef Py_ssize_t rank, at = 0, before = 0, in_order = -1
+        for rank in sorted(ranks):
+            while at < self.count and rank >= before + self.blocks[at].count:
+                before += self.blocks[at].count
+                at += 1
+            if rank < 0 or at == self.count:
+                raise IndexError(rank)
+            if in_order != at:
+                sort(self.blocks + at)
+                in_order = at
+            names[rank] = <bytes>self.blocks[at].items[rank - before].name
+        return [names[each] for each in ranks]
