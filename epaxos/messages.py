@@ -247,6 +247,27 @@ class Part(Message):
     data: bytes = wire(DATA)
 
 
+@message(195, since=3)
+class KeptAs(Kept):
+    """Kept, for a snapshot whose `snapshot_version` is not 0. The highest version stands for a discarded state."""
+
+    version: int = wire(NUMBER)
+
+
+@message(196, since=3)
+class Preparing(Message):
+    """An answer to Fetch with number 0: a snapshot after this checkpoint is being written, so ask again."""
+
+    number: int = wire(NUMBER)
+
+
+@message(197, since=3)
+class Retain(Message):
+    """A replica that catches up to all: retain the log after this checkpoint for another minute."""
+
+    number: int = wire(NUMBER)
+
+
 # ------------------------------------------------------------------------------------------------------ the codec
 
 

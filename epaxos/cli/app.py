@@ -379,6 +379,22 @@ def inspect(path: Path, verify: bool, as_json: bool) -> int:
     return module.run(path, verify=verify, console=Console(as_json))
 
 
+@cli.command("reset-state")
+@click.argument("path", type=click.Path(file_okay=False, exists=True, path_type=Path), metavar="DIR")
+@click.option("--force", is_flag=True, help="Also if no divergence is recorded. At least one peer must keep its state.")
+@json_option
+def reset_state(path: Path, force: bool, as_json: bool) -> None:
+    """Discard the state of a stopped replica that has diverged. Its votes and its log stay.
+
+    At its next start the replica fetches a snapshot from a peer, and serves no client until then.
+
+    Example: epaxos reset-state ./ca
+    """
+    from epaxos.cli import reset_state as module
+
+    module.run(path, force=force, console=Console(as_json))
+
+
 class _Package(click.Group):
     """A group with the commands of a package, which is imported when they are needed."""
 

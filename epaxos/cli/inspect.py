@@ -5,16 +5,15 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.core import Engine
-from epaxos.errors import StorageError
-from epaxos.machines.interface import BatchMachine
+from epaxos.errors import MachineError, StorageError
+from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now, ProtocolConfig
 from epaxos.protocols.registry import PROTOCOLS, build
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
@@ -88,28 +87,14 @@ class _Contents:
                 incarnation=identity.incarnation,
                 protocol=protocol,
                 executor=executor,
-                machine=_Nothing(),
+                machine=EmptyMachine(),
                 log=log,
             )
             for _ in engine.replay():
                 pass
             engine.turn(Now(0, 0), ())
-        except StorageError as error:
+        except (MachineError, StorageError) as error:
             self.damage.append(str(error))
-
-
-class _Nothing(BatchMachine):
-    """A machine that takes every command and does nothing."""
-
-    def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:
-        return [b""] * len(spans)
-
-    def save(self) -> Iterable[bytes]:
-        return ()
-
-    def load(self, chunks: Iterable[bytes]) -> None:
-        for _ in chunks:
-            pass
 
 
 def run(path: Path, *, verify: bool, console: Console) -> int:

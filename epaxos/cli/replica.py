@@ -72,6 +72,8 @@ async def serve(config: Config, name: str, *, data: Path, log: Log, matrix: str 
                 await _live(config, name, data=data, log=log, delays_us=delays_us, clients_max=clients_max)
             except StateFetched as error:
                 log.event("state_fetched", str(error))
+            gc.unfreeze()
+            gc.collect()  # frees the old state before the new one is loaded
 
 
 async def _live(

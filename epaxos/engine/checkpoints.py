@@ -9,34 +9,43 @@ or behind it at all replicas alike. The state behind its group is therefore the 
 3. Once that is durable, the replica tells the others its number and its hash (`keepers.py`).
 4. What a majority keeps, the protocol forgets (`Forget`, D8). Its records go later (`Delete`): consumers of the log may
    read them (`limits.log_bytes`), and a replica that is away will ask for them (`limits.away_bytes`).
-5. A replica that was away for longer fetches a snapshot that a majority keeps (`fetching.py`).
+5. A replica that was away for longer fetches a snapshot that a majority keeps (`fetching.py`, `source.py`).
+   Its peers retain that snapshot and the log after it meanwhile (`leases.py`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from epaxos.engine.applier import Applier
 from epaxos.engine.executed import GROUP_BITS, Gone, cut_record
-from epaxos.engine.fetching import PATIENCE_US, Fetching
-from epaxos.engine.keepers import Keepers
+from epaxos.engine.fetching import Fetching
+from epaxos.engine.keepers import NO_STATE, Keepers
+from epaxos.engine.leases import Leases
 from epaxos.engine.marks import Mark, floor_of
-from epaxos.engine.snapshots import HEADS, Snapshots, heads_record
+from epaxos.engine.pace import Pace
+from epaxos.engine.room import Shortage, advice, shortage
+from epaxos.engine.snapshots import CONDITION, HEADS, Condition, Head, Snapshots, heads_record
 from epaxos.engine.submission import Limits
+from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Executor, Group
-from epaxos.ids import ReplicaId
-from epaxos.messages import MAX_PART_BYTES, Fetch, Kept, Part
-from epaxos.protocols.interface import NEVER, Delete, Forget, Install, LogView, Order, Protocol
-from epaxos.quorums import quorums
+from epaxos.ids import Frontier, ReplicaId
+from epaxos.messages import Kept, KeptAs
+from epaxos.protocols.interface import NEVER, Delete, Forget, Install, Note, Order, Protocol
+from epaxos.sessions.table import Sessions
+from epaxos.storage.identity import FIRST_VERSION
+from epaxos.storage.interface import Room
 
 RANKS: Final = 4
 """A replica waits for this part more of growth for each one that comes before it."""
-LENT: Final = 2
-"""A snapshot that a peer has asked for stays until so many further checkpoints have executed."""
-
-
+STALE_SHARE: Final = 8
+"""A peer gets a new snapshot if the log after the last exceeds this part of its size, and `limits.checkpoint_bytes`."""
+LEASED_BYTES: Final = 1 << 30
+"""A lease retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
+PACKED_SINCE: Final = 3
+"""The cluster version from which on snapshots have packed parts, a checksum and a snapshot version."""
 DELETED_SINCE: Final = 2
 """The cluster version from which on the log is deleted. 0.1.0 cannot start on a part of it, nor fetch a snapshot."""
 
@@ -53,44 +62,77 @@ class Checkpoints:
         applier: Applier,
         executor: Executor,
         protocol: Protocol,
-        log: LogView,
+        snapshots: Snapshots,
+        note: Callable[[Note], None],
+        snapshot_version: int = 0,
     ) -> None:
         self._me = me
         self._n = n
-        self._majority = quorums(n).majority
         self._limits = limits
         self._applier = applier
         self._executor = executor
         self._protocol = protocol
         self._keepers = Keepers(me, n)
-        self.snapshots = Snapshots(log, limits.snapshot_step_bytes)
+        self._note = note
+        self._snapshot_version = snapshot_version
+        self.snapshots = snapshots
+        self.pace = Pace(limits.snapshot_step_bytes)
         self.fetching = Fetching()
         self.marks: deque[Mark] = deque()
         """Those that have executed here and whose records are not deleted, and always the newest one."""
         self._proposed_bytes = 0
         """The size of the log when one was last proposed here, or 0 if one has executed since."""
         self._forgotten = 0
-        self._deleted = 0
-        self.may_delete = False
-        """True once no replica can go back to a release that needs the whole log."""
-        self._lent = 0
-        """How many more checkpoints the older snapshot stays for."""
-        self._source = -1
-        """The peer from which a snapshot was fetched last."""
-        self._memory: tuple[int, bytes] = 0, b""
-        """What the protocol says to those who fetch the snapshot of this number."""
+        self._confirmed = 0
+        self.deleted = 0
+        """The checkpoint up to which the log is compacted."""
+        self.version = FIRST_VERSION
+        """The cluster version."""
+        self.room = Room(NEVER, NEVER, NEVER)
+        self.is_wanted = False
+        """True if a checkpoint is due because a peer waits for a new snapshot."""
+        self.sent = Leases()
+        """The snapshots that peers are fetching."""
+        self.retained = Leases()
+        """The checkpoints after which peers need the log."""
+        self.has_state = snapshots.condition is Condition.SOUND
+        """False if the state has diverged or was discarded. Nothing is executed or served then."""
+        self.failure: MachineError | None = None
+        """Why the replica stops at its next turn. The present one records the reason on the disk."""
+        self._frontiers: dict[int, Frontier] = {}
+        """Without a state: checkpoint -> the ids that had executed here up to it."""
+
+    def ignore_snapshots(self) -> None:
+        """Discard the snapshots, before `load`. Raises StorageError if the log cannot replace them."""
+        if self._applier.executed.gone.groups:
+            raise StorageError(
+                "the snapshot cannot be ignored, because the log before it is compacted. Start without "
+                "ignore_snapshot, or run `epaxos reset-state --force` to fetch the snapshot of a peer"
+            )
+        while self.snapshots.heads:
+            self.snapshots.drop(self.snapshots.heads[0])
 
     def load(self) -> bool:
-        """Continue from the newest snapshot, if there is one. Call it before anything is executed."""
-        head = self.snapshots.head
-        if head is None:
-            return False
-        self.marks.extend(head.marks)
-        self._applier.load(self.snapshots.load(), head.commands, head.marks[-1])
-        self._executor.resume(head.executed)
-        self._keepers.take(self._me, head.number, head.digest)
+        """Continue from a snapshot, if there is one. Raises MachineError if the state is known to have diverged."""
+        if self.snapshots.condition is Condition.DIVERGED:
+            raise _diverged("a majority, as an earlier start found")
         gone = self._applier.executed.gone.groups
-        self._deleted = max((mark.number for mark in head.marks if mark.groups <= gone), default=0)
+        heads = self.snapshots.heads
+        if not heads:
+            return False
+        if self.has_state:
+            head, chunks = heads[-1], self.snapshots.load()
+        else:  # only the position counts, and from an earlier one more snapshots of peers are of use
+            head, chunks = next(each for each in heads if each.marks[-1].groups >= gone), iter([Sessions().save()])
+            self._frontiers[head.number] = head.executed
+        self.marks.extend(head.marks)
+        self._applier.load(chunks, head.commands, head.marks[-1])
+        self._executor.resume(head.executed)
+        self.deleted = max((mark.number for mark in head.marks if mark.groups <= gone), default=0)
+        if self.deleted:  # compaction needed a confirmed snapshot, and only a confirmed one replaces that
+            self._confirmed = heads[0].number
+        for each in heads:
+            self._keepers.take(self._me, self._kept(each))
         return True
 
     @property
@@ -103,6 +145,16 @@ class Checkpoints:
         """The floor of the newest one that has executed here, or None before the first."""
         return self.marks[-1].floor if self.marks else None
 
+    @property
+    def lags(self) -> bool:
+        """True if a peer holds the snapshot of a checkpoint that has not executed here."""
+        return max(self._keepers.numbers) > self.number
+
+    @property
+    def needs_snapshot(self) -> bool:
+        """True while this replica cannot serve before it has fetched a snapshot."""
+        return self.fetching.source is not None or not self.has_state
+
     # -- when
 
     def is_due(self) -> bool:
@@ -113,10 +165,19 @@ class Checkpoints:
         else:
             since_bytes = self.marks[-1].logged_bytes if self.marks else 0
             due_bytes = since_bytes + interval + (self._me - self.number) % self._n * interval // RANKS
-        if self._applier.logged_bytes < due_bytes:
+        if not self.is_wanted and (self._applier.logged_bytes < due_bytes or self.lags):
             return False
+        self.is_wanted = False
         self._proposed_bytes = self._applier.logged_bytes
         return True
+
+    def refresh(self, head: Head) -> bool:
+        """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected."""
+        after_bytes = self._applier.logged_bytes - head.marks[-1].logged_bytes
+        if after_bytes <= max(self._limits.checkpoint_bytes, head.size_bytes // STALE_SHARE):
+            return False
+        self.is_wanted = not self.snapshots.is_busy
+        return self.is_wanted or self.snapshots.is_writing or head is not self.snapshots.head
 
     def _snapshot_bytes(self) -> int:
         return 0 if self.snapshots.head is None else self.snapshots.head.size_bytes
@@ -134,161 +195,195 @@ class Checkpoints:
         size, newest, newest_ms = applier.logged_bytes, applier.newest, applier.newest_ms
         self.marks.append(Mark(self.number + 1, floor, applier.groups, size, newest, newest_ms))
         self._proposed_bytes = 0
-        self._lent = max(0, self._lent - 1)
+        self.is_wanted = False
+        if not self.has_state:
+            self._frontiers[self.number] = self._executor.executed()
 
     def freeze(self, later: Sequence[Group]) -> bool:
         """Begin a snapshot of this moment, and return True. The executor has given out the `later` groups already.
 
-        One is written at a time. A checkpoint that executes meanwhile has none.
+        One is written at a time. A checkpoint that executes meanwhile has none. Every second one replaces an
+        unconfirmed snapshot: otherwise two replicas could skip checkpoints in turn for ever, and compare no hashes.
         """
-        free = not self.snapshots.is_busy and self.fetching.source is None
-        if free:
-            executed = self._executor.executed().without(id_ for group in later for id_ in group)
-            self.snapshots.begin(self._applier.freeze(), self._applier.commands, executed, self.marks)
-        return free
+        heads = self.snapshots.heads
+        if len(heads) > 1 and self.number % 2 == 0 and self.confirmed() is not heads[-1]:
+            self.snapshots.drop(heads[-1])
+        if self.snapshots.is_busy or self.fetching.transfer is not None:
+            return False
+        executed = self._executor.executed().without(id_ for group in later for id_ in group)
+        try:
+            frozen = self._applier.freeze()
+        except Exception as error:  # noqa: BLE001  # from the code of the user; the log stays until it is corrected
+            self._fail(f"the state machine cannot be saved: {error!r}")
+            return False
+        version = self._snapshot_version if self.version >= PACKED_SINCE else None
+        self.snapshots.begin(frozen, self._applier.commands, executed, self.marks, version)
+        self.pace.begin(self._applier.logged_bytes)
+        return True
 
-    # -- what is kept, and what can go
+    def write(self, now_us: int, *, is_active: bool, is_backlogged: bool) -> dict[bytes, bytes | None]:
+        """Return this turn's records of snapshots. `is_active` says that commands ran in it."""
+        snapshots, pace = self.snapshots, self.pace
+        if shortage(self.room, self._limits.reserve_bytes) is Shortage.FULL and snapshots.abandon():
+            self._fail(f"the snapshot would use up limits.reserve_bytes: {advice(self.room)}")
+        size_bytes = 0
+        if not is_backlogged:
+            size_bytes = pace.allow(now_us, self._applier.logged_bytes, snapshots.unsynced_bytes, is_active=is_active)
+        if size_bytes:
+            try:
+                pace.wrote(snapshots.read(size_bytes))
+            except Exception as error:  # noqa: BLE001  # as in `freeze`
+                snapshots.abandon()
+                self._fail(f"the state machine cannot be saved: {error!r}")
+        records = snapshots.step(deletes=size_bytes > 0)
+        if is_backlogged or not snapshots.has_work:
+            pace.wake_us = NEVER
+        return records
+
+    def _fail(self, why: str) -> None:
+        self._note(Note(event="snapshot_failed", detail=why, is_urgent=True))
+
+    @property
+    def free_bytes(self) -> int:
+        """The free space of the disk."""
+        return min(self.room.disk_bytes, self.room.map_bytes)
+
+    # -- snapshot holders, and compaction
 
     @property
     def own(self) -> Kept | None:
-        """What this replica keeps, for its peers."""
-        head = self.snapshots.head
-        return None if head is None else Kept(number=head.number, digest=head.digest, deleted=self._deleted)
+        """The announcement of this replica's newest snapshot."""
+        return None if self.snapshots.head is None else self._kept(self.snapshots.head)
+
+    def _kept(self, head: Head) -> Kept:
+        version = head.version if self.has_state else NO_STATE
+        if version:
+            return KeptAs(number=head.number, digest=head.digest, deleted=self.deleted, version=version)
+        return Kept(number=head.number, digest=head.digest, deleted=self.deleted)
 
     def keeps(self, replica: ReplicaId, kept: Kept) -> int:
-        """Take note of what a replica keeps. Return how many others have another state there, as `Keepers.take`."""
-        self._keepers.deleted[replica] = kept.deleted
-        return self._keepers.take(replica, kept.number, kept.digest)
+        """Record the snapshot of a replica. Return how many others have another state than this one there."""
+        keepers = self._keepers
+        keepers.take(replica, kept)
+        if keepers.versions[replica] != NO_STATE:
+            self.sent.release(replica, kept.number)
+            self.retained.advance(replica, kept.number)
+        differ = keepers.differing(kept.number)
+        if keepers.is_outvoted(kept.number):
+            self.has_state = False
+            self.snapshots.declare(Condition.DIVERGED)
+            self.failure = _diverged(f"{differ} others after the same {kept.number} checkpoints")
+        return differ
 
-    def outdated(self) -> Iterator[Forget | Delete]:
-        """Yield what the protocol can forget and delete now. Apply marks are deleted likewise."""
-        numbers = sorted(self._keepers.numbers)
-        common = numbers[-self._majority]
-        head = self.snapshots.head
-        if head is not None and head.number <= common and not self._lent:
-            self.snapshots.drop_older()
+    def confirmed(self) -> Head | None:
+        """Return the newest snapshot that may replace the log, here and at a peer (`Keepers.common`)."""
+        head = self.snapshots.upto(max(self._keepers.common(), self._confirmed))
+        if head is not None:
+            self._confirmed = head.number
+        return head
+
+    def outdated(self, now_us: int) -> Iterator[Forget | Delete]:
+        """Yield what the protocol can forget and delete now. Apply marks and the older snapshot are deleted too."""
+        if not self.has_state:
+            return
+        heads, confirmed = self.snapshots.heads, self.confirmed()
+        if len(heads) > 1 and confirmed is heads[-1] and heads[0].number not in self._leased(self.sent, now_us):
+            self.snapshots.drop(heads[0])
+        common = self._keepers.common()
         kept = [mark for mark in self.marks if mark.number <= common]
         if kept and kept[-1].number > self._forgotten:
             self._forgotten = kept[-1].number
             yield Forget(floor=kept[-1].floor)
-        mark = self._deletable(kept, common, numbers[0])
-        if mark is not None and mark.number > self._deleted:
-            self._deleted = mark.number
+        if confirmed is None or self.version < DELETED_SINCE:
+            return
+        mark = self._deletable(kept, min([heads[0].number, *self._leased(self.retained, now_us)]))
+        if mark is not None and mark.number > self.deleted:
+            self.deleted = mark.number
             while self.marks[0].number < mark.number:
                 self.marks.popleft()
             self._applier.executed.delete(Gone(mark.groups, mark.cursor))
             yield Delete(floor=mark.floor)
 
-    def _deletable(self, kept: list[Mark], common: int, everywhere: int) -> Mark | None:
-        """Return the newest mark whose records no replica will ask for.
+    def _leased(self, leases: Leases, now_us: int) -> list[int]:
+        """Return the leased checkpoints that the disk can afford."""
+        leases.expire(now_us)
+        if shortage(self.room, self._limits.reserve_bytes) is Shortage.FULL:
+            return []
+        most_bytes = self._limits.away_bytes + max(LEASED_BYTES, 2 * self._snapshot_bytes())
+        positions = {0: 0} | {mark.number: mark.logged_bytes for mark in self.marks}
+        logged_bytes = self._applier.logged_bytes
+        return [
+            number
+            for number in leases.numbers()
+            if number >= self.deleted and logged_bytes - positions.get(number, logged_bytes) <= most_bytes
+        ]
 
-        A majority keeps checkpoint `common`, and all replicas `everywhere`. A replica that misses records can fetch a
-        snapshot that has them.
-        """
-        head = self.snapshots.oldest if self._lent else self.snapshots.upto(common)
-        if head is None or not self.may_delete:
-            return None
-        logged_bytes, found = self._applier.logged_bytes, None
+    def _deletable(self, kept: list[Mark], upto: int) -> Mark | None:
+        """Return the newest mark up to checkpoint `upto` whose records the limits do not retain."""
+        logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._keepers.numbers), None
         for mark in kept:
             room_bytes = self._limits.log_bytes
             if mark.number > everywhere:
                 room_bytes = max(room_bytes, self._limits.away_bytes)
-            if mark.number <= head.number and mark.logged_bytes <= logged_bytes - room_bytes:
+            if mark.number <= upto and mark.logged_bytes <= logged_bytes - room_bytes:
                 found = mark
         return found
 
-    # -- the state of a peer
+    # -- the snapshot of a peer
 
-    def lend(self, message: Fetch) -> Part | None:
-        """Return the part of a snapshot that a peer asks for, or None if it is not here any more.
+    def memory(self, head: Head) -> bytes:
+        """Return what the protocol sends with a snapshot."""
+        return self._protocol.memory(head.marks[-1].floor, head.executed)
 
-        Only a snapshot that a majority keeps is lent. After a restart no peer may be left to say so, but records are
-        deleted only behind such a snapshot.
+    def sources(self) -> list[ReplicaId]:
+        """Return the peers to ask for a snapshot, those of this machine's snapshot version first.
+
+        There are none unless the state is discarded, or a peer has compacted commands that have not executed here.
         """
-        common = max(sorted(self._keepers.numbers)[-self._majority], self._deleted)
-        head = self.snapshots.upto(message.number or common)
-        if head is None or message.number not in (0, head.number) or head.number < self._deleted:
-            return None
-        self._lent = LENT
-        if self._memory[0] != head.number:
-            self._memory = head.number, self._protocol.memory(head.marks[-1].floor, head.executed)
-        memory = self._memory[1]
-        pieces = -(-len(memory) // MAX_PART_BYTES)
-        at = message.part - 1 - head.parts
-        if message.part == 0:
-            data: bytes | None = heads_record([head._replace(marks=head.marks[-1:])])
-        elif at < 0:
-            data = self.snapshots.part(head.number, message.part - 1)
-        else:
-            data = memory[at * MAX_PART_BYTES : (at + 1) * MAX_PART_BYTES]
-        if data is None or len(data) > MAX_PART_BYTES:
-            return None
-        return Part(number=head.number, part=message.part, parts=1 + head.parts + pieces, data=data)
-
-    def seek(self, now_us: int) -> list[tuple[ReplicaId, Fetch]]:
-        """Return whom to ask for what. Call it when a peer says what it keeps, and at `fetching.wake_us`.
-
-        A snapshot is needed if peers have deleted records behind the newest checkpoint that has executed here.
-        """
-        fetching = self.fetching
-        is_needed = max(self._keepers.deleted) > self.number
-        if fetching.source is not None:
-            if is_needed and self.is_behind():
-                again = fetching.late(now_us) if fetching.wake_us <= now_us else []
-                if again or now_us < fetching.wake_us:
-                    return [(fetching.source, each) for each in again]
-            self._give_up()
-        if not is_needed:
-            fetching.wake_us = NEVER
+        keepers = self._keepers
+        if self.has_state and max(keepers.deleted) <= self.number:
             return []
-        if self.snapshots.has_work:
-            fetching.wake_us = now_us + PATIENCE_US
-            return []
-        ahead = [peer for peer, number in enumerate(self._keepers.numbers) if number > self.number]
-        self._source = next((peer for peer in ahead if peer > self._source), ahead[0])
-        return [(self._source, fetching.begin(now_us, self._source))]
+        least = min(self._frontiers, default=self.number + 1)
+        peers = [peer for peer, number in enumerate(keepers.numbers) if number >= least and peer != self._me]
+        return sorted(peers, key=lambda peer: keepers.versions[peer] != self._snapshot_version)
 
-    def take(self, message: Part, now_us: int) -> tuple[dict[bytes, bytes | None], list[Fetch]]:
-        """Take a part from the source. Return records to write, and what to ask for next.
+    def can_use(self, head: Head) -> bool:
+        """True if a peer's snapshot is ahead of this replica, or replaces a discarded state.
 
-        A source may have no state that is newer than the own one. Its parts would take the places of the own ones, so
-        none is fetched, and another peer is asked later.
+        Any other would overwrite the parts of this replica's own.
         """
-        records, wanted = self.fetching.take(message)
-        if message.part == 0 and not self.is_behind():
-            self.fetching.stop()
-            self.fetching.wake_us = now_us + PATIENCE_US
-            return {}, []
-        return records, wanted
+        return head.number > self.number or head.number in self._frontiers
 
-    def is_behind(self) -> bool:
-        """True if this replica has not executed as much as the state that it fetches has."""
-        head = self.fetching.head
-        return head is None or head.number > self.number
-
-    def _give_up(self) -> None:
-        """Delete what has arrived of a snapshot."""
-        head = self.fetching.head
-        if head is not None:
-            self.snapshots.outdate(head.number, range(head.parts))
-        self.fetching.stop()
-
-    def install(self) -> tuple[Install, dict[bytes, bytes | None]]:
-        """Return the protocol's last event of this life, and the records from which the next one begins."""
-        head = self.fetching.head
-        assert head is not None, "nothing was fetched"
+    def install(self, head: Head, memory: bytes) -> tuple[Install | None, dict[bytes, bytes | None]]:
+        """Return the protocol's last event, if it needs one, and the records from which the next incarnation begins."""
+        if head.number in self._frontiers:  # the own log goes on from there
+            marks = [mark for mark in self.marks if mark.number <= head.number]
+            own = head._replace(marks=marks, executed=self._frontiers[head.number])
+            return None, {HEADS: heads_record([own]), CONDITION: None}
         theirs = head.marks[-1]
         groups = self._applier.groups + 1
         gone = Gone(groups, groups << GROUP_BITS)
         mark = Mark(theirs.number, theirs.floor, groups, self._applier.logged_bytes, gone.cursor, theirs.newest_ms)
-        records: dict[bytes, bytes | None] = {HEADS: heads_record([head._replace(marks=[mark])]), **cut_record(gone)}
-        return Install(floor=theirs.floor, memory=self.fetching.memory), records
+        records = {HEADS: heads_record([head._replace(marks=[mark])]), CONDITION: None, **cut_record(gone)}
+        return Install(floor=theirs.floor, memory=memory), records
 
     def status(self) -> dict[str, int]:
-        """Return what people may want to know."""
+        """Return the fields of `checkpoints` in the status."""
+        transfer = self.fetching.transfer
         return {
             "executed": self.number,
             "kept": self._keepers.numbers[self._me],
             "kept_everywhere": min(self._keepers.numbers),
+            "compacted": self.deleted,
             "snapshot_bytes": self._snapshot_bytes(),
+            "fetched_bytes": 0 if transfer is None else transfer.size_bytes,
+            "fetch_bytes": 0 if transfer is None else transfer.head.size_bytes,
         }
+
+
+def _diverged(others: str) -> MachineError:
+    return MachineError(
+        f"the state of this replica is not that of {others}. Either the state machine is not deterministic, or its "
+        "`save` gives different bytes for equal states, or the memory of this machine is damaged. Remove the cause, "
+        "then run `epaxos reset-state` on the data directory"
+    )

@@ -16,7 +16,7 @@ from epaxos.command import TIME_MAX, TIMED_SINCE, Batch, is_opening
 from epaxos.engine.admission import READS, Admission, Outstanding
 from epaxos.engine.answers import Answers
 from epaxos.engine.applier import Applier
-from epaxos.engine.checkpoints import DELETED_SINCE, Checkpoints
+from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.exchange import ITS_MESSAGES, Exchange
 from epaxos.engine.executed import LogEntry
@@ -26,6 +26,7 @@ from epaxos.engine.key_window import NO_KEYS
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.room import Shortage, refusal, shortage
 from epaxos.engine.session_expiry import SessionExpiry
+from epaxos.engine.snapshots import Condition, Snapshots, no_state
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
     NO_CLIENT,
@@ -40,9 +41,10 @@ from epaxos.engine.submission import (
 )
 from epaxos.engine.sweeper import Sweeper
 from epaxos.engine.turn import Input, Turn
-from epaxos.errors import Rejected
-from epaxos.execution.interface import Executor, Group
+from epaxos.errors import Rejected, StorageError
+from epaxos.execution.interface import Executor
 from epaxos.ids import BatchNumber, ReplicaId
+from epaxos.machines.empty import EmptyMachine
 from epaxos.machines.interface import BatchMachine, Database
 from epaxos.messages import Message
 from epaxos.packing import SECRET_BYTES
@@ -104,8 +106,20 @@ class Engine:
         log: LogView,
         limits: Limits = DEFAULT_LIMITS,
         secret: bytes = bytes(SECRET_BYTES),
+        ignore_snapshot: bool = False,
     ) -> None:
-        """`database` is that of the machine, if it has one of its own. `secret` is the key of the hash of keys."""
+        """`database` is that of the machine, if it has one of its own. `secret` is the key of the hash of keys.
+
+        With `ignore_snapshot` the stored snapshots are discarded, and the whole log is replayed.
+        """
+        snapshots = Snapshots(log, limits.snapshot_step_bytes)
+        snapshot_version = getattr(machine, "snapshot_version", 0)  # a compiled machine inherits nothing
+        if ignore_snapshot:
+            snapshots.declare(Condition.SOUND)
+        if snapshots.condition is Condition.RESET:
+            if database is not None and database.committed():
+                raise StorageError("the state of this replica was reset: start it with an empty database")
+            machine, database = EmptyMachine(), None
         self.me = me
         self.n = n
         self.incarnation = incarnation
@@ -134,8 +148,12 @@ class Engine:
             applier=self.applier,
             executor=executor,
             protocol=protocol,
-            log=log,
+            snapshots=snapshots,
+            note=lambda note: self._out.notes.append(note),
+            snapshot_version=snapshot_version,
         )
+        if ignore_snapshot:
+            self.checkpoints.ignore_snapshots()
         self._timers = Timers()
         self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
         self._now = Now(0, 0)
@@ -174,8 +192,8 @@ class Engine:
         self._takes: dict[type, Callable[[Any], None]] = {
             Receive: self._receive,
             Durable: self._durable,
-            Submit: self._submit,
-            StaleRead: self._read_here,
+            Submit: self._request,
+            StaleRead: self._request,
             Cancel: lambda item: self._cancelled.append(item.waiter),
             PeerUp: self._peer_up,
             PeerDown: self._step,
@@ -217,6 +235,8 @@ class Engine:
 
         Most turns bring a single message, so each part is entered only if there is something for it.
         """
+        if self.checkpoints.failure is not None:
+            raise self.checkpoints.failure
         self._now = now
         self._clock.look(now)
         out = self._out = Turn()
@@ -235,7 +255,7 @@ class Engine:
         self.applier.durable(self._gate.delivered)
         if self._decisions or self._learned or self._serving:
             self._execute()
-        if self.applier.sessions.touched:
+        if self.applier.sessions.touched and self.checkpoints.has_state:
             self._expiry.follow(now.mono_us)
         if self._expiry.idle.wake_us <= now.mono_us:
             self._expiry.expire(now.mono_us)
@@ -263,6 +283,7 @@ class Engine:
             self._sweeper.wake_us,
             self.freshness.wake_us,
             self.checkpoints.fetching.wake_us,
+            self.checkpoints.pace.wake_us,
         )
         out.wake_us = None if wake_us == NEVER else wake_us
         return out
@@ -286,6 +307,7 @@ class Engine:
         self._backlog_percent = item.percent
 
     def _take_room(self, item: Room) -> None:
+        self.checkpoints.room = item
         is_full = shortage(item, self.limits.reserve_bytes) is Shortage.FULL
         self._no_room = refusal(item) if is_full else None
 
@@ -310,14 +332,14 @@ class Engine:
     def _rise(self, version: int) -> None:
         """Use the operations and messages of this cluster version."""
         self._cluster_version = self.admission.version = version
-        self.checkpoints.may_delete = version >= DELETED_SINCE
+        self.checkpoints.version = version
         self.admission.timed = self._timed if version >= TIMED_SINCE else ()
         self.admission.newer = {op: since for op, since in self._since.items() if since > version}
 
     def _submit_own(self) -> None:
         """Queue what this replica proposes by itself: checkpoints, and removals of ended keys."""
         now_us = self._now.mono_us
-        if self._out.groups and self.checkpoints.is_due():
+        if (self._out.groups or self.checkpoints.is_wanted) and self.checkpoints.is_due():
             self.admission.submit(now_us, Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us + CHECKPOINT_US))
         if self._sweeper.wake_us <= now_us:
             removal = self._sweeper.step(now_us, 0 if self._no_room else self._time_ms())
@@ -329,6 +351,14 @@ class Engine:
     def new_session(self) -> SessionId:
         """Return a name for a session to open. No replica ever gives it again."""
         return SessionId(self.me, self.incarnation, next(self._session_numbers))
+
+    def _request(self, request: Submit) -> None:
+        if not self.checkpoints.has_state:
+            request.waiter.fail(0, request.count, no_state())
+        elif isinstance(request, StaleRead):
+            self._read_here(request)
+        else:
+            self._submit(request)
 
     def _submit(self, submit: Submit) -> None:
         """Queue a run, or reject it while the disk is behind or there is no room for the session that it opens.
@@ -406,6 +436,8 @@ class Engine:
         The protocol is told what executed, and may decide more. A learned payload may unblock other instances. While
         the machine's database has to commit, decisions wait.
         """
+        if not self.checkpoints.has_state:
+            return
         while (self._decisions or self._learned) and not self.applier.is_full:
             decisions, self._decisions = self._decisions, []
             self._learned = False
@@ -419,7 +451,7 @@ class Engine:
                     self._apply(payload)
                 if self.applier.checkpoint is not None:
                     self.checkpoints.executed()
-                    self._freeze(groups[at:])
+                    self._out.froze |= self.checkpoints.freeze(groups[at:])
                     floor = self.checkpoints.floor
             if groups:
                 self._out.groups.extend(map(len, groups))
@@ -507,28 +539,24 @@ class Engine:
 
     def _write(self) -> None:
         """Write what this turn leaves behind: records, apply marks, a part of a snapshot."""
-        if self._out.groups:
+        out, checkpoints, now_us = self._out, self.checkpoints, self._now.mono_us
+        at_once = self.applier.is_full
+        if out.groups:
             self._gate.records.update(self.applier.records())
-        snapshots, fetching, now_us = self.checkpoints.snapshots, self.checkpoints.fetching, self._now.mono_us
-        if snapshots.has_work:
-            self._gate.records.update(snapshots.step())
-        if fetching.wake_us <= now_us:
+            if self.exchange.tidy_us <= now_us:
+                self.exchange.tidy(now_us)
+        if checkpoints.fetching.wake_us <= now_us:
             self.exchange.seek(now_us)
-        if fetching.is_complete and self.checkpoints.is_behind():
-            self.exchange.install()
-            self._out.ends = True
+        if checkpoints.snapshots.has_work or checkpoints.pace.wake_us != NEVER:
+            is_active, is_backlogged = bool(out.groups or out.executions), self._backlog_percent >= CLIENTS_WAIT_PERCENT
+            self._gate.records.update(checkpoints.write(now_us, is_active=is_active, is_backlogged=is_backlogged))
+            at_once |= checkpoints.pace.is_fast or checkpoints.failure is not None
+        if checkpoints.fetching.transfer is not None:
+            out.ends, at_once = self.exchange.install(now_us), True
         if self._gate.records:
-            self._out.write = self._gate.flush(now_us, self.applier.cursor, at_once=self.applier.is_full)
-            if self._out.write is not None:
-                snapshots.written(self._out.write.mark)
-
-    def _freeze(self, later: list[Group]) -> None:
-        """Begin a snapshot. If the machine cannot be saved, the log stays until it is corrected."""
-        try:
-            self._out.froze = self.checkpoints.freeze(later)
-        except Exception as error:  # noqa: BLE001  # from the code of the user, and nothing has changed yet
-            detail = f"the state machine cannot be saved: {error!r}"
-            self._out.notes.append(Note(event="snapshot_failed", detail=detail, is_urgent=True))
+            out.write = self._gate.flush(now_us, self.applier.cursor, at_once=at_once)
+            if out.write is not None:
+                checkpoints.snapshots.written(out.write.mark)
 
     # -- views, and the end
 

@@ -1,17 +1,27 @@
-"""What replicas say to one another about their snapshots: who keeps which, and the state for one that needs it."""
+"""The messages between replicas about snapshots: which replica holds which, and the transfer of one."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from epaxos.engine.checkpoints import Checkpoints
-from epaxos.ids import ReplicaId
-from epaxos.messages import Fetch, Kept, Message, Part
-from epaxos.protocols.interface import Delete, Event, Forget, Note
+import cbor2
 
-ITS_MESSAGES: Final = frozenset((Kept, Fetch, Part))
+from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.fetching import Requests, Transfer
+from epaxos.engine.snapshots import Condition, read_heads
+from epaxos.engine.source import Source
+from epaxos.errors import StorageError
+from epaxos.ids import ReplicaId
+from epaxos.messages import Fetch, Kept, KeptAs, Message, Part, Preparing, Retain
+from epaxos.protocols.interface import Delete, Event, Fetches, Forget, Note
+
+ITS_MESSAGES: Final = frozenset((Kept, KeptAs, Fetch, Part, Preparing, Retain))
 """The messages that no protocol gets."""
+TIDY_US: Final = 1_000_000
+"""How often compaction is considered while commands execute."""
+REPORT_US: Final = 5_000_000
+"""How often a replica that catches up logs its progress and renews its leases."""
 
 
 class Exchange:
@@ -32,10 +42,39 @@ class Exchange:
         self._me = me
         self._others = tuple(peer for peer in range(n) if peer != me)
         self._checkpoints = checkpoints
+        self._fetching = checkpoints.fetching
+        self._source = Source(checkpoints)
         self._send = send
         self._step = step
         self._note = note
         self._save = save
+        self.tidy_us = 0
+        """The next turn that executes commands after this time calls `tidy`."""
+        self._current_us: int | None = None
+        """When this replica last had every checkpoint of its peers, or told them that it lags."""
+        self._said_us: dict[str, int] = {}
+        self._is_fetching = False
+        """As the protocol was last told."""
+
+    def hear(self, peer: ReplicaId, message: Message, now_us: int) -> None:
+        """Take one of `ITS_MESSAGES`."""
+        if isinstance(message, Kept):
+            self._keeps(peer, message, now_us)
+        elif isinstance(message, Retain):
+            self._checkpoints.retained.grant(peer, message.number, now_us)
+        elif isinstance(message, Fetch):
+            answer = self._source.answer(peer, message, now_us) if self._checkpoints.has_state else None
+            if answer is not None:
+                self._send((peer,), answer)
+        elif self._fetching.source is not None:
+            if isinstance(message, Part):
+                (self._take if message.part else self._consider)(peer, message, now_us)
+            elif self._fetching.transfer is None:
+                self._fetching.heard_us = now_us
+                self._report("fetching", "waits for its peers to write a new snapshot", now_us)
+            self._tell_protocol(now_us)
+
+    # -- snapshot holders
 
     def kept(self, now_us: int) -> None:
         """Tell the other replicas that a snapshot is complete."""
@@ -46,45 +85,126 @@ class Exchange:
         self._keeps(self._me, own, now_us)
 
     def tell(self, peer: ReplicaId | None = None) -> None:
-        """Tell a peer, or all of them, which snapshot is kept here."""
+        """Tell a peer, or all of them, which snapshot this replica holds."""
         if self._checkpoints.own is not None:
             self._send(self._others if peer is None else (peer,), self._checkpoints.own)
 
-    def hear(self, peer: ReplicaId, message: Message, now_us: int) -> None:
-        """Take one of `ITS_MESSAGES`."""
-        if isinstance(message, Kept):
-            self._keeps(peer, message, now_us)
-        elif isinstance(message, Fetch):
-            part = self._checkpoints.lend(message)
-            if part is not None:
-                self._send((peer,), part)
-        elif isinstance(message, Part) and peer == self._checkpoints.fetching.source:
-            records, wanted = self._checkpoints.take(message, now_us)
-            self._save(records)
-            for each in wanted:
-                self._send((peer,), each)
-
     def _keeps(self, replica: ReplicaId, kept: Kept, now_us: int) -> None:
-        """Take note of a snapshot that is on the disk of `replica`, and forget what no replica needs any more."""
+        """Record a snapshot on the disk of `replica`, and act on it."""
         differ = self._checkpoints.keeps(replica, kept)
         if differ:
             detail = f"{differ} others have another state after {kept.number} checkpoints"
             self._note(Note(event="states_differ", detail=detail, is_urgent=True))
-        for event in self._checkpoints.outdated():
+        self._compact(now_us)
+        self.seek(now_us)
+
+    def tidy(self, now_us: int) -> None:
+        """Compact the log as it grows and as leases end. Ask peers to retain theirs while this replica lags."""
+        self.tidy_us = now_us + TIDY_US
+        self._compact(now_us)
+        if self._current_us is None or not self._checkpoints.lags:
+            self._current_us = now_us
+        elif now_us - self._current_us >= REPORT_US:
+            self._current_us = now_us
+            self._send(self._others, Retain(number=self._checkpoints.number))
+
+    def _compact(self, now_us: int) -> None:
+        for event in self._checkpoints.outdated(now_us):
             self._note(Note(event="forget" if isinstance(event, Forget) else "delete", detail=f"up to {event.floor}"))
             self._step(event)
             if isinstance(event, Delete):
                 self.tell()
-        self.seek(now_us)
+
+    # -- fetching
 
     def seek(self, now_us: int) -> None:
-        """Ask a peer for its state if that is needed."""
-        for source, wanted in self._checkpoints.seek(now_us):
-            self._send((source,), wanted)
+        """Begin, continue or end a fetch. Call it at `fetching.wake_us`."""
+        checkpoints, fetching = self._checkpoints, self._fetching
+        peers = checkpoints.sources()
+        if not peers or (fetching.transfer is not None and not checkpoints.can_use(fetching.transfer.head)):
+            self._give_up()
+        if peers and (fetching.source is None or fetching.wake_us <= now_us):
+            self._request(fetching.ask(now_us, peers))
+            if fetching.is_stalled(now_us):
+                self._report("fetch_stalled", "no peer sends a usable snapshot; the replica keeps asking", now_us)
+        self._tell_protocol(now_us)
 
-    def install(self) -> None:
-        """Write the state that was fetched. The next life begins with it."""
-        event, records = self._checkpoints.install()
-        self._note(Note(event="state_fetched", detail=f"from replica {self._checkpoints.fetching.source}"))
+    def _tell_protocol(self, now_us: int) -> None:
+        """Pause the protocol's catch-up, except during a stall: a peer without a snapshot to send may have the log."""
+        is_active = self._fetching.source is not None and not self._fetching.is_stalled(now_us)
+        if is_active != self._is_fetching:
+            self._is_fetching = is_active
+            self._step(Fetches(is_active=is_active))
+
+    def _consider(self, peer: ReplicaId, offer: Part, now_us: int) -> None:
+        """Begin the transfer of an offered snapshot, if it is of use."""
+        checkpoints, fetching = self._checkpoints, self._fetching
+        try:
+            (head,) = read_heads(offer.data)
+            is_useful = head.number == offer.number and checkpoints.can_use(head)
+        except (cbor2.CBORDecodeError, StorageError, ValueError, TypeError, IndexError):
+            self._report("fetch_failed", f"replica {peer} sent an unreadable snapshot head", now_us)
+            return
+        if not (is_useful and fetching.accepts(peer, head, now_us)):
+            return
+        self._drop_transfer()
+        checkpoints.snapshots.abandon()
+        if head.size_bytes > checkpoints.free_bytes:
+            self._report("fetch_failed", f"the snapshot needs {head.size_bytes / 1e6:.0f} MB of free space", now_us)
+            return
+        fetching.source, fetching.transfer = peer, Transfer(head, offer, now_us)
+        self._said_us.clear()
+        self._proceed(fetching.transfer, now_us)
+
+    def _take(self, peer: ReplicaId, message: Part, now_us: int) -> None:
+        transfer = self._fetching.transfer
+        if transfer is not None and peer == self._fetching.source and transfer.take(message, now_us):
+            if message.part <= transfer.head.parts:
+                self._save(self._checkpoints.snapshots.put(message.number, message.part - 1, message.data))
+            self._proceed(transfer, now_us)
+
+    def _proceed(self, transfer: Transfer, now_us: int) -> None:
+        self._request(self._fetching.proceed(now_us))
+        done = f"{transfer.size_bytes / 1e6:.1f} of {transfer.head.size_bytes / 1e6:.1f} MB"
+        if self._report("fetching", f"{done} from replica {self._fetching.source}", now_us):
+            self._send(self._others, Retain(number=transfer.head.number))
+
+    def _request(self, requests: Requests) -> None:
+        for peer, message in requests:
+            self._send((peer,), message)
+
+    def _report(self, event: str, detail: str, now_us: int) -> bool:
+        """Log an event and return True, unless it was logged within `REPORT_US`."""
+        if event in self._said_us and now_us - self._said_us[event] < REPORT_US:
+            return False
+        self._said_us[event] = now_us
+        self._note(Note(event=event, detail=detail, is_urgent=True))
+        return True
+
+    def _drop_transfer(self) -> None:
+        if self._fetching.transfer is not None:
+            head, self._fetching.transfer = self._fetching.transfer.head, None
+            self._checkpoints.snapshots.outdate(head.number, head.parts)
+
+    def _give_up(self) -> None:
+        self._drop_transfer()
+        self._fetching.stop()
+
+    def install(self, now_us: int) -> bool:
+        """Install a snapshot that has arrived whole, and return True: the next incarnation begins with it."""
+        checkpoints, transfer, source = self._checkpoints, self._fetching.transfer, self._fetching.source
+        if transfer is None or not transfer.is_complete or checkpoints.snapshots.condition is Condition.DIVERGED:
+            return False
+        memory = transfer.memory()
+        if memory is None:
+            self._report("fetch_failed", f"the snapshot from replica {source} fails its checksum", now_us)
+        if memory is None or not checkpoints.can_use(transfer.head):
+            self._give_up()
+            self.seek(now_us)
+            return False
+        event, records = checkpoints.install(transfer.head, memory)
+        self._note(Note(event="state_fetched", detail=f"from replica {source}"))
         self._save(records)
-        self._step(event)
+        if event is not None:
+            self._step(event)
+        return True

@@ -1,91 +1,178 @@
-"""Fetching the state of a peer, for a replica that needs records which the others have deleted.
+"""Fetching a snapshot, for a replica that needs records which its peers have compacted.
 
-It asks one peer for a snapshot, part after part, and writes the parts to its own disk. Once it has all, it begins its
-next life from them. What it knows of later commands stays, above all its votes.
+The replica asks its peers in turn for an *offer*: the head of a snapshot. It requests the parts from the first that
+answers, and writes them to its disk. Equal states may have different bytes, so all parts come from that one source.
+After a stall the transfer resumes. Another offer replaces it only if peers answer while the source stays silent.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Final
 
-from epaxos.engine.snapshots import Head, part_key, read_heads
+from epaxos.engine.parts import SEAL_BYTES, checksum, seal
+from epaxos.engine.snapshots import Head
 from epaxos.ids import ReplicaId
 from epaxos.messages import Fetch, Part
 from epaxos.protocols.interface import NEVER
+from epaxos.protocols.window import Arrivals
 
-PARTS_AHEAD: Final = 32
-"""The parts that are asked for at a time. Large: other messages queue behind them. Small: long links are not used."""
+PARTS_MIN: Final = 4
+PARTS_MAX: Final = 256
+"""The bounds of the window. 15 MB fill a link of 1.2 Gbit/s and 100 ms."""
+SLACK_US: Final = 50_000
+"""Added to the period of the window, for the turns and syncs of both ends."""
+POLL_US: Final = 1_000_000
+"""The time between two requests for an offer."""
 PATIENCE_US: Final = 2_000_000
-"""After this time the missing parts are asked for again, or another peer if there was no answer at all."""
+"""A transfer has stalled after this time without a part, or twice the last part's latency, up to `PATIENCE_US_MAX`."""
+PATIENCE_US_MAX: Final = 8_000_000
+REORDER_US: Final = 500_000
+"""A part is lost if one arrives that was requested this much later."""
+LOYALTY_US_MAX: Final = 30_000_000
+"""Other offers are declined for as long as the transfer has taken, and at most this long."""
+
+Requests = list[tuple[ReplicaId, Fetch]]
 
 
-class Fetching:
-    """The snapshot that this replica fetches, if it does."""
+class Transfer:
+    """One snapshot on its way from one source."""
 
-    def __init__(self) -> None:
-        self.source: ReplicaId | None = None
-        """The peer that sends it, or None while nothing is fetched."""
-        self.wake_us = NEVER
-        """When to call `late`."""
-        self.head: Head | None = None
-        """That of the snapshot, with the marks of its sender."""
-        self._parts = 0
-        self._next = 0
-        self._missing: dict[int, None] = {}
-        """Parts that were asked for and have not arrived."""
+    def __init__(self, head: Head, offer: Part, now_us: int) -> None:
+        self.head = head
+        self.began_us = now_us
+        self.size_bytes = 0
+        """How much of the state has arrived."""
+        self.latency_us = 0
+        """From the request of the last part to its arrival."""
+        self._offer = offer
+        self._next = 1
+        self._in_flight: dict[int, int] = {}
+        """Part -> when it was requested, the oldest first."""
+        self._repeated: set[int] = set()
+        self._lost: dict[int, None] = {}
         self._memory: dict[int, bytes] = {}
-        self._heard = False
+        self._checksum = 0
+        self._arrivals = Arrivals()
+        self._round_trip_us = POLL_US
 
-    def begin(self, now_us: int, source: ReplicaId) -> Fetch:
-        """Begin to fetch the newest snapshot that `source` gives away. Return what to send it."""
-        self.stop()
-        self.source, self._heard = source, True
-        self._missing[0] = None
-        self.wake_us = now_us + PATIENCE_US
-        return Fetch(number=0, part=0)
-
-    def stop(self) -> None:
-        """Fetch nothing any more."""
-        self.__init__()  # type: ignore[misc]  # every field begins anew
-
-    def take(self, message: Part) -> tuple[dict[bytes, bytes | None], list[Fetch]]:
-        """Take a part. Return records to write, and what to ask the source for next."""
-        if message.part not in self._missing or (self.head is not None and message.number != self.head.number):
-            return {}, []
-        del self._missing[message.part]
-        self._heard = True
-        records: dict[bytes, bytes | None] = {}
-        if self.head is None:
-            (self.head,) = read_heads(message.data)
-            self._parts, self._next = message.parts, 1
-        elif message.part <= self.head.parts:
-            records[part_key(message.number, message.part - 1)] = message.data
+    def take(self, message: Part, now_us: int) -> bool:
+        """Take a part, and return whether it is new."""
+        part = message.part
+        if message.number != self.head.number or not (part in self._in_flight or part in self._lost):
+            return False
+        self._lost.pop(part, None)
+        if part in self._in_flight:
+            self._answered(part, now_us)
+        if part <= self.head.parts:
+            self.size_bytes += len(message.data)
+            self._checksum ^= checksum(part - 1, message.data)
         else:
-            self._memory[message.part] = message.data
-        upto = min(self._parts, self._next + PARTS_AHEAD - len(self._missing))
-        wanted = range(self._next, upto)
-        self._next = upto
-        self._missing.update(dict.fromkeys(wanted))
-        return records, self._ask(wanted)
+            self._memory[part] = message.data
+        return True
 
-    def late(self, now_us: int) -> list[Fetch]:
-        """Ask again for what is missing. Return nothing if the source has fallen silent."""
-        if not self._heard:
-            return []
-        self._heard = False
-        self.wake_us = now_us + PATIENCE_US
-        return self._ask(self._missing)
+    def _answered(self, part: int, now_us: int) -> None:
+        in_flight = self._in_flight
+        asked_us = in_flight.pop(part)
+        self._arrivals.add(now_us)
+        if part not in self._repeated:  # otherwise the answer may be that of an earlier request
+            self.latency_us = now_us - asked_us
+            self._round_trip_us = min(self._round_trip_us, self.latency_us)
+        for lost in list(takewhile(lambda each: in_flight[each] < asked_us - REORDER_US, in_flight)):
+            del in_flight[lost]
+            self._lost[lost] = None
+            self._repeated.add(lost)
 
-    def _ask(self, parts: Any) -> list[Fetch]:
-        number = 0 if self.head is None else self.head.number
-        return [Fetch(number=number, part=part) for part in parts]
+    def requests(self, now_us: int) -> list[Fetch]:
+        """Return the requests that fill the window, lost parts first."""
+        window = min(PARTS_MAX, PARTS_MIN + self._arrivals.since(now_us - 2 * self._round_trip_us - SLACK_US))
+        found = []
+        while len(self._in_flight) < window and (self._lost or self._next < self._offer.parts):
+            if self._lost:
+                part, _ = self._lost.popitem()
+            else:
+                part, self._next = self._next, self._next + 1
+            self._in_flight[part] = now_us
+            found.append(Fetch(number=self.head.number, part=part))
+        return found
+
+    def probe(self, now_us: int) -> Fetch:
+        """Repeat the latest request. Links keep order, so its answer shows which earlier parts are lost."""
+        part = next(reversed(self._in_flight))
+        self._in_flight[part] = now_us
+        self._repeated.add(part)
+        return Fetch(number=self.head.number, part=part)
 
     @property
     def is_complete(self) -> bool:
         """True if all parts have arrived."""
-        return self.head is not None and not self._missing
+        return not self._in_flight and not self._lost and self._next >= self._offer.parts
 
-    @property
-    def memory(self) -> bytes:
-        """What the protocol of the source has to say to that of this replica."""
-        return b"".join(self._memory[part] for part in sorted(self._memory))
+    def memory(self) -> bytes | None:
+        """Return the source's `Protocol.memory`, or None if the complete transfer fails its checksums."""
+        data = b"".join(self._memory[part] for part in sorted(self._memory))
+        if self.head.checksum is None:
+            return data
+        memory = data[SEAL_BYTES:]
+        is_sound = self._checksum == self.head.checksum and data[:SEAL_BYTES] == seal(self._offer.data, memory)
+        return memory if is_sound else None
+
+
+class Fetching:
+    """The search for a source, and the transfer from it."""
+
+    def __init__(self) -> None:
+        self.source: ReplicaId | None = None
+        """The peer that sends the snapshot or was last asked for one. None while no snapshot is needed."""
+        self.transfer: Transfer | None = None
+        self.wake_us = NEVER
+        """When to call `ask`."""
+        self.heard_us = 0
+        """When the fetch began or last made progress."""
+        self._polls = 0
+        self._rival_us = NEVER
+        """When the first other offer came since the last part."""
+
+    def ask(self, now_us: int, peers: Sequence[ReplicaId]) -> Requests:
+        """Begin to fetch, or repeat what is unanswered. `peers` may have a snapshot."""
+        if self.source is None:
+            self.heard_us = now_us
+        found: Requests = []
+        if self.transfer is not None and self.source is not None:
+            found.append((self.source, self.transfer.probe(now_us)))
+        peer = peers[self._polls % len(peers)]
+        self._polls += 1
+        if self.transfer is None:
+            self.source = peer
+        self.wake_us = now_us + self._patience_us()
+        return [*found, (peer, Fetch(number=0, part=0))]
+
+    def _patience_us(self) -> int:
+        if self.transfer is None:
+            return POLL_US
+        return min(max(PATIENCE_US, 2 * self.transfer.latency_us), PATIENCE_US_MAX)
+
+    def is_stalled(self, now_us: int) -> bool:
+        """True if several requests in a row were not answered."""
+        return now_us - self.heard_us >= PATIENCE_US + self._patience_us()
+
+    def accepts(self, peer: ReplicaId, head: Head, now_us: int) -> bool:
+        """Consider an offer. Return True if it should replace the transfer, or there is none."""
+        if self.transfer is None:
+            return True
+        if (peer, head) == (self.source, self.transfer.head):
+            return False
+        self._rival_us = min(self._rival_us, now_us)
+        return now_us - self._rival_us >= min(max(PATIENCE_US, self.heard_us - self.transfer.began_us), LOYALTY_US_MAX)
+
+    def proceed(self, now_us: int) -> Requests:
+        """Return the next requests, after the offer or a new part."""
+        assert self.transfer is not None and self.source is not None, "no transfer"
+        self.heard_us, self._rival_us = now_us, NEVER
+        self.wake_us = NEVER if self.transfer.is_complete else now_us + self._patience_us()
+        return [(self.source, each) for each in self.transfer.requests(now_us)]
+
+    def stop(self) -> None:
+        """End the fetch."""
+        self.source, self.transfer, self.wake_us = None, None, NEVER

@@ -1,6 +1,7 @@
-"""Which replica keeps the state of which checkpoint on its disk, and whether the states are the same.
+"""Which replica holds the snapshot of which checkpoint, and whether their states are equal.
 
-The hashes of one checkpoint differ if a state machine is not deterministic, or if memory is damaged.
+The hashes of one checkpoint differ if a state machine is not deterministic, or if memory is damaged. Only hashes of the
+same `snapshot_version` are compared.
 """
 
 from __future__ import annotations
@@ -8,11 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from epaxos.errors import MachineError
 from epaxos.ids import ReplicaId
+from epaxos.messages import MAX_U64, Kept, KeptAs
+from epaxos.quorums import quorums
 
 NUMBERS_MAX: Final = 8
 """Checkpoints whose hashes are remembered, to be compared with those of slower replicas."""
+NO_STATE: Final = MAX_U64
+"""The snapshot version that a replica announces after `epaxos reset-state`. It withdraws all its hashes."""
 
 
 class Keepers:
@@ -20,30 +24,58 @@ class Keepers:
 
     def __init__(self, me: ReplicaId, n: int) -> None:
         self._me = me
+        self._majority = quorums(n).majority
         self.numbers = [0] * n
-        """For each replica, the newest checkpoint that it keeps."""
+        """For each replica, the checkpoint of its newest snapshot."""
         self.deleted = [0] * n
-        """For each replica, the checkpoint up to which it has deleted the log."""
-        self._digests: dict[int, dict[ReplicaId, int]] = {}
+        """For each replica, the checkpoint up to which it has compacted the log."""
+        self.versions = [0] * n
+        """For each replica, the `snapshot_version` of its newest snapshot."""
+        self._digests: dict[int, dict[ReplicaId, tuple[int, int]]] = {}
+        """Checkpoint -> replica -> (snapshot version, hash)."""
 
-    def take(self, replica: ReplicaId, number: int, digest: int) -> int:
-        """Take note of the state that `replica` keeps of checkpoint `number`. Return how many others have another one.
-
-        Raises MachineError if a majority agrees on a state that this replica does not have.
-        """
-        self.numbers[replica] = max(self.numbers[replica], number)
-        digests = self._digests.setdefault(number, {})
-        digests[replica] = digest
+    def take(self, replica: ReplicaId, kept: Kept) -> None:
+        """Record the snapshot that `replica` holds."""
+        self.numbers[replica] = max(self.numbers[replica], kept.number)
+        self.deleted[replica] = kept.deleted
+        version = self.versions[replica] = kept.version if isinstance(kept, KeptAs) else 0
+        if version == NO_STATE:
+            for digests in self._digests.values():
+                digests.pop(replica, None)
+            return
+        self._digests.setdefault(kept.number, {})[replica] = version, kept.digest
         while len(self._digests) > NUMBERS_MAX:
             del self._digests[min(self._digests)]
+
+    def _votes(self, number: int) -> tuple[int, list[int]]:
+        """Return how many replicas have this replica's state at a checkpoint, and how many have each other state."""
+        digests = self._digests.get(number, {})
         own = digests.get(self._me)
         if own is None:
-            return 0
-        (most, count), *_ = Counter(digests.values()).most_common(1)
-        if most != own and count > len(self.numbers) // 2:
-            raise MachineError(
-                f"the state of this replica is not that of {count} others after the same {number} checkpoints. Either "
-                "the state machine is not deterministic, or its `save` gives different bytes for equal states, or the "
-                "memory of this machine is damaged"
-            )
-        return sum(digest != own for digest in digests.values())
+            return 0, []
+        counts = Counter(each for each in digests.values() if each[0] == own[0])
+        return counts.pop(own), list(counts.values())
+
+    def differing(self, number: int) -> int:
+        """Return how many replicas have another state than this one at a checkpoint."""
+        return sum(self._votes(number)[1])
+
+    def is_outvoted(self, number: int) -> bool:
+        """True if a majority agrees on a state that this replica does not have."""
+        return max(self._votes(number)[1], default=0) >= self._majority
+
+    def _is_disputed(self) -> bool:
+        """True if the latest comparison found a difference, and no majority for this replica's state."""
+        for number in sorted(self._digests, reverse=True):
+            same, others = self._votes(number)
+            if same > 1 or others:
+                return bool(others) and same < self._majority
+        return False
+
+    def common(self) -> int:
+        """Return the newest checkpoint whose snapshot may replace the log: a majority holds it, or a later one.
+
+        A disputed snapshot needs all replicas. One that is down must compute the state itself to break the tie: its
+        copy of a damaged state would outvote the sound replica.
+        """
+        return min(self.numbers) if self._is_disputed() else sorted(self.numbers)[-self._majority]

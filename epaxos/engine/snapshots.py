@@ -10,30 +10,52 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import pairwise
+from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final, NamedTuple
 
 import cbor2
 
 from epaxos import cbor
+from epaxos.engine.executed import RESULTS, RESULTS_END
 from epaxos.engine.marks import Mark
+from epaxos.engine.parts import Cut, checksum, chunks_of, packed_parts, plain_parts
+from epaxos.errors import Rejected
 from epaxos.ids import Frontier, InstanceId
 from epaxos.machines.interface import Frozen
-from epaxos.messages import MAX_PART_BYTES
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged, newer
+from epaxos.storage.interface import WriteGroup
 
 HEADS: Final = b"s"
 """Key of the heads. Value: CBOR [version, head, …], the newest last, each as `Head.row`."""
 _PART: Final = struct.Struct(">cQI")
-"""Key of a part: the letter s, the number of the checkpoint, and that of the part. Its value begins with 1 if a chunk
-of the state ends with it, and with 0 otherwise."""
+"""Key of a part: the letter s, the number of the checkpoint, and that of the part. Value: see `parts.py`."""
 PARTS_END: Final = b"t"
 VERSION: Final = 1
-PART_BYTES: Final = MAX_PART_BYTES - 1
-"""The largest piece of a chunk in a part."""
+PACKED_VERSION: Final = 2
+"""That of a record with a snapshot of cluster version 3: packed parts, a checksum and a snapshot version."""
+CONDITION: Final = b"s\0"
+"""Key of the `Condition`, unless that is SOUND. It sorts before all parts, where earlier releases do not look."""
+STEPS_A_PART: Final = 4
+"""A packed part is complete after this many steps at the latest."""
 DELETED_AT_ONCE: Final = 256
 """The most parts that are deleted in one step."""
+
+
+class Condition(Enum):
+    """Whether the state of this replica can be trusted. Its votes and its log always can."""
+
+    SOUND = None
+    DIVERGED = b"diverged"
+    """A majority has another state. The replica does not start."""
+    RESET = b"reset"
+    """The state is discarded. The replica votes, executes nothing, and fetches a snapshot."""
+
+
+def no_state() -> Rejected:
+    """Return the outcome of a request to a replica whose state is not sound."""
+    return Rejected("closed", "this replica has no valid state until it has fetched a snapshot: use another replica")
 
 
 class Head(NamedTuple):
@@ -48,6 +70,10 @@ class Head(NamedTuple):
     """The ids in the state."""
     marks: list[Mark]
     """The checkpoints whose records may still be there, and last that of the snapshot."""
+    checksum: int | None = None
+    """That of the parts. A snapshot from below cluster version 3 has none."""
+    version: int = 0
+    """The machine's `snapshot_version`."""
 
     @property
     def number(self) -> int:
@@ -56,16 +82,17 @@ class Head(NamedTuple):
 
     @property
     def row(self) -> list[object]:
-        """The head for CBOR: [parts, bytes, hash, commands, watermark, [id, …], [mark, …]]."""
+        """The head for CBOR: [parts, bytes, hash, commands, watermark, [id, …], [mark, …], checksum, version]."""
         watermark, beyond = self.executed
-        return [*self[:4], watermark, sorted(beyond), self.marks]
+        later = () if self.checksum is None else (self.checksum, self.version)
+        return [*self[:4], watermark, sorted(beyond), self.marks, *later]
 
     @classmethod
     def of(cls, row: list[Any]) -> Head:
         """Return the head of a row."""
-        parts, size_bytes, digest, commands, watermark, beyond, marks = row
+        parts, size_bytes, digest, commands, watermark, beyond, marks, *later = row
         executed = Frontier(tuple(watermark), frozenset(InstanceId(*id_) for id_ in beyond))
-        return cls(parts, size_bytes, digest, commands, executed, [_mark(mark) for mark in marks])
+        return cls(parts, size_bytes, digest, commands, executed, [_mark(mark) for mark in marks], *later)
 
 
 def _mark(row: list[Any]) -> Mark:
@@ -78,169 +105,203 @@ def part_key(number: int, part: int) -> bytes:
     return _PART.pack(HEADS, number, part)
 
 
-def heads_record(heads: Iterable[Head]) -> bytes:
+def heads_record(heads: list[Head]) -> bytes:
     """Return the record of the heads."""
-    return cbor.dumps([VERSION, *(head.row for head in heads)])
+    version = VERSION if all(head.checksum is None for head in heads) else PACKED_VERSION
+    return cbor.dumps([version, *(head.row for head in heads)])
 
 
 def read_heads(record: bytes) -> list[Head]:
     """Return the heads in a record. Raises StorageError if a newer release has written it."""
     version, *rows = cbor2.loads(record)
-    if version != VERSION:
-        raise newer("the snapshot", version, VERSION)
+    if version not in (VERSION, PACKED_VERSION):
+        raise newer("the snapshot", version, PACKED_VERSION)
     return [Head.of(row) for row in rows]
+
+
+def reset_records(log: LogView) -> WriteGroup:
+    """Return the write that discards the state of a stopped replica, with the results that it gave to sessions."""
+    results = tuple(key for key, _ in log.scan(RESULTS, RESULTS_END))
+    return WriteGroup(puts=((CONDITION, Condition.RESET.value),), drops=results, mark=1)
 
 
 class Snapshots:
     """The complete snapshots of a replica, one or two, and the one that is being written."""
 
     def __init__(self, log: LogView, step_bytes: int) -> None:
-        """`step_bytes` are written at a time."""
+        """`step_bytes` is `limits.snapshot_step_bytes`."""
         self._log = log
         self._step_bytes = step_bytes
         value = log.get(HEADS)
-        self._heads = [] if value is None else read_heads(value)
-        self._outdated = deque(self._leftovers())
+        self.heads = [] if value is None else read_heads(value)
+        """Those of the complete snapshots, the newest last."""
+        self.condition = Condition(log.get(CONDITION))
+        self._outdated = dict.fromkeys(self._leftovers())
         """Keys to delete."""
+        self._records: dict[bytes, bytes | None] = {}
+        """Records for the next `step`."""
         self._writing: _Writing | None = None
-        self._group: int | None = None
-        """The group of writes that has the last step, once it is known."""
+        self._finished: Head | None = None
+        """That of a snapshot whose last records are not durable yet."""
+        self._last_group: int | None = None
+        """The write batch that has those, once it is known."""
+        self._unwritten_bytes = 0
+        self._unsynced: deque[tuple[int, int]] = deque()
+        """(write batch, bytes of parts in it)"""
 
     def _leftovers(self) -> Iterator[bytes]:
         """Yield the keys of parts that belong to no complete snapshot."""
-        numbers = [-1, *(head.number for head in self._heads)]
-        for before, number in pairwise(numbers):
-            yield from self._parts(part_key(before + 1, 0), part_key(number, 0))
-        yield from self._parts(part_key(numbers[-1] + 1, 0), PARTS_END)
-
-    def _parts(self, first: bytes, last: bytes) -> Iterator[bytes]:
-        return (key for key, _ in self._log.scan(first, last))
+        firsts = [part_key(0, 0), *(part_key(head.number, head.parts) for head in self.heads)]
+        lasts = [*(part_key(head.number, 0) for head in self.heads), PARTS_END]
+        for first, last in zip(firsts, lasts, strict=True):
+            yield from (key for key, _ in self._log.scan(first, last))
 
     @property
     def head(self) -> Head | None:
         """That of the newest complete snapshot."""
-        return self._heads[-1] if self._heads else None
-
-    @property
-    def oldest(self) -> Head | None:
-        """That of the oldest one."""
-        return self._heads[0] if self._heads else None
+        return self.heads[-1] if self.heads else None
 
     # -- reading
 
     def load(self) -> Iterator[bytes]:
-        """Yield the chunks of the newest snapshot. Raises StorageError if a part is missing."""
-        head = self._heads[-1]
-        pieces: list[bytes] = []
+        """Yield the chunks of the newest snapshot. Raises StorageError if a part is missing, and as `no_state`."""
+        if self.condition is not Condition.SOUND:
+            raise no_state()
+        return chunks_of(self._parts(self.heads[-1]))
+
+    def _parts(self, head: Head) -> Iterator[bytes]:
         for part in range(head.parts):
             value = self.part(head.number, part)
             if value is None:
                 raise damaged(f"part {part} of {head.parts} of the snapshot is missing")
-            pieces.append(value[1:])
-            if value[0]:
-                yield b"".join(pieces)
-                pieces.clear()
+            yield value
 
     def part(self, number: int, part: int) -> bytes | None:
         """Return a part as it is on the disk, or None if it is not there."""
         return self._log.get(part_key(number, part))
 
     def upto(self, number: int) -> Head | None:
-        """Return the head of the newest snapshot that is not behind checkpoint `number`."""
-        return next((head for head in reversed(self._heads) if head.number <= number), None)
+        """Return the head of the newest snapshot that is not after checkpoint `number`."""
+        return next((head for head in reversed(self.heads) if head.number <= number), None)
 
     # -- writing
 
     @property
     def has_work(self) -> bool:
-        """True while a snapshot is written, or parts are to be deleted."""
-        return self._writing is not None or bool(self._outdated)
+        """True while `read` or `step` has something to do."""
+        return bool(self._writing or self._outdated or self._records)
+
+    @property
+    def is_writing(self) -> bool:
+        """True from `begin` until the snapshot is durable."""
+        return self._writing is not None or self._finished is not None
 
     @property
     def is_busy(self) -> bool:
-        """True while no snapshot can begin: there is work, or two are kept."""
-        return self.has_work or len(self._heads) > 1
+        """True while no snapshot can begin: there are at most two."""
+        return self.is_writing or len(self.heads) > 1
 
-    def begin(self, frozen: Frozen, commands: int, executed: Frontier, marks: Iterable[Mark]) -> None:
-        """Begin to write the state of this moment."""
-        self._writing = _Writing(frozen, commands, executed, list(marks))
-        self._group = 0
+    @property
+    def unsynced_bytes(self) -> int:
+        """The size of the parts that were read and are not durable."""
+        return self._unwritten_bytes + sum(size_bytes for _, size_bytes in self._unsynced)
 
-    def drop_older(self) -> None:
-        """Keep the newest snapshot only."""
-        for head in self._heads[:-1]:
-            self.outdate(head.number, range(head.parts))
-        del self._heads[:-1]
+    def begin(
+        self, frozen: Frozen, commands: int, executed: Frontier, marks: Iterable[Mark], version: int | None = None
+    ) -> None:
+        """Begin to write a state. Without the machine's snapshot `version`, use the format of cluster version 2."""
+        head = Head(0, 0, 0, commands, executed, list(marks))
+        if version is None:
+            self._writing = _Writing(frozen, plain_parts(frozen), head)
+        else:
+            cut = packed_parts(frozen, STEPS_A_PART * self._step_bytes)
+            self._writing = _Writing(frozen, cut, head._replace(checksum=0, version=version))
 
-    def outdate(self, number: int, parts: Iterable[int]) -> None:
-        """Delete these parts with the next steps."""
-        self._outdated.append(HEADS)
-        self._outdated.extend(part_key(number, part) for part in parts)
+    def read(self, size_bytes: int) -> int:
+        """Read about this much of the frozen state, and return how much it was. Raises what the machine raises."""
+        writing, read_bytes = self._writing, 0
+        if writing is None:
+            return 0
+        for piece_bytes, part in writing.cut:
+            if part is not None:
+                self._records.update(self.put(writing.head.number, writing.head.parts, part))
+                self._unwritten_bytes += len(part)
+                writing.count(part)
+            read_bytes += piece_bytes
+            if read_bytes >= size_bytes:
+                return read_bytes
+        self._finished = writing.head._replace(digest=int.from_bytes(writing.frozen.digest()[:8], "big"))
+        self._writing = self._last_group = None
+        self._save_heads()
+        return read_bytes
 
-    def step(self) -> dict[bytes, bytes | None]:
-        """Return the next records to write. There are none while the last ones are not durable."""
-        records: dict[bytes, bytes | None] = {}
-        for _ in range(min(DELETED_AT_ONCE, len(self._outdated))):
-            records[self._outdated.popleft()] = None
-        heads = self._heads
-        writing = self._writing
-        if writing is not None and self._group == 0:
-            self._group = None
-            records.update(writing.take(self._step_bytes))
-            if writing.complete is not None:
-                heads = [*heads, writing.complete]
-                records[HEADS] = None
-        if HEADS in records:
-            records[HEADS] = heads_record(heads)
+    def put(self, number: int, part: int, data: bytes) -> dict[bytes, bytes | None]:
+        """Return the record of a part. It replaces one of an abandoned snapshot of the same checkpoint."""
+        key = part_key(number, part)
+        self._outdated.pop(key, None)
+        return {key: data}
+
+    def abandon(self) -> bool:
+        """Give up the snapshot whose state is being read. Return whether there was one."""
+        writing, self._writing = self._writing, None
+        if writing is not None:
+            self.outdate(writing.head.number, writing.head.parts)
+        return writing is not None
+
+    def drop(self, head: Head) -> None:
+        """Delete a complete snapshot."""
+        self.heads.remove(head)
+        self.outdate(head.number, head.parts)
+        self._save_heads()
+
+    def _save_heads(self) -> None:
+        self._records[HEADS] = heads_record(self.heads if self._finished is None else [*self.heads, self._finished])
+
+    def outdate(self, number: int, parts: int) -> None:
+        """Delete the parts of a snapshot with the next steps."""
+        self._outdated.update((part_key(number, part), None) for part in range(parts))
+
+    def declare(self, condition: Condition) -> None:
+        """Record the condition of the state with the next step."""
+        self.condition = condition
+        self._records[CONDITION] = condition.value
+
+    def step(self, *, deletes: bool = True) -> dict[bytes, bytes | None]:
+        """Return the records to write: those made since the last call, and some deletions."""
+        records, self._records = self._records, {}
+        for _ in range(min(DELETED_AT_ONCE, len(self._outdated)) if deletes else 0):
+            records[self._outdated.popitem()[0]] = None
         return records
 
     def written(self, group: int) -> None:
-        """Take note that all records returned so far are in groups up to this one."""
-        if self._writing is not None and self._group is None:
-            self._group = group
+        """Take note that all records returned so far are in write batches up to this one."""
+        if self._unwritten_bytes:
+            self._unsynced.append((group, self._unwritten_bytes))
+            self._unwritten_bytes = 0
+        if self._last_group is None:
+            self._last_group = group
 
     def durable(self, group: int) -> bool:
-        """Take note that groups up to this one are durable. Return whether that completes a snapshot."""
-        writing = self._writing
-        if writing is None or not self._group or group < self._group:
+        """Take note that write batches up to this one are durable. Return whether that completes a snapshot."""
+        while self._unsynced and self._unsynced[0][0] <= group:
+            self._unsynced.popleft()
+        if self._finished is None or self._last_group is None or group < self._last_group:
             return False
-        self._group = 0
-        if writing.complete is None:
-            return False
-        self._heads.append(writing.complete)
-        self._writing = None
+        self.heads.append(self._finished)
+        self._finished = None
         return True
 
 
+@dataclass(slots=True)
 class _Writing:
-    """A snapshot on its way to the disk."""
+    """A state that is being read. `head` describes the parts so far."""
 
-    def __init__(self, frozen: Frozen, commands: int, executed: Frontier, marks: list[Mark]) -> None:
-        self._frozen = frozen
-        self._pieces = _pieces(frozen)
-        self._rest = commands, executed, marks
-        self._parts = 0
-        self._size_bytes = 0
-        self.complete: Head | None = None
-        """Set once all parts were taken."""
+    frozen: Frozen
+    cut: Cut
+    head: Head
 
-    def take(self, step_bytes: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the next parts with their keys."""
-        commands, executed, marks = self._rest
-        upto_bytes = self._size_bytes + step_bytes
-        for piece in self._pieces:
-            yield part_key(marks[-1].number, self._parts), piece
-            self._parts += 1
-            self._size_bytes += len(piece)
-            if self._size_bytes >= upto_bytes:
-                return
-        digest = int.from_bytes(self._frozen.digest()[:8], "big")
-        self.complete = Head(self._parts, self._size_bytes, digest, commands, executed, marks)
-
-
-def _pieces(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield chunks as parts."""
-    for chunk in chunks:
-        for at in range(0, max(1, len(chunk)), PART_BYTES):
-            ends = at + PART_BYTES >= len(chunk)
-            yield (b"\1" if ends else b"\0") + chunk[at : at + PART_BYTES]
+    def count(self, part: bytes) -> None:
+        """Add the next part to the head."""
+        head = self.head
+        summed = None if head.checksum is None else head.checksum ^ checksum(head.parts, part)
+        self.head = head._replace(parts=head.parts + 1, size_bytes=head.size_bytes + len(part), checksum=summed)

@@ -200,6 +200,16 @@ class Delete:
 
 
 @value
+class Fetches:
+    """While `is_active`, this replica fetches a snapshot. The protocol votes, but requests no missed decisions.
+
+    They would share the links with the snapshot, which contains most of them.
+    """
+
+    is_active: bool
+
+
+@value
 class Install:
     """This replica was away for too long: `floor` is that of a checkpoint whose state it has fetched, and `memory` what
     the protocol of its source had to say (`Protocol.memory`).
@@ -237,6 +247,7 @@ Event = (
     | Checkpoint
     | Forget
     | Delete
+    | Fetches
     | Install
     | Blocked
 )

@@ -115,10 +115,9 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.snapshots",
-                    "            if writing.complete is not None:\n"
-                    "                heads = [*heads, writing.complete]\n",
-                    "            if True:\n"
-                    "                heads = [*heads, writing.complete or Head(1, 0, 0, *writing._rest)]\n",
+                    "            if read_bytes >= size_bytes:\n",
+                    "            if read_bytes >= size_bytes:\n"
+                    "                self._records[HEADS] = heads_record([*self.heads, writing.head])\n",
                 ),
             ),
         ),
@@ -129,7 +128,11 @@ _NEW: Final = (
             name="back-to-the-past",
             story="a replica takes the state that it has fetched, though it has executed as much by itself meanwhile",
             edits=(
-                ("epaxos.engine.core", "fetching.is_complete and self.checkpoints.is_behind()", "fetching.is_complete"),
+                (
+                    "epaxos.engine.exchange",
+                    "memory is None or not checkpoints.can_use(transfer.head)",
+                    "memory is None",
+                ),
             ),
         ),
     ),
@@ -138,7 +141,7 @@ _NEW: Final = (
         Mutant(
             name="kept-in-memory",
             story="a replica says that it keeps a snapshot before its disk has it",
-            edits=(("epaxos.engine.snapshots", " or not self._group or group < self._group:", " or not self._group:"),),
+            edits=(("epaxos.engine.snapshots", " or group < self._last_group:", ":"),),
         ),
     ),
     (
@@ -146,7 +149,7 @@ _NEW: Final = (
         Mutant(
             name="its-own-state-again",
             story="a replica fetches a state that is as old as its own, and deletes its own when it gives up",
-            edits=(("epaxos.engine.checkpoints", "message.part == 0 and not self.is_behind()", "False"),),
+            edits=(("epaxos.engine.exchange", " and checkpoints.can_use(head)", ""),),
         ),
     ),
     (
@@ -165,8 +168,8 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.checkpoints",
-                    "max(sorted(self._keepers.numbers)[-self._majority], self._deleted)",
-                    "sorted(self._keepers.numbers)[-self._majority]",
+                    "self._confirmed = heads[0].number",
+                    "pass",
                 ),
             ),
         ),
@@ -190,8 +193,8 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.checkpoints",
-                    "        common = numbers[-self._majority]\n        head = self.snapshots.head\n",
-                    "        common = numbers[-1]\n        head = self.snapshots.head\n",
+                    "        common = self._keepers.common()\n",
+                    "        common = max(self._keepers.numbers)\n",
                 ),
             ),
         ),
@@ -224,7 +227,7 @@ _NEW: Final = (
         Mutant(
             name="a-snapshot-that-few-keep",
             story="a replica fetches a snapshot that no majority keeps, and loses votes before decisions are safe",
-            edits=(("epaxos.engine.checkpoints", "upto(message.number or common)", "upto(message.number or 1 << 60)"),),
+            edits=(("epaxos.engine.source", "checkpoints.confirmed()", "checkpoints.snapshots.head"),),
         ),
     ),
     (

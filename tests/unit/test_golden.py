@@ -13,7 +13,7 @@ import pytest
 
 from epaxos.command import NOP, READ, WHOLE, Batch, Entry
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.messages import Fetch, Invalidator, Kept, Message, Part, SlotRange, decode
+from epaxos.messages import Fetch, Invalidator, Kept, KeptAs, Message, Part, Preparing, Retain, SlotRange, decode
 from epaxos.net.frames import CLOCK, PING, PONG, FrameReader, control, encode_control, encode_frame
 from epaxos.net.handshake import PREFIX, Hello, decode_hello, encode_hello, encode_verdict, fingerprint
 from epaxos.packing import encode_run
@@ -80,6 +80,9 @@ MESSAGES: tuple[Message, ...] = (
     Kept(number=12, digest=0x0102030405060708, deleted=9),
     Fetch(number=12, part=300),
     Part(number=12, part=300, parts=301, data=b"state"),
+    KeptAs(number=12, digest=0x0102030405060708, deleted=9, version=2),
+    Preparing(number=12),
+    Retain(number=12),
 )
 MORE_FORMS: dict[str, Message] = {
     "Forward with a time": Forward(payload=Batch.of(BATCH.name, BATCH.run, 0, 1_800_000_000_123)),

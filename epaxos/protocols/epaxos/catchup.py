@@ -2,8 +2,8 @@
 
 A peer that answers reads old decisions from its disk, and has clients of its own to serve. So the gaps of a lane are
 asked for from the lowest upwards, `STEP_IDS` every `STEP_US`, first of the lane's coordinator. All peers share the work
-and spend little of their time on it. Requests do not wait for answers, so a long link does not slow them down. No more
-is requested ahead than arrived in the last two seconds, so that little queues on a slow link.
+and spend little of their time on it. Requests do not wait for answers, so a long link does not slow them down. The
+window of a lane follows its recent answers (`protocols/window.py`), so that little queues on a slow link.
 
 A link keeps messages in order. If the answer to a later request has arrived, an earlier one was lost, or the peer does
 not know the decision. What was requested on a link that broke is requested again.
@@ -11,14 +11,16 @@ not know the decision. What was requested on a link that broke is requested agai
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from epaxos.ids import EPOCH, InstanceId, Lane, ReplicaId
 from epaxos.messages import SlotRange
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
+from epaxos.protocols.window import Arrivals
 
 CATCH_UP: Final = "catch up"
 """The timer of the next request."""
@@ -27,15 +29,21 @@ STEP_US: Final = 20_000
 """Together: 3 200 ids a second for each lane, at most."""
 ANSWER_BYTES_MAX: Final = 256 << 10
 """The most bytes of one answer. The decision that passes the limit is still sent, so requests stay below it."""
+STEP_QUERIES: Final = 4
+"""The most queries of a step for each lane, if decisions are large: 50 MB a second."""
 AHEAD_IDS: Final = 4_096
 """The most slots above the lowest gap of a lane that are requested."""
 UNDER_WAY_MIN: Final = 4 * STEP_IDS
 """The most ids of a lane in flight while little arrives. It covers the time until the first answer."""
+UNDER_WAY_BYTES: Final = 2 * ANSWER_BYTES_MAX
+"""The same in bytes."""
 FLOWING_US: Final = 1_000_000
 """Further answers are expected while the last one is at most this old, or two round trips if that is longer. One answer
 may spend this long in the queue of a slow link."""
-UNDER_WAY_S: Final = 2
-"""Ids in flight, in seconds of what currently arrives, over all lanes."""
+BYTE_US: Final = 8
+"""Added to that for each byte of a large decision: its transmission at 1 Mbit/s."""
+WINDOW_US: Final = 500_000
+"""Beside the minimum, as many ids of a lane may be in flight as were answered in this period."""
 BEHIND_IDS: Final = STEP_IDS
 """A replica is behind if it lacks more old decisions of other lanes than this, and they are arriving."""
 RATE_US: Final = 1_000_000
@@ -43,6 +51,14 @@ RATE_US: Final = 1_000_000
 
 Ask = Callable[[Lane, int, list[SlotRange]], ReplicaId]
 """Request ranges of a lane, given (lane, failed attempts so far, ranges). Returns the peer that was asked."""
+
+
+@dataclass(slots=True)
+class _Request:
+    """The slots of one query, and the size of its answers so far."""
+
+    slots: list[int]
+    size_bytes: int = 0
 
 
 class CatchUp:
@@ -55,8 +71,15 @@ class CatchUp:
         """For each lane, the slot up to which decisions may be requested."""
         self._asked = [0] * state.n
         """For each lane, the slot up to which decisions were requested."""
-        self._under_way = [deque[int]() for _ in range(state.n)]
-        """For each lane, the requested slots whose answer may still come, ascending."""
+        self._under_way = [OrderedDict[int, _Request]() for _ in range(state.n)]
+        """For each lane, the requested slots whose answer may still come, in the order of the requests."""
+        self._cut: list[set[int]] = [set() for _ in range(state.n)]
+        """For each lane, the slots to request again because an answer reached `ANSWER_BYTES_MAX` before them."""
+        self._arrivals = [Arrivals() for _ in range(state.n)]
+        self._answer_bytes = 0
+        """As `_size_bytes`, for answers only, and 0 before the first."""
+        self.is_paused = False
+        """True while a snapshot is fetched."""
         self._peers: list[ReplicaId | None] = [None] * state.n
         """For each lane, the peer that was asked last."""
         self._size_bytes = ANSWER_BYTES_MAX
@@ -101,38 +124,60 @@ class CatchUp:
         if not self._stepping:
             self.step()
 
+    def pause(self, is_paused: bool) -> None:
+        """Stop requesting, or let the next sweep begin again."""
+        self.is_paused = is_paused
+        for lane in range(self.state.n):
+            self._restart(lane)
+
     def _restart(self, lane: Lane) -> None:
         self._asked[lane] = self.state.decided.low[lane]
         self._under_way[lane].clear()
+        self._cut[lane].clear()
         self._since_us[lane] = self.state.now.mono_us
 
     def step(self) -> None:
         """Request the next ids of every lane."""
         self._stepping = False
+        if self.is_paused:
+            return
         self._measure()
         self._asked = list(map(max, self._asked, self.state.decided.low))
-        lanes = [lane for lane, goal in enumerate(self._goal) if self._asked[lane] < goal]
-        for lane in lanes:
-            slots = self._next(lane)
-            if slots:
-                # The first attempt goes to the coordinator.
-                self._peers[lane] = self._ask(
-                    lane, max(0, self._vain[lane] - 1), ranges((lane, slot) for slot in slots)
-                )
-        if any(self._asked[lane] < self._goal[lane] for lane in lanes):
+        for lane in filter(self._has_more, range(self.state.n)):
+            self._request(lane)
+        self._step_later()
+
+    def _has_more(self, lane: Lane) -> bool:
+        return self._asked[lane] < self._goal[lane] or bool(self._cut[lane])
+
+    def _step_later(self) -> None:
+        if not self._stepping and any(map(self._has_more, range(self.state.n))):
             self._stepping = True
             self.state.effects.append(SetTimer(timer=CATCH_UP, at_us=self.state.now.mono_us + STEP_US))
 
-    def _next(self, lane: Lane) -> list[int]:
+    def _request(self, lane: Lane) -> None:
+        """Send the queries of one step that fit the window."""
+        under_way = self._under_way[lane]
+        least = min(UNDER_WAY_MIN, max(1, UNDER_WAY_BYTES // (self._size_bytes + 1)))
+        window = least + self._arrivals[lane].since(self.state.now.mono_us - WINDOW_US)
+        each = max(1, ANSWER_BYTES_MAX // (self._size_bytes + 1))
+        slots = self._next(lane, min(STEP_IDS, STEP_QUERIES * each, window - len(under_way)))
+        for at in range(0, len(slots), each):
+            request = _Request(slots[at : at + each])
+            under_way.update(dict.fromkeys(request.slots, request))
+            # The first attempt goes to the coordinator.
+            attempt = max(0, self._vain[lane] - 1)
+            self._peers[lane] = self._ask(lane, attempt, ranges((lane, slot) for slot in request.slots))
+
+    def _next(self, lane: Lane, room: int) -> list[int]:
         """Return the next undecided slots of a lane to request.
 
         Slots that this replica recovers are left out: peers that know the decision answer its messages with it.
         """
         decided, live = self.state.decided, self.state.live
-        slot, slots = self._asked[lane], list[int]()
+        slot, slots = self._asked[lane], sorted(self._cut[lane])[: max(0, room)]
+        self._cut[lane].difference_update(slots)
         end = min(self._goal[lane], decided.low[lane] + AHEAD_IDS)
-        window = max(UNDER_WAY_MIN, UNDER_WAY_S * self._per_s // self.state.n)
-        room = min(STEP_IDS, window - len(self._under_way[lane]), max(1, ANSWER_BYTES_MAX // (self._size_bytes + 1)))
         while slot < end and len(slots) < room:
             slot += 1
             if not decided.has(lane, slot):
@@ -140,7 +185,6 @@ class CatchUp:
                 if instance is None or not instance.led:
                     slots.append(slot)
         self._asked[lane] = slot
-        self._under_way[lane].extend(slots)
         return slots
 
     def has_its_turn(self, id_: InstanceId) -> bool:
@@ -148,8 +192,7 @@ class CatchUp:
         elsewhere or recovered."""
         lane, slot = id_.lane, id_.slot
         if slot <= self._asked[lane]:
-            under_way = self._under_way[lane]
-            return bool(under_way) and slot >= under_way[0] and self._flows(lane)
+            return (slot in self._under_way[lane] or slot in self._cut[lane]) and self._flows(lane)
         return self._stepping and slot <= self._goal[lane]
 
     def _flows(self, lane: Lane) -> bool:
@@ -181,21 +224,32 @@ class CatchUp:
         return None if peer is None else self._answered_us[peer]
 
     def _patience_us(self) -> int:
-        return max(FLOWING_US, 2 * self.state.peers.round_trip_us)
+        return max(FLOWING_US, 2 * self.state.peers.round_trip_us) + self._answer_bytes * BYTE_US
 
-    def answered(self, peer: ReplicaId, id_: InstanceId) -> None:
+    def answered(self, peer: ReplicaId, id_: InstanceId, size_bytes: int) -> None:
         """Take note that `peer` sent a decision, known or not. It shows that later answers of `peer` are
         still coming."""
         lane, slot = id_.lane, id_.slot
-        if slot <= self._asked[lane] and peer == self._peers[lane]:
-            self._answered_us[peer] = self.state.now.mono_us
-            under_way = self._under_way[lane]
-            while under_way and under_way[0] <= slot:
-                under_way.popleft()
+        if slot > self._asked[lane] or peer != self._peers[lane]:
+            return
+        self._answered_us[peer] = self.state.now.mono_us
+        under_way = self._under_way[lane]
+        request = under_way.get(slot)
+        if request is None:
+            return
+        while slot in under_way:
+            under_way.popitem(last=False)
+        self._arrivals[lane].add(self.state.now.mono_us)
+        self._answer_bytes = max(size_bytes, self._answer_bytes * 7 // 8)
+        request.size_bytes += size_bytes
+        if request.size_bytes >= ANSWER_BYTES_MAX:
+            self._cut[lane].update(each for each in request.slots if under_way.pop(each, None))
+            self._step_later()
 
     def learned(self, id_: InstanceId, size_bytes: int) -> None:
         """Take note of a new decision with a payload of `size_bytes`."""
-        self._size_bytes = max(size_bytes, self._size_bytes * 7 // 8)
+        if id_.slot <= self._asked[id_.lane] or not any(self._under_way):  # new commands may be unlike the missed ones
+            self._size_bytes = max(size_bytes, self._size_bytes * 7 // 8)
         if id_.slot <= self._asked[id_.lane]:
             self._count += 1
             self._measure()

@@ -20,6 +20,9 @@ from epaxos.protocols.interface import Credit, SetTimer, Settle
 
 HOLD_US: Final = 10_000_000
 """The longest time for which a replica that catches up starts no new instances."""
+REPEATED_BYTES_MAX: Final = 512
+"""The largest batch that a Commit repeats for a peer whose answer to PreAccept is still on its way. Repeating a larger
+one would double the traffic to every replica outside the quorum. A peer that lacks the batch queries it."""
 
 
 class Lead:
@@ -190,6 +193,8 @@ class Lead:
     def spread(self, instance: Instance, *, patient: bool = False) -> None:
         """Send the decision to all peers, without the payload to those that hold it."""
         holders = instance.lead.holders if instance.lead is not None else frozenset()
+        if instance.lead is not None and instance.batch is not None and len(instance.batch.data) > REPEATED_BYTES_MAX:
+            holders = holders | (set(self.state.others) - self.state.peers.suspected)
         self.state.tell(tuple(p for p in self.state.others if p in holders), instance, short=True, patient=patient)
         self.state.tell(tuple(p for p in self.state.others if p not in holders), instance, patient=patient)
 

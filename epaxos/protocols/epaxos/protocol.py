@@ -45,6 +45,7 @@ from epaxos.protocols.interface import (
     Effect,
     Event,
     Executed,
+    Fetches,
     Forget,
     Install,
     LogView,
@@ -150,8 +151,9 @@ class EPaxos(Protocol):
             self.recovery.retransmit()
             self.trigger.own(self.lead.open)
             self.trigger.orphans()
-            self.trigger.gaps()
-            self.query.sweep(self._passed_over)
+            if not self.query.catching_up.is_paused:
+                self.trigger.gaps()
+                self.query.sweep(self._passed_over)
             self._need(self._blocked)
             self._tick_later()
             self._hold()
@@ -181,6 +183,8 @@ class EPaxos(Protocol):
     def _need(self, blocked: tuple[InstanceId, ...]) -> None:
         """Ask for what execution and recoveries wait for, and recover what no peer can tell."""
         decided = self.state.decided
+        if self.query.catching_up.is_paused:
+            blocked = ()
         ids = dict.fromkeys((*blocked, *self.recovery.needs()))
         self.trigger.needed(self.query.need([id_ for id_ in ids if id_ not in decided]))
 
@@ -243,8 +247,8 @@ class EPaxos(Protocol):
 
     def _delete(self, event: Delete) -> None:
         assert isinstance(event.floor, tuple)
-        self.recovery.delete()
         self.forgetting.delete(event.floor)
+        self.recovery.delete()
 
     def _install(self, event: Install) -> None:
         assert isinstance(event.floor, tuple)
@@ -273,7 +277,9 @@ class EPaxos(Protocol):
         self._maybe_chosen(self.state.live.get(message.id))
 
     def _commit(self, peer: ReplicaId, message: Commit) -> None:
-        self.query.catching_up.answered(peer, message.id)
+        if message.payload is not None:  # an answer to a query has one
+            size_bytes = len(message.payload.data) if isinstance(message.payload, Batch) else 0
+            self.query.catching_up.answered(peer, message.id, size_bytes)
         instance = accept.on_commit(self.state, message)
         if instance is not None:
             payload = instance.batch if message.payload is None else message.payload
@@ -407,6 +413,7 @@ _EVENTS: Final[dict[type, Callable[[EPaxos, Any], None]]] = {
     Checkpoint: EPaxos._checkpoint,
     Forget: EPaxos._forget,
     Delete: EPaxos._delete,
+    Fetches: lambda self, e: self.query.catching_up.pause(e.is_active),
     Install: EPaxos._install,
     Blocked: EPaxos._on_blocked,
     Wake: EPaxos._wake,

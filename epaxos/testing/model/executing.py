@@ -14,6 +14,7 @@ from typing import Final
 from epaxos.engine.applier import Applier
 from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.exchange import ITS_MESSAGES, Exchange
+from epaxos.engine.snapshots import Snapshots
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId
@@ -30,6 +31,7 @@ from epaxos.protocols.interface import (
     Save,
     Start,
 )
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.model.site import NOW, Decided, Deliver, Event, Resend, Said, Site
 
 LIMITS: Final = DEFAULT_LIMITS._replace(log_bytes=0, away_bytes=0, snapshot_step_bytes=1 << 30)
@@ -71,9 +73,10 @@ class ExecutingSite(Site):
             applier=self._applier,
             executor=self.executor,
             protocol=self.protocol,
-            log=self.log,
+            snapshots=Snapshots(self.log, LIMITS.snapshot_step_bytes),
+            note=self._note,
         )
-        self.checkpoints.may_delete = True
+        self.checkpoints.version = NEWEST_VERSION
         self._exchange = Exchange(
             me=self.me,
             n=self.n,
@@ -157,17 +160,17 @@ class ExecutingSite(Site):
     def _write(self) -> list[Said]:
         """Write a snapshot, or begin the next life with the state that was fetched. Returns what leaves then."""
         snapshots = self.checkpoints.snapshots
-        if self.checkpoints.fetching.is_complete and self.checkpoints.is_behind():
-            self._exchange.install()
+        if self._exchange.install(NOW.mono_us):
             self.fetched += 1
             self._store(self.saves)
             return self._begin()
         if snapshots.has_work:
+            snapshots.read(LIMITS.snapshot_step_bytes)
             records = snapshots.step()
             if records:
                 self._save(records)
                 snapshots.written(self._behind() + 1)
-        return []
+        return self._left()
 
     def _sync(self, upto: int) -> list[Said]:
         said = super()._sync(upto)
@@ -191,7 +194,7 @@ class ExecutingSite(Site):
         self._leaves += self._carry_out(self.protocol.step(NOW, event))
 
     def _note(self, note: Note) -> None:
-        assert note.event != "states_differ", note.detail
+        assert note.event not in ("states_differ", "snapshot_failed"), note.detail
 
     def _left(self) -> list[Said]:
         said, self._leaves = self._leaves, []

@@ -9,12 +9,13 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.engine.keepers import Keepers
 from epaxos.engine.marks import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
-from epaxos.engine.snapshots import HEADS, PART_BYTES, PARTS_END, Snapshots, heads_record, part_key
+from epaxos.engine.parts import PART_BYTES
+from epaxos.engine.snapshots import HEADS, PARTS_END, Snapshots, heads_record, part_key
 from epaxos.errors import LogTruncated, MachineError, StorageError
 from epaxos.execution.interface import Executor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks
-from epaxos.messages import Part
+from epaxos.messages import Kept, Part
 from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Install, Now, Receive, Save
@@ -97,7 +98,7 @@ def test_a_state_that_is_no_newer_leaves_the_own_one(protocol: str) -> None:
     checkpoints = cluster.sites[2].engine.checkpoints
     own = checkpoints.snapshots.head
     assert own is not None
-    checkpoints.fetching.begin(cluster.now_us, 0)
+    checkpoints.fetching.ask(cluster.now_us, [0])
     offer = Part(number=own.number, part=0, parts=1 + own.parts, data=heads_record([own]))
     cluster.turn(2, Receive(peer=0, message=offer))
     cluster.heal(10_000_000)
@@ -237,10 +238,11 @@ def test_without_a_majority_for_a_state_all_go_on_and_say_so() -> None:
 
 def test_a_slower_replica_is_compared_later() -> None:
     keepers = Keepers(0, 3)
-    assert keepers.take(1, 5, digest=1) == 0
-    assert keepers.take(2, 5, digest=1) == 0
-    with pytest.raises(MachineError):
-        keepers.take(0, 5, digest=2)
+    for peer in 1, 2:
+        keepers.take(peer, Kept(number=5, digest=1, deleted=0))
+    assert not keepers.is_outvoted(5)
+    keepers.take(0, Kept(number=5, digest=2, deleted=0))
+    assert keepers.is_outvoted(5)
     assert keepers.numbers == [5, 5, 5]
 
 
@@ -250,6 +252,7 @@ def test_a_slower_replica_is_compared_later() -> None:
 def write(disk: MemoryDisk, snapshots: Snapshots, groups: int = 1_000) -> None:
     """Write the steps of a snapshot until it is complete, or so many."""
     for _ in range(groups):
+        snapshots.read(1)
         steps = snapshots.step()
         puts = tuple((key, value) for key, value in steps.items() if value is not None)
         drops = tuple(key for key, value in steps.items() if value is None)
@@ -259,16 +262,17 @@ def write(disk: MemoryDisk, snapshots: Snapshots, groups: int = 1_000) -> None:
             return
 
 
-def begin(snapshots: Snapshots, number: int, chunks: list[bytes]) -> None:
+def begin(snapshots: Snapshots, number: int, chunks: list[bytes], version: int | None = None) -> None:
     mark = Mark(number, (1, 2, 3), 4, 5, 6)
-    snapshots.begin(FrozenChunks(chunks), 7, Frontier((1, 2, 3), frozenset()), [mark])
+    snapshots.begin(FrozenChunks(chunks), 7, Frontier((1, 2, 3), frozenset()), [mark], version)
 
 
-def test_a_snapshot_gives_back_its_chunks_also_large_and_empty_ones() -> None:
+@pytest.mark.parametrize("version", [None, 0, 7])
+def test_a_snapshot_gives_back_its_chunks_also_large_and_empty_ones(version: int | None) -> None:
     disk = MemoryDisk()
     chunks = [b"", b"small", bytes(PART_BYTES), bytes(3 * PART_BYTES + 1), b""]
     snapshots = Snapshots(disk, 1 << 20)
-    begin(snapshots, 1, chunks)
+    begin(snapshots, 1, chunks, version)
     write(disk, snapshots)
     again = Snapshots(disk.crash(), 1 << 20)
     assert list(again.load()) == chunks
@@ -284,14 +288,14 @@ def test_a_snapshot_stays_until_the_next_one_is_enough_and_a_torn_one_counts_for
     write(disk, snapshots, groups=2)
     disk = disk.crash()
     snapshots = Snapshots(disk, 1)
-    assert list(snapshots.load()) == [b"one"] and snapshots.is_busy, "parts of the second one are to be deleted"
+    assert list(snapshots.load()) == [b"one"] and snapshots.has_work, "parts of the second one are to be deleted"
     write(disk, snapshots, groups=1)
     begin(snapshots, 3, [b"three"])
     write(disk, snapshots)
     assert list(snapshots.load()) == [b"three"] and snapshots.part(1, 0) == b"\1one"
     found = [snapshots.upto(number) for number in range(4)]
     assert [head and head.number for head in found] == [None, 1, 1, 3]
-    snapshots.drop_older()
+    snapshots.drop(snapshots.heads[0])
     write(disk, snapshots, groups=1)
     assert sum(1 for _ in disk.scan(HEADS, PARTS_END)) == 2, "the heads and one part: nothing is left of older ones"
     assert list(Snapshots(disk.crash(), 1).load()) == [b"three"]

@@ -53,7 +53,7 @@ def arrives(catching_up: CatchUp, slot: int, size_bytes: int) -> None:
     """A decision of lane 0, from replica 0."""
     id_ = InstanceId(0, slot, 0)
     catching_up.state.decided.add(id_.lane, id_.slot)
-    catching_up.answered(0, id_)
+    catching_up.answered(0, id_, size_bytes)
     catching_up.learned(id_, size_bytes)
 
 
@@ -97,7 +97,7 @@ def test_only_so_much_is_asked_for_ahead_of_what_arrives() -> None:
     for slot in range(1, 11):
         arrives(catching_up, slot, 100)
     catching_up.step()
-    assert sum(asked) == UNDER_WAY_MIN + 10
+    assert sum(asked) == UNDER_WAY_MIN + 2 * 10, "each answer frees a place, and widens the window"
 
 
 def test_whoever_learns_fast_asks_for_more_ahead() -> None:
@@ -132,7 +132,12 @@ def test_no_more_is_asked_for_at_a_time_than_an_answer_holds() -> None:
     catching_up.begin(0, 100 * STEP_IDS)
     arrives(catching_up, 1, ANSWER_BYTES_MAX // 3)
     catching_up.step()
-    assert asked == [STEP_IDS, 2]
+    assert asked == [STEP_IDS], "the window is full"
+    for slot in 2, 3, 4:
+        arrives(catching_up, slot, ANSWER_BYTES_MAX // 3)
+    catching_up.step()
+    assert asked == [STEP_IDS, 2, 2, 2, 2]
+    assert catching_up.has_its_turn(InstanceId(0, 5, 0)), "the rest of the full answer is requested again"
 
 
 def test_an_answer_that_may_be_under_way_is_not_given_again() -> None:

@@ -1,0 +1,35 @@
+"""`epaxos reset-state`: discard the state of a stopped replica, so that it fetches a snapshot at its next start."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import fields
+from pathlib import Path
+
+from epaxos.config.limits import LimitsConfig
+from epaxos.engine.snapshots import Condition, Snapshots, reset_records
+from epaxos.errors import ConfigError
+from epaxos.storage.directory import RECORDS, looked_at
+from epaxos.storage.identity import Owner
+from epaxos.storage.staged import StoredRecords
+from epaxos.storage.volume import DirectoryVolume
+from epaxos.terminal.console import Console
+
+
+def run(path: Path, *, force: bool, console: Console) -> None:
+    """Mark the state as discarded. Raises ConfigError if that would not help, and StorageError as a start does."""
+    with looked_at(path) as identity, closing(StoredRecords(path / RECORDS)) as stored:
+        snapshots, used_bytes = Snapshots(stored, 1), stored.used_bytes
+    if len(identity.members) == 1:
+        raise ConfigError(f"{path}: the only replica of a cluster has no peer to fetch a snapshot from")
+    if snapshots.head is None:
+        raise ConfigError(f"{path}: there is no snapshot to discard: each start computes the state from the log")
+    if snapshots.condition is Condition.SOUND and not force:
+        raise ConfigError(f"{path}: this replica was not found to diverge. If a peer has the right state, add --force")
+    owner = Owner(**{each.name: getattr(identity, each.name) for each in fields(Owner)})
+    with DirectoryVolume(path).open(owner, map_bytes=used_bytes + LimitsConfig().map_bytes) as mounted:
+        mounted.store.write(reset_records(mounted.store))
+    if mounted.store.failure is not None:
+        raise mounted.store.failure
+    text = f"the state of {identity.replica} is discarded. Start the replica: it fetches a snapshot from a peer"
+    console.result({"replica": identity.replica, "reset": True}, text)

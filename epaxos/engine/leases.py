@@ -1,0 +1,44 @@
+"""What a replica retains for peers that catch up: the snapshot that they fetch, and the log after it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.ids import ReplicaId
+
+LEASE_US: Final = 60_000_000
+"""A lease ends after this time without a renewal."""
+
+
+class Leases:
+    """At most one checkpoint for each peer."""
+
+    def __init__(self) -> None:
+        self._held: dict[ReplicaId, tuple[int, int]] = {}
+        """Peer -> (checkpoint, expiry time)."""
+
+    def __contains__(self, peer: ReplicaId) -> bool:
+        return peer in self._held
+
+    def grant(self, peer: ReplicaId, number: int, now_us: int) -> None:
+        """Begin or renew the lease of `peer`."""
+        self._held[peer] = number, now_us + LEASE_US
+
+    def advance(self, peer: ReplicaId, number: int) -> None:
+        """Move the lease of `peer` forward to a checkpoint, if it has one."""
+        if peer in self._held:
+            held, until_us = self._held[peer]
+            self._held[peer] = max(held, number), until_us
+
+    def release(self, peer: ReplicaId, number: int) -> None:
+        """End the lease of `peer` if it is for this checkpoint or an earlier one."""
+        if peer in self._held and self._held[peer][0] <= number:
+            del self._held[peer]
+
+    def expire(self, now_us: int) -> None:
+        """End the leases that were not renewed."""
+        self._held = {peer: lease for peer, lease in self._held.items() if lease[1] > now_us}
+
+    def numbers(self) -> list[int]:
+        """Return the leased checkpoints."""
+        return [number for number, _ in self._held.values()]

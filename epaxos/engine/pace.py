@@ -1,0 +1,61 @@
+"""How fast a snapshot is written: always faster than the log grows, and at disk speed when the replica is idle."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.protocols.interface import NEVER
+
+STEP_US: Final = 4_000
+"""The time between two steps of `limits.snapshot_step_bytes` while commands execute."""
+IDLE_US: Final = 50_000
+"""A replica is idle after this time without a command."""
+IDLE_STEPS: Final = 16
+"""The steps that one turn takes at disk speed."""
+UNSYNCED_BYTES: Final = 1 << 20
+"""Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
+LEAD: Final = 2
+"""Bytes of snapshot for each byte of log. So the log grows by at most half the state while a snapshot is written."""
+TURN_BYTES_MAX: Final = 8 << 20
+"""The most that one turn writes to keep that lead."""
+
+
+class Pace:
+    """Decides how much of a snapshot each turn writes."""
+
+    def __init__(self, step_bytes: int) -> None:
+        self.wake_us = NEVER
+        """The time of the next step."""
+        self.hurry_until_us = 0
+        """Until then a peer waits for the snapshot, which is written at disk speed under load too."""
+        self.is_fast = False
+        """True if the last step was at disk speed, so that its records wait for no others."""
+        self._step_bytes = step_bytes
+        self._active_us = 0
+        self._logged_bytes = 0
+        self._owed_bytes = 0
+
+    def begin(self, logged_bytes: int) -> None:
+        """Begin a snapshot at this size of the log."""
+        self._logged_bytes, self._owed_bytes, self.wake_us = logged_bytes, 0, NEVER
+
+    def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool) -> int:
+        """Return how many bytes to write in this turn. `is_active` says that commands ran in it."""
+        grown_bytes, self._logged_bytes = logged_bytes - self._logged_bytes, logged_bytes
+        self._owed_bytes += LEAD * grown_bytes
+        if is_active:
+            self._active_us = now_us
+        self.is_fast = now_us < self.hurry_until_us or now_us - self._active_us >= IDLE_US
+        size_bytes = 0
+        if unsynced_bytes >= UNSYNCED_BYTES:
+            self.wake_us = NEVER  # the sync brings the next turn
+        elif self.wake_us == NEVER or self.wake_us <= now_us:
+            size_bytes = self._step_bytes * (IDLE_STEPS if self.is_fast else 1)
+            self.wake_us = now_us + (1 if self.is_fast else STEP_US)
+        # A debt is paid in proportion to the work of the turn, so a small command never waits for a large step.
+        size_bytes = max(size_bytes, min(self._owed_bytes, 2 * LEAD * grown_bytes))
+        return min(size_bytes, max(self._step_bytes, TURN_BYTES_MAX))
+
+    def wrote(self, size_bytes: int) -> None:
+        """Count a step, which ends with a piece and may exceed the allowance."""
+        self._owed_bytes -= size_bytes

@@ -1,0 +1,90 @@
+"""The parts of a snapshot: the records in which the chunks of a state are stored and sent.
+
+A chunk is cut into pieces. The first byte of a part says what follows:
+
+    0   one piece, and its chunk continues
+    1   one piece, which ends its chunk
+    2   pieces, each after u8 (0 or 1 as above) and u16 length; from cluster version 3 on
+
+Packed parts have one size whatever the chunks are, so they fill disk pages and messages.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from epaxos.messages import MAX_PART_BYTES
+
+PART_BYTES: Final = MAX_PART_BYTES - 1
+"""The largest piece."""
+SEAL_BYTES: Final = 8
+_PACKED: Final = b"\2"
+_PIECE: Final = struct.Struct("<?H")
+
+Cut = Iterator[tuple[int, bytes | None]]
+"""For each piece: its size, and the part that it completes, if any."""
+
+
+def plain_parts(chunks: Iterable[bytes]) -> Cut:
+    """Cut chunks into parts of one piece."""
+    for chunk in chunks:
+        for at in range(0, max(1, len(chunk)), PART_BYTES):
+            part = bytes([at + PART_BYTES >= len(chunk)]) + chunk[at : at + PART_BYTES]
+            yield len(part), part
+
+
+def packed_parts(chunks: Iterable[bytes], full_bytes: int) -> Cut:
+    """Pack chunks into parts. A part is complete with `full_bytes`, or at the largest size."""
+    full_bytes = min(full_bytes, MAX_PART_BYTES - _PIECE.size)
+    part = bytearray(_PACKED)
+    for chunk in chunks:
+        at, ends = 0, False
+        while not ends:
+            piece = chunk[at : at + MAX_PART_BYTES - len(part) - _PIECE.size]
+            at += len(piece)
+            ends = at == len(chunk)
+            part += _PIECE.pack(ends, len(piece))
+            part += piece
+            complete = None
+            if len(part) >= full_bytes:
+                complete, part = bytes(part), bytearray(_PACKED)
+            yield _PIECE.size + len(piece), complete
+    if part != _PACKED:
+        yield 0, bytes(part)
+
+
+def chunks_of(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the chunks in parts of either layout."""
+    pieces: list[bytes] = []
+    for part in parts:
+        for ends, piece in _pieces(part):
+            pieces.append(piece)
+            if ends:
+                chunk, pieces = b"".join(pieces), []
+                yield chunk
+
+
+def _pieces(part: bytes) -> Iterator[tuple[bool, bytes]]:
+    if not part.startswith(_PACKED):
+        yield bool(part[0]), part[1:]
+        return
+    at = len(_PACKED)
+    while at < len(part):
+        ends, size = _PIECE.unpack_from(part, at)
+        at += _PIECE.size + size
+        yield ends, part[at - size : at]
+
+
+def checksum(index: int, part: bytes) -> int:
+    """Return the hash of a part at its position. A snapshot's is the XOR of these, so parts may arrive in any order."""
+    found = hashlib.sha256(index.to_bytes(8, "big"))
+    found.update(part)
+    return int.from_bytes(found.digest()[:8], "big")
+
+
+def seal(head: bytes, memory: bytes) -> bytes:
+    """Return the hash of what a transfer carries beside the state: the head, and `Protocol.memory`."""
+    return hashlib.sha256(head + memory).digest()[:SEAL_BYTES]

@@ -1,0 +1,85 @@
+"""Sending a snapshot to a peer that fetches one.
+
+The log after a snapshot grows to the size of the state, and the peer would need both. So a source with a long log first
+has a new snapshot written. That is faster than sending and executing the log.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.parts import seal
+from epaxos.engine.snapshots import Head, heads_record
+from epaxos.ids import ReplicaId
+from epaxos.messages import MAX_PART_BYTES, Fetch, Part, Preparing
+from epaxos.protocols.interface import NEVER
+
+WAIT_US: Final = 5_000_000
+"""How long the checkpoint of a new snapshot may take. Then the old snapshot is sent: the cluster may lack a quorum."""
+HURRY_US: Final = 15_000_000
+"""Snapshots are written at disk speed for this time after a peer was told to wait. It asks each replica sooner."""
+REST_US: Final = 60_000_000
+"""The shortest time between two waits for a new snapshot."""
+
+
+class Source:
+    """Answers `Fetch`."""
+
+    def __init__(self, checkpoints: Checkpoints) -> None:
+        self._checkpoints = checkpoints
+        self._extras: dict[int, tuple[bytes, bytes]] = {}
+        """Checkpoint -> the bytes before and after the state. They stay the same during a transfer."""
+        self._stale = 0
+        """The snapshot that is withheld from `_since_us` to `_until_us`."""
+        self._since_us = 0
+        self._until_us = -NEVER
+
+    def answer(self, peer: ReplicaId, message: Fetch, now_us: int) -> Part | Preparing | None:
+        """Return the answer, or None if this replica does not have the part."""
+        checkpoints = self._checkpoints
+        head = checkpoints.snapshots.upto(message.number) if message.number else checkpoints.confirmed()
+        if head is None or message.number not in (0, head.number) or head.number < checkpoints.deleted:
+            return None
+        if not message.number and self._withholds(head, now_us):
+            checkpoints.pace.hurry_until_us = now_us + HURRY_US
+            return Preparing(number=head.number)
+        if message.number or peer not in checkpoints.sent:  # a stalled transfer keeps its lease
+            checkpoints.sent.grant(peer, head.number, now_us)
+            checkpoints.retained.grant(peer, head.number, now_us)
+        return self._part(head, message.part)
+
+    def _withholds(self, head: Head, now_us: int) -> bool:
+        """Return True while a newer snapshot is worth waiting for. Have one written if necessary."""
+        checkpoints = self._checkpoints
+        if now_us > self._until_us + REST_US and checkpoints.version >= Preparing.since and checkpoints.refresh(head):
+            self._stale, self._since_us, self._until_us = head.number, now_us, now_us + WAIT_US
+        if head.number == self._stale and checkpoints.snapshots.is_writing:
+            # Other replicas may take twice as long as this one.
+            self._until_us = now_us + max(WAIT_US, now_us - self._since_us)
+        if now_us >= self._until_us:
+            self._stale = 0
+        return head.number == self._stale
+
+    def _part(self, head: Head, part: int) -> Part | None:
+        offer, memory = self._extras_of(head)
+        at = part - 1 - head.parts
+        if part == 0:
+            data: bytes | None = offer
+        elif at < 0:
+            data = self._checkpoints.snapshots.part(head.number, part - 1)
+        else:
+            data = memory[at * MAX_PART_BYTES : (at + 1) * MAX_PART_BYTES]
+        if data is None or len(data) > MAX_PART_BYTES:
+            return None
+        pieces = -(-len(memory) // MAX_PART_BYTES)
+        return Part(number=head.number, part=part, parts=1 + head.parts + pieces, data=data)
+
+    def _extras_of(self, head: Head) -> tuple[bytes, bytes]:
+        if head.number not in self._extras:
+            held = {each.number for each in self._checkpoints.snapshots.heads}
+            self._extras = {number: extras for number, extras in self._extras.items() if number in held}
+            offer = heads_record([head._replace(marks=head.marks[-1:])])
+            memory = self._checkpoints.memory(head)
+            self._extras[head.number] = offer, memory if head.checksum is None else seal(offer, memory) + memory
+        return self._extras[head.number]

@@ -1,0 +1,271 @@
+"""Snapshots through whole engines, by hand: their pace, their transfer under faults, leases, and divergence."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+
+import pytest
+
+from epaxos.command import Batch
+from epaxos.engine.keepers import Keepers
+from epaxos.engine.leases import LEASE_US
+from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.snapshots import HEADS, PARTS_END, reset_records
+from epaxos.errors import MachineError, Rejected
+from epaxos.ids import BatchNumber
+from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
+from epaxos.packing import encode_run
+from epaxos.protocols.interface import Receive
+from epaxos.storage.interface import Room
+from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
+
+PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+SOUND = [b"$5\r\nsound\r\n"]
+
+
+def begun(protocol: str = "epaxos", keys: int = 0, **limits: int) -> ByHand:
+    """Return a cluster that compacts at once, with `keys` values of 60 kB."""
+    cluster = ByHand(3, protocol=protocol, **{"log_bytes": 0, "away_bytes": 0, **limits})
+    cluster.heal(3_000_000)
+    for command in set_("balance", "sound"), *(set_(f"k{key}", "v" * 60_000) for key in range(keys)):
+        cluster.submit(0, command)
+        cluster.heal(100_000)
+    return cluster
+
+
+def status(cluster: ByHand, i: int) -> dict[str, int]:
+    return cluster.sites[i].engine.checkpoints.status()
+
+
+def run(cluster: ByHand, seconds: int, arrives: Callable[[Flight], bool] = lambda flight: True) -> None:
+    """Deliver the messages that `arrives` lets through. A replica that finds its state diverged goes down."""
+    for _ in range(seconds * 10):
+        try:
+            while cluster.flights:
+                flight = cluster.flights.pop(0)
+                if arrives(flight):
+                    cluster.deliver(flight, again=True)
+            cluster.wait(100_000)
+        except MachineError:
+            (failed,) = (i for i, site in enumerate(cluster.sites) if site.up and site.engine.checkpoints.failure)
+            cluster.crash(failed)
+
+
+def checkpoint(cluster: ByHand, times: int = 1, at: int = 0) -> None:
+    for _ in range(times):
+        cluster.submit_run(at, CHECKPOINT_RUN, Waiter())
+        run(cluster, 3)
+        cluster.submit(at, set_("after", "it"))
+        run(cluster, 1)
+
+
+def left_behind(protocol: str, keys: int = 0, **limits: int) -> ByHand:
+    """Return a cluster whose third replica is down and needs a snapshot."""
+    cluster = begun(protocol, keys, **limits)
+    cluster.crash(2)
+    checkpoint(cluster, 2)
+    assert status(cluster, 0)["compacted"]
+    return cluster
+
+
+def balance(cluster: ByHand, i: int) -> list[bytes]:
+    waiter = cluster.submit(i, get("balance"))
+    run(cluster, 5)
+    return waiter.replies
+
+
+def damage(cluster: ByHand, i: int) -> None:
+    batch = Batch.of(BatchNumber(0, 0, 0), encode_run(SECRET, [set_("balance", "wrong")]))
+    cluster.sites[i].machine.apply_batch(batch, ())
+
+
+# ------------------------------------------------------------------------------------------------------------- writing
+
+
+def writing() -> ByHand:
+    """Return a cluster that has just begun snapshots of 3 MB."""
+    cluster = begun(keys=50)
+    cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+    cluster.settle()
+    assert (status(cluster, 0)["executed"], status(cluster, 0)["kept"]) == (1, 0)
+    return cluster
+
+
+def test_an_idle_replica_writes_at_the_speed_of_its_disk() -> None:
+    cluster = writing()
+    cluster.hold_disk.add(1)
+    cluster.wait(60_000)
+    assert status(cluster, 0)["kept"] == 1
+    assert 1e6 < cluster.sites[1].engine.checkpoints.snapshots.unsynced_bytes < 1.5e6
+
+
+def test_a_snapshot_is_complete_before_the_log_has_grown_by_its_size() -> None:
+    cluster = writing()
+    for _ in range(5):  # no time passes
+        cluster.submit(0, set_("hot", "x" * 400_000))
+        cluster.settle()
+    assert status(cluster, 0)["kept"] == 1
+
+
+def test_a_snapshot_gives_way_to_the_reserve_and_a_later_one_succeeds() -> None:
+    cluster = writing()
+    cluster.wait(40_000)
+    cluster.turn(0, Room(1 << 20, 1 << 40, 1 << 40))
+    run(cluster, 1)
+    assert "snapshot_failed" in cluster.events(0) and not list(cluster.sites[0].disk.scan(HEADS, PARTS_END))
+    cluster.turn(0, Room(1 << 40, 1 << 40, 1 << 40))
+    checkpoint(cluster)
+    assert status(cluster, 0)["kept"] == 2
+
+
+# ------------------------------------------------------------------------------------------------------------ fetching
+
+
+@PROTOCOLS
+def test_a_restarted_source_sends_its_snapshot_although_the_other_holder_is_dead(protocol: str) -> None:
+    cluster = begun(protocol, log_bytes=700)
+    cluster.crash(2)
+    checkpoint(cluster, 5)
+    assert 0 < status(cluster, 0)["compacted"] < status(cluster, 0)["kept"]
+    cluster.crash(1)
+    cluster.crash(0)
+    cluster.restart(0)
+    cluster.restart(2)
+    run(cluster, 10)
+    assert balance(cluster, 2) == SOUND
+
+
+@PROTOCOLS
+@pytest.mark.parametrize(("part", "at"), [(0, 0), (0, 9), (1, -1), (2, -1)])
+def test_a_flipped_bit_in_head_state_or_protocol_memory_is_never_installed(protocol: str, part: int, at: int) -> None:
+    cluster = left_behind(protocol)
+    first, flipped = cluster.restart(2), []
+
+    def flip(flight: Flight) -> bool:
+        if isinstance(flight.message, Part) and flight.message.part == part and not flipped:
+            data = bytearray(flight.message.data)
+            data[at] ^= 1
+            flight.message = dataclasses.replace(flight.message, data=bytes(data))
+            flipped.append(flight)
+        return True
+
+    run(cluster, 10, flip)
+    assert "fetch_failed" in [note.event for note in first.notes]
+    assert balance(cluster, 2) == SOUND
+
+
+def half_fetched(protocol: str) -> ByHand:
+    cluster = left_behind(protocol, keys=20)
+    cluster.restart(2)
+    run(cluster, 1, lambda flight: not (isinstance(flight.message, Part) and flight.message.part > 10))
+    assert 0 < status(cluster, 2)["fetched_bytes"] < status(cluster, 2)["fetch_bytes"]
+    return cluster
+
+
+@PROTOCOLS
+def test_a_fetch_resumes_after_a_stall_in_which_checkpoints_pass(protocol: str) -> None:
+    cluster, parts = half_fetched(protocol), []
+    for _ in range(4):
+        cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+        run(cluster, 5, lambda flight: 2 not in (flight.source, flight.target))
+    assert "fetch_stalled" in cluster.events(2)
+
+    def count(flight: Flight) -> bool:
+        if isinstance(flight.message, Part) and flight.message.part:
+            parts.append(flight.message.part)
+        return True
+
+    run(cluster, 10, count)
+    assert sorted(parts) == list(range(11, 23))
+    assert balance(cluster, 2) == SOUND and cluster.sites[2].incarnation == 3
+
+
+@PROTOCOLS
+def test_another_source_replaces_a_dead_one(protocol: str) -> None:
+    cluster = half_fetched(protocol)
+    cluster.crash(0)
+    run(cluster, 20)
+    assert balance(cluster, 2) == SOUND
+
+
+@PROTOCOLS
+@pytest.mark.parametrize("message", [Fetch(number=2, part=1), Retain(number=2)], ids=["Fetch", "Retain"])
+def test_the_lease_of_a_dead_peer_expires(protocol: str, message: Fetch | Retain) -> None:
+    cluster = left_behind(protocol)
+    cluster.turn(0, Receive(peer=2, message=message))
+    checkpoint(cluster, 3)
+    assert status(cluster, 0)["compacted"] == 2
+    cluster.heal(LEASE_US)
+    checkpoint(cluster, 3)
+    assert [status(cluster, i)["compacted"] for i in (0, 1)] == [8, 8]
+
+
+@PROTOCOLS
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_a_long_log_is_replaced_by_a_new_snapshot_if_there_is_a_quorum(protocol: str, has_quorum: bool) -> None:
+    cluster = left_behind(protocol, keys=10, checkpoint_bytes=100_000)
+    old = status(cluster, 0)["kept"]
+    cluster.submit(0, set_("hot", "x" * 300_000))
+    run(cluster, 1)
+    if not has_quorum:
+        cluster.crash(1)
+    cluster.restart(2)
+    offered = set()
+
+    def watch(flight: Flight) -> bool:
+        if isinstance(flight.message, Part):
+            offered.add(flight.message.number)
+        return True
+
+    run(cluster, 20, watch)
+    assert offered == {old + has_quorum} and balance(cluster, 2) == SOUND
+
+
+# ---------------------------------------------------------------------------------------------------------- divergence
+
+
+@PROTOCOLS
+def test_a_replica_that_was_down_breaks_a_tie_by_the_log_and_copies_no_disputed_state(protocol: str) -> None:
+    cluster = left_behind(protocol)
+    damage(cluster, 0)
+    checkpoint(cluster, 4)
+    cluster.restart(2)
+    run(cluster, 10)
+    checkpoint(cluster, 3, at=1)
+    assert [site.up for site in cluster.sites] == [False, True, True]
+    assert balance(cluster, 2) == SOUND
+
+
+@PROTOCOLS
+@pytest.mark.parametrize("later_checkpoints", [0, 3])
+def test_a_diverged_replica_stays_down_until_its_state_is_reset(protocol: str, later_checkpoints: int) -> None:
+    cluster = begun(protocol)
+    checkpoint(cluster)
+    damage(cluster, 2)
+    checkpoint(cluster, 1 + later_checkpoints)
+    with pytest.raises(MachineError, match="reset-state"):
+        cluster.restart(2)
+    cluster.crash(1)  # so the votes of the diverged replica are needed
+    disk = cluster.sites[2].disk
+    disk.write(reset_records(disk))
+    disk.sync()
+    cluster.crash(2)
+    cluster.restart(2)
+    early = cluster.submit(2, get("balance"))
+    cluster.read_here(2, encode_run(SECRET, [get("balance")]), early)
+    assert [type(error) for error in early.errors] == [Rejected, Rejected]
+    run(cluster, 10)
+    assert balance(cluster, 2) == SOUND
+    checkpoint(cluster, 2)
+    assert "states_differ" not in cluster.events(2) and status(cluster, 2) == status(cluster, 0) | {
+        "kept_everywhere": 0
+    }
+
+
+def test_hashes_of_different_snapshot_versions_are_not_compared() -> None:
+    keepers = Keepers(0, 3)
+    keepers.take(0, KeptAs(number=1, digest=7, deleted=0, version=2))
+    for peer in 1, 2:
+        keepers.take(peer, Kept(number=1, digest=8, deleted=0))
+        assert (keepers.differing(1), keepers.is_outvoted(1), keepers.common()) == (0, False, 1)
