@@ -212,6 +212,11 @@ def py_decode_run(run: bytes, at: int = 0) -> list[Command]:
     return [tuple(command) for command in commands]
 
 
+def py_end_entries(run: bytes, last: bool, at: int = 0) -> list[Entry]:
+    """Return the first entry of each command, or the `last`. The run is checked as by `check_run`."""
+    return [command[-1 if last else 0] for command in py_decode_run(run, at)]
+
+
 def barrier_run(payload: bytes = b"") -> bytes:
     """Return the run of a Barrier, which is ordered against everything. `payload` is for the session table."""
     return RUN_HEADER.pack(1, len(payload)) + ENTRY.pack(0, 0, 0, BARRIER_OP, WHOLE) + payload
@@ -301,7 +306,7 @@ def firm_reads(run: bytes, written: set[int]) -> bytes:
     return bytes(found)
 
 
-def without_engine_entries(run: bytes, keep: Sequence[bool], at: int = 0) -> bytes:
+def py_without_engine_entries(run: bytes, keep: Sequence[bool], at: int = 0) -> bytes:
     """Return the commands that `keep` selects (one flag a command), without their engine entries. Hashes stay as they
     are.
 
@@ -380,6 +385,8 @@ check_batch = choose("batch", "check_batch", py_check_batch)
 encode_run = choose("batch", "encode_run", py_encode_run)
 decode_run = choose("batch", "decode_run", py_decode_run)
 merge_runs = choose("batch", "merge_runs", py_merge_runs)
+without_engine_entries = choose("batch", "without_engine_entries", py_without_engine_entries)
+end_entries = choose("batch", "end_entries", py_end_entries)
 cut_run = choose("batch", "cut_run", py_cut_run)
 count_commands = choose("batch", "count_commands", py_count_commands)
 count_engine_entries = choose("batch", "count_engine_entries", py_count_engine_entries)

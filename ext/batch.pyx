@@ -256,6 +256,57 @@ cdef uint32_t skip_commands(const Entry *table, uint32_t i, uint32_t n, int64_t 
     return n + 1 if count else i
 
 
+def end_entries(bytes run not None, bint last, Py_ssize_t at=0):
+    """See `packing.py_end_entries`."""
+    checked(run, at)
+    cdef const unsigned char *start = framed(run, at)
+    cdef uint32_t n = entry_count(start), i, key_end
+    cdef const Entry *table = entry_table(start)
+    cdef const char *body = <const char *>run_body(start)
+    cdef list found = []
+    for i in range(n):
+        if i + last == n or not table[i + last].flags & CONT:
+            key_end = table[i].offset + table[i].key_bytes
+            key, payload = body[table[i].offset:key_end], body[key_end:entry_end(table, i, n, body_bytes(start))]
+            found.append(CommandEntry(table[i].op, table[i].flags & ~CONT, key, payload))
+    return found
+
+
+def without_engine_entries(bytes run not None, keep, Py_ssize_t at=0):
+    """See `packing.py_without_engine_entries`."""
+    checked(run, at)
+    cdef const unsigned char *source = framed(run, at)
+    cdef uint32_t n = entry_count(source), i, kept = 0, size = 0, length
+    cdef const Entry *table = entry_table(source)
+    cdef bytes wanted = bytes(keep)
+    cdef bytearray chosen = bytearray(n)
+    cdef Py_ssize_t command = -1
+    for i in range(n):
+        command += not table[i].flags & CONT
+        if command < len(wanted) and wanted[command] and table[i].op < SESSION_OPEN_OP:
+            chosen[i] = 1
+            kept += 1
+            size += entry_end(table, i, n, body_bytes(source)) - table[i].offset
+    if command + 1 != len(wanted) or not kept:
+        raise ValueError(f"{sum(keep)} of {len(keep)} commands of a run of {command + 1}")
+    cdef bytes rest = PyBytes_FromStringAndSize(NULL, RUN_HEADER + <Py_ssize_t>kept * ENTRY + size)
+    cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(rest)
+    cdef unsigned char *body = start + RUN_HEADER + <Py_ssize_t>kept * ENTRY
+    cdef Entry *target = <Entry *>(start + RUN_HEADER)
+    store_u32(start, kept)
+    store_u32(start + 4, size)
+    size = 0
+    for i in range(n):
+        if chosen[i]:
+            length = entry_end(table, i, n, body_bytes(source)) - table[i].offset
+            memcpy(target, table + i, ENTRY)
+            memcpy(body + size, run_body(source) + table[i].offset, length)
+            target.offset = size
+            target += 1
+            size += length
+    return rest
+
+
 def cut_run(bytes run not None, int64_t first, int64_t count, Py_ssize_t at=0):
     """See `packing.py_cut_run`."""
     cdef const unsigned char *source = framed(run, at)

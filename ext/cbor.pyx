@@ -2,7 +2,7 @@
 """The compiled twin of `epaxos/cbor.py`, for integers, byte strings, booleans, None and arrays of them.
 
 Messages and records consist of these. Everything else, and everything unsound, goes to the pure twin, which also has
-the words for what is wrong.
+the words for what is wrong. Text is written here too, for the calls of replicated objects.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -22,6 +22,7 @@ cdef enum:
     POSITIVE = 0x00
     NEGATIVE = 0x20
     BYTES = 0x40
+    TEXT = 0x60
     ARRAY = 0x80
     FALSE = 0xF4
     TRUE = 0xF5
@@ -70,6 +71,10 @@ cdef int write(Buffer *out, object value, int depth) except -1:
         return head(out, NEGATIVE, <uint64_t>(-1 - number)) if number < 0 else head(out, POSITIVE, number)
     if PyBytes_CheckExact(value):
         head(out, BYTES, PyBytes_GET_SIZE(value))
+        return buffer_append(out, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))
+    if type(value) is str:
+        value = (<str>value).encode()
+        head(out, TEXT, PyBytes_GET_SIZE(value))
         return buffer_append(out, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))
     if not isinstance(value, (tuple, list)) or depth == 0:
         raise _Other

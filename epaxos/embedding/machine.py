@@ -47,9 +47,10 @@ class ObjectMachine(StateMachine):
         self.save()
 
     def apply(self, command: bytes) -> bytes:
-        return array_of([self._call(*_decode(self._schema, call)) for call in cbor2.loads(command)])
+        return array_of([self._call(call) for call in cbor2.loads(command)])
 
-    def _call(self, method: Method, args: list[Any], kwargs: dict[str, Any]) -> bytes:
+    def _call(self, call: list[Any]) -> bytes:
+        method, args, kwargs = _decode(self._schema, call)
         try:
             result = method.function(self.state, *args, **kwargs)
         except Exception as error:

@@ -12,7 +12,7 @@ from typing import Final
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
 from epaxos.errors import MachineError, Refused
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks, StateMachine, has_snapshots
-from epaxos.packing import decode_run
+from epaxos.packing import end_entries, read_mask
 
 OPAQUE_OP: Final = 0x01
 """The operation of every opaque command. Its bytes have the meaning."""
@@ -107,11 +107,12 @@ class OpaqueMachine(BatchMachine):
         return FrozenChunks(self.machine.frozen_view())
 
     def _replies(self, batch: Batch) -> Iterator[bytes]:
-        for command in decode_run(batch.data, HEADER.size):
+        firsts = end_entries(batch.data, False, HEADER.size)
+        for first, is_query in zip(firsts, read_mask(batch.data, HEADER.size), strict=True):
             try:
-                yield self._apply(command[0].payload)
+                yield self._apply(first.payload)
             except MachineError as error:
-                if not all(entry.flags & READ for entry in command):
+                if not is_query:
                     raise
                 yield _refusal(error)
 

@@ -24,7 +24,7 @@ import cbor2
 from epaxos import cbor
 from epaxos.command import HEADER, READ, SESSION_OP, SESSION_OPEN_OP, Command, Entry
 from epaxos.errors import ProtocolError, Rejected
-from epaxos.packing import barrier_run, decode_run, encode_run
+from epaxos.packing import barrier_run, encode_run, end_entries
 
 WINDOW: Final = 1024
 """The most that a number may be above the floor of its command. It bounds what is kept of a session."""
@@ -131,7 +131,7 @@ class Opening(NamedTuple):
 
 def marks(data: bytes) -> list[Stamp | Opening | None]:
     """Return for each command of a batch its stamp, the session that it opens, or None."""
-    return [mark_of(command) for command in decode_run(data, HEADER.size)]
+    return [mark_of((last,)) for last in end_entries(data, True, HEADER.size)]
 
 
 def mark_of(command: Command) -> Stamp | Opening | None:

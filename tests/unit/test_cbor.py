@@ -20,7 +20,7 @@ if not FORCED_PURE:
 both = pytest.mark.parametrize(("dumps", "loads"), TWINS)
 
 PLAIN = st.none() | st.booleans() | st.integers(-(1 << 64), (1 << 64) - 1) | st.binary(max_size=300) | st.floats()
-VALUES = st.recursive(PLAIN, lambda inner: st.lists(inner, max_size=30), max_leaves=60)
+VALUES = st.recursive(PLAIN | st.text(max_size=30), lambda inner: st.lists(inner, max_size=30), max_leaves=60)
 
 
 def outcome(loads, data):

@@ -398,3 +398,16 @@ def test_a_large_and_a_small_run_meet_in_one_key(twin: Any) -> None:
     assert twin.conflicting(run(*many), run(b"x", b"299", flags=READ))
     assert twin.conflicting(run(b"x", b"0"), run(*many, flags=READ))
     assert not twin.conflicting(run(b"x", b"0", flags=READ), run(*many, flags=READ))
+
+
+@both
+@given(COMMANDS, st.data())
+def test_entries_are_picked_from_commands(twin, commands, data):
+    run = b"head" + PURE.encode_run(SECRET, commands)
+    assert twin.end_entries(run, False, 4) == [command[0] for command in commands]
+    assert twin.end_entries(run, True, 4) == [command[-1] for command in commands]
+    plain = [tuple(entry._replace(op=1) for entry in command) for command in commands]
+    keep = [True, *(data.draw(st.booleans()) for _ in plain[1:])]
+    run = b"head" + PURE.encode_run(SECRET, [(*each, Entry(SESSION_OP, READ, b"s", b"stamp")) for each in plain])
+    kept = [each for each, is_kept in zip(plain, keep, strict=True) if is_kept]
+    assert twin.without_engine_entries(run, keep, 4) == PURE.encode_run(SECRET, kept)
