@@ -1,0 +1,18 @@
+"""The disk space and memory that a replica may take: the formulas under "Sizing" in `docs/how-to/operate.md`."""
+
+from __future__ import annotations
+
+from epaxos.bench.soak.options import MB
+from epaxos.config.limits import LimitsConfig
+
+
+def disk_bytes(limits: LimitsConfig, state_bytes: int, missed_bytes: int) -> int:
+    """Return the bound of a data directory. `missed_bytes` is the most that was written during one fault."""
+    retained_bytes = max(limits.log_bytes, min(limits.away_bytes, missed_bytes))
+    interval_bytes = max(limits.checkpoint_bytes, state_bytes)
+    return round(1.25 * (2 * state_bytes + 2 * interval_bytes + retained_bytes)) + 100 * MB
+
+
+def memory_bytes(limits: LimitsConfig, state_bytes: int) -> int:
+    """Return the bound of a replica's memory, without the pages of its files."""
+    return 2 * state_bytes + limits.link_queue_bytes + 100 * MB

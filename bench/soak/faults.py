@@ -1,0 +1,149 @@
+"""The faults of a soak, and their seeded order. Each is a context manager: the fault lasts as long as its block."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from random import Random
+from typing import Final, NamedTuple
+
+import trio
+
+from epaxos.bench.harness.cluster import LocalCluster
+from epaxos.bench.harness.wan import Wan
+from epaxos.bench.soak.data import CheckFailed
+from epaxos.bench.soak.options import MB, SoakOptions
+from epaxos.bench.soak.workload import Workload
+from epaxos.config.limits import LimitsConfig
+from epaxos.engine.leases import LEASE_US
+
+SLOWDOWN: Final = 20
+EXTRA_DELAY_S: Final = 0.1
+ABSENCE_EVERY: Final = 3
+"""The rounds from one absence to the next. With default limits one takes minutes, and would crowd out the others."""
+INTERVALS_MAX: Final = 10
+"""The checkpoint intervals that an absence may write beyond the log that the limits retain."""
+
+
+class Scene(NamedTuple):
+    """The parts of a running soak."""
+
+    options: SoakOptions
+    cluster: LocalCluster
+    wan: Wan
+    workload: Workload
+
+
+class Plan(NamedTuple):
+    """One fault to inject."""
+
+    kind: str
+    site: str
+    others: list[str]
+    """All other sites, in random order."""
+    seconds: float
+
+
+@asynccontextmanager
+async def _freeze(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    with scene.cluster.frozen(plan.site):
+        yield
+
+
+@asynccontextmanager
+async def _partition(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    for link in scene.wan.links_of(plan.site):
+        link.cut()
+    yield
+    for link in scene.wan.links_of(plan.site):
+        link.heal()
+
+
+@asynccontextmanager
+async def _cut(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    link = scene.wan.links[plan.site, plan.others[0]]
+    link.cut()
+    yield
+    link.heal()
+
+
+@asynccontextmanager
+async def _slow(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    for link in scene.wan.links_of(plan.site):
+        link.mbit_per_s /= SLOWDOWN
+        link.delay_s += EXTRA_DELAY_S
+    yield
+    for link in scene.wan.links_of(plan.site):
+        link.mbit_per_s *= SLOWDOWN
+        link.delay_s -= EXTRA_DELAY_S
+
+
+@asynccontextmanager
+async def _kill(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    await scene.cluster.kill(plan.site)
+    yield
+    await scene.cluster.launch(plan.site)
+
+
+@asynccontextmanager
+async def _kill_all(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    for site in (plan.site, *plan.others):
+        await scene.cluster.kill(site)
+    yield
+    for site in scene.options.sites:
+        await scene.cluster.launch(site)
+
+
+@asynccontextmanager
+async def _absence(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    """Kill a replica, and write until the others have compacted the log that it needs."""
+    limits = LimitsConfig(**scene.options.limits)
+    interval_bytes = max(limits.checkpoint_bytes, round(scene.options.state_mb * MB))
+
+    async def checkpoints(field: str) -> list[int]:
+        return [(await scene.cluster.status(site))["checkpoints"][field] for site in plan.others]
+
+    async with _kill(scene, plan):
+        yield
+        last = max(await checkpoints("executed"))
+        most_bytes = max(limits.away_bytes, limits.log_bytes) + INTERVALS_MAX * interval_bytes
+        before_bytes, leased_until_s = scene.workload.written_bytes, trio.current_time() + 1.5 * LEASE_US / 1e6
+        while min(await checkpoints("compacted")) <= last:
+            if scene.workload.written_bytes - before_bytes < most_bytes:
+                await scene.workload.flood(plan.others, interval_bytes // 4)
+            elif trio.current_time() < leased_until_s:  # peers retain the log for a replica that has just fetched
+                await trio.sleep(1)
+            else:
+                raise CheckFailed(f"snapshots: the log was not compacted while {most_bytes // MB} MB were written")
+
+
+class Fault(NamedTuple):
+    """A kind of fault."""
+
+    inject: Callable[[Scene, Plan], AbstractAsyncContextManager[None]]
+    served: Callable[[Plan], list[str]] = lambda plan: [plan.site, *plan.others]
+    """Returns the sites whose clients can still reach a majority."""
+    title: str = "{site}"
+    needs_snapshot: bool = False
+
+
+FAULTS: Final = {
+    "freeze": Fault(_freeze),
+    "partition": Fault(_partition, served=lambda plan: plan.others),
+    "cut": Fault(_cut, title="{site} to {others[0]}"),
+    "slow": Fault(_slow),
+    "kill": Fault(_kill),
+    "kill-all": Fault(_kill_all, served=lambda plan: [], title="{site} first"),
+    "absence": Fault(_absence, needs_snapshot=True),
+}
+
+
+def schedule(options: SoakOptions) -> Iterator[Plan]:
+    """Yield faults without end, in shuffled rounds. The first round has every chosen kind."""
+    rng = Random(f"{options.seed}/faults")
+    for round_ in itertools.count():
+        for kind in rng.sample(options.faults, len(options.faults)):
+            site, *others = rng.sample(options.sites, len(options.sites))
+            if round_ % ABSENCE_EVERY == 0 or not FAULTS[kind].needs_snapshot:
+                yield Plan(kind, site, others, options.fault_s * rng.uniform(0.1, 1))
