@@ -57,7 +57,6 @@ cdef class Worker:
     cdef pthread_cond_t _changed
     cdef Queue _queue
     cdef bint _ending
-    cdef bint _busy
     cdef uint64_t _synced
     cdef uint64_t _syncs
     cdef int64_t _max_sync_us
@@ -99,31 +98,6 @@ cdef class Worker:
         if full:
             raise MemoryError("the queue of writes cannot grow")
 
-    def write_here(self, off_t offset, bytes data):
-        cdef Write one
-        cdef Queue alone
-        cdef bint busy
-        cdef int64_t took_us
-        cdef int error
-        one.data = PyBytes_AS_STRING(data)
-        one.size = PyBytes_GET_SIZE(data)
-        one.offset = offset
-        alone.writes = &one
-        alone.count = alone.room = 1
-        pthread_mutex_lock(&self._lock)
-        busy = self._busy or self._queue.count or self._error
-        pthread_mutex_unlock(&self._lock)
-        if busy:
-            return -1
-        with nogil:
-            took_us = now_us()
-            error = self._sync(&alone)
-            took_us = now_us() - took_us
-            self._count(1, took_us, error)
-            if error:
-                pthread_cond_signal(&self._changed)
-        return took_us
-
     def end(self):
         pthread_mutex_lock(&self._lock)
         self._ending = True
@@ -152,11 +126,9 @@ cdef class Worker:
         taken.count = taken.room = 0
         while error == 0:
             pthread_mutex_lock(&self._lock)
-            while self._queue.count == 0 and not self._ending and self._error == 0:
+            while self._queue.count == 0 and not self._ending:
                 pthread_cond_wait(&self._changed, &self._lock)
-            if self._error == 0:
-                taken, self._queue = self._queue, taken
-                self._busy = taken.count > 0
+            taken, self._queue = self._queue, taken
             pthread_mutex_unlock(&self._lock)
             if taken.count == 0:
                 break
@@ -172,7 +144,6 @@ cdef class Worker:
     cdef void _count(self, size_t writes, int64_t took_us, int error) noexcept nogil:
         """Take note of a sync."""
         pthread_mutex_lock(&self._lock)
-        self._busy = False
         self._error = error
         if error == 0:
             self._synced += writes

@@ -55,8 +55,6 @@ class Loop:
         """Connections that have something to send that is not urgent."""
         self._delayed: set[_Socket] = set()
         """Connections that have something to send later."""
-        self._alone = False
-        """True if no task waits while a turn runs: see `host.py`."""
         self._asleep = False
         self._again = False
         """Something was put behind the last turn."""
@@ -70,11 +68,6 @@ class Loop:
         """Release the descriptors; nothing is carried any more."""
         self._epoll.close()
         os.close(self._bell)
-
-    @property
-    def is_quiet(self) -> bool:
-        """True if nobody waits for the end of this turn, as far as the loop knows."""
-        return self._alone and not self.talkative and not self.crowd
 
     def wake(self) -> None:
         """Have a turn run soon. For the tasks of this trio loop, not for threads."""
@@ -94,7 +87,6 @@ class Loop:
     async def run(self, turn: Turn) -> None:
         """Turn after turn, with a rest in between in which other tasks run."""
         if (driver := DRIVER.get()) is not None:
-            self._alone = True
             await driver(self, turn)
         while True:
             with trio.CancelScope() as alarm:
@@ -125,11 +117,6 @@ class Loop:
         if due_us is not None and (wake_us is None or due_us < wake_us):
             wake_us = due_us
         return math.inf if wake_us is None else wake_us / 1e6
-
-    def read(self) -> None:
-        """Take what has arrived since the turn began that calls this."""
-        self._events = self._epoll.poll(0, EVENTS_MAX)
-        self._serve()
 
     def _serve(self) -> None:
         """Hand on what has arrived, until there is nothing more, or `READS_MAX` times. The caller takes all of it."""

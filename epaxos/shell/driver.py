@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Final
 
 import trio
@@ -42,14 +42,12 @@ from epaxos.protocols.registry import build
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
+from epaxos.storage.interface import Mounted, Pollable, Room
 
 ROOM_EVERY_S: Final = 1.0
 """How often the free space of the disk is measured between commits. Too long: other programs use up the reserve."""
 REPLAY_SLICE_S: Final = 0.01
 """How long the replay keeps other tasks waiting."""
-FEW_INPUTS: Final = 4
-"""After a turn with at most this many inputs, the replica may wait for the disk itself: little else goes on."""
 
 
 class Driver:
@@ -189,29 +187,22 @@ class Driver:
         await self.loop.run(lambda: self._turn(self._inbox.take()))
 
     def _turn(self, inputs: list[Input]) -> int | None:
-        """One turn of the engine, and what it asks for; when to call again at the latest.
-
-        If the loop has waited for the disk, another turn follows at once, with what has arrived meanwhile.
-        """
-        while True:
-            self._look_around(inputs)
-            began_us = self.now_us()
-            turn = self.engine.turn(Now(began_us, wall_us()), inputs)
-            if turn.froze:
-                self.metrics.paused(self.now_us() - began_us)
-            for peers, message in turn.sends:
-                self.links.send(peers, encode_frame(message))
-            self._inbox.hold(turn.peers_wait)
-            self._observe(turn)
-            is_ahead = turn.write is not None and self._write(turn.write, quiet=len(inputs) <= FEW_INPUTS)
-            if turn.ends:
-                raise StateFetched(
-                    "this replica fetched a snapshot: its peers had compacted the commands that it missed"
-                )
-            if not is_ahead:
-                return turn.wake_us
-            self.loop.read()
-            inputs = [Durable(mark=self.store.durable), *self._inbox.take()]
+        """One turn of the engine, and what it asks for; when to call again at the latest."""
+        self._look_around(inputs)
+        began_us = self.now_us()
+        turn = self.engine.turn(Now(began_us, wall_us()), inputs)
+        if turn.froze:
+            self.metrics.paused(self.now_us() - began_us)
+        for peers, message in turn.sends:
+            self.links.send(peers, encode_frame(message))
+        self._inbox.hold(turn.peers_wait)
+        self._observe(turn)
+        if turn.write is not None:
+            with suppress(StorageError):  # it is in `failure` too, and `_watch_disk` raises it
+                self.store.write(turn.write)
+        if turn.ends:
+            raise StateFetched("this replica fetched a snapshot: its peers had compacted the commands that it missed")
+        return turn.wake_us
 
     def _look_around(self, inputs: list[Input]) -> None:
         """Have the engine told first what has changed: the disk's backlog, its room, the version of the cluster."""
@@ -225,20 +216,6 @@ class Driver:
         if self.witness.version.number != self._cluster_version:
             self._cluster_version = self.witness.version.number
             inputs.insert(0, Version(self._cluster_version))
-
-    def _write(self, group: WriteGroup, *, quiet: bool) -> bool:
-        """Hand a group to the disk. Return True if something is durable already.
-
-        In a `quiet` moment the loop waits for the disk, unless that delays other work. So a lone command saves the
-        way to another thread and back at each sync.
-        """
-        try:
-            if quiet and self._pollable is not None and self.loop.is_quiet:
-                return self._pollable.write_here(group)
-            self.store.write(group)
-        except StorageError:
-            pass  # it stands in `failure` too, and `_watch_disk` raises it
-        return False
 
     def _observe(self, turn: Turn) -> None:
         self.metrics.observe(turn)

@@ -138,12 +138,6 @@ class LiveStore(Store):
 class Pollable(Interface):
     """A store that a loop can wait for together with its sockets."""
 
-    def write_here(self, group: WriteGroup) -> bool:
-        """As `Store.write`, for an owner with nothing else to do: it may wait for the disk if that has been quick.
-
-        Return True if `durable` has moved.
-        """
-
     def fileno(self) -> int:
         """A descriptor that is readable when `LiveStore.moved` would return."""
 

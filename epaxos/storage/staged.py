@@ -159,19 +159,6 @@ class StagedStore(LiveStore):
 
     def write(self, group: WriteGroup) -> None:
         """As `Store.write`. Raises ValueError when the mark does not grow or a key is out of bounds."""
-        self._take(group)
-        self._pass_on()
-
-    def write_here(self, group: WriteGroup) -> bool:
-        """As `Pollable.write_here`. A commit of the table would hold up the sync, so the syncer waits for that one."""
-        durable = self._durable
-        self._take(group)
-        if self._pass_on(here=not self._stages.is_taking):
-            self._advance()
-        return self._durable > durable
-
-    def _take(self, group: WriteGroup) -> None:
-        """Put a group behind those that wait for the log."""
         self._check_open()
         if self._failure is not None:
             raise StorageError(str(self._failure)) from self._failure
@@ -188,6 +175,7 @@ class StagedStore(LiveStore):
             self._fail_by(error)
             raise
         self._waiting.append(_Waiting(self._stages.newest, group.mark, len(group.puts) + len(group.drops), size_bytes))
+        self._pass_on()
 
     @property
     def durable(self) -> int:
@@ -318,24 +306,21 @@ class StagedStore(LiveStore):
             self._failure = self._failure or self._wal.failure
         self._pass_on()
 
-    def _pass_on(self, *, at_once: bool = False, here: bool = False) -> bool:
-        """Hand the log and the table what it is time for. With `here` this thread may write to the log; return True if
-        it has."""
+    def _pass_on(self, *, at_once: bool = False) -> None:
+        """Hand the log and the table what it is time for."""
         if self._failure is not None:
-            return False
+            return
         if not (self._stages.is_waiting or at_once):
-            return False
-        written = False
+            return
         try:
             for offset, data, _ in self._stages.place():
-                written = self._wal.write(offset, data, here=here)
+                self._wal.write(offset, data)
             records = self._stages.take(at_once=at_once)
             if records is not None:
                 self._handed = self._table.take(records)
         except BaseException as error:  # `close` would wait for ever for the records that were not handed on
             self._fail_by(error)
             raise
-        return written
 
     def _fail_by(self, error: BaseException) -> None:
         self._failure = self._out_of_memory

@@ -49,17 +49,14 @@ class WalFile:
             self._syncer = Syncer(self._fd, wake_fd, on_error=self._failed)
             self._held = held.pop_all()
 
-    def write(self, offset: int, data: bytes, *, here: bool = False) -> bool:
-        """Queue a write and return False. With `here`, as `Syncer.write_here` unless the file has to grow."""
+    def write(self, offset: int, data: bytes) -> None:
+        """Queue a write."""
         end = offset + len(data)
         if end > self._size_bytes:
             self._size_bytes = -(-end // AHEAD_BYTES) * AHEAD_BYTES
-            data, here = data.ljust(self._size_bytes - offset, b"\0"), False
+            data = data.ljust(self._size_bytes - offset, b"\0")
         self._unsynced.append((offset, data))
-        if here:
-            return self._syncer.write_here(offset, data)
         self._syncer.write(offset, data)
-        return False
 
     def synced(self) -> int:
         """Return the number of writes that are durable."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,11 +14,12 @@ import trio
 from epaxos import open_replica
 from epaxos.bench.harness.cluster import free_ports
 from epaxos.config import Config
+from epaxos.errors import Unknown
 from epaxos.kv.machine import Kv
 from epaxos.net import host
 from epaxos.net.loop import Loop
-from epaxos.storage import syncer
-from epaxos.storage.staged import StagedStore
+from epaxos.storage import wal
+from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S, ClusterText
 
 
@@ -93,57 +97,23 @@ def test_another_loop_can_follow():
     host.run(main)
 
 
-def test_only_a_thread_that_serves_alone_with_nothing_to_send_is_quiet():
-    quiet = []
-
-    async def turn_once():
-        with trio.fail_after(WITHIN_S), closing(Loop()) as loop:
-            turned = trio.Event()
-
-            def turn():
-                if not turned.is_set():
-                    quiet.append(loop.is_quiet)
-                    loop.talkative.append(Silent())
-                    quiet.append(loop.is_quiet)
-                    turned.set()
-
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(loop.run, turn)
-                await turned.wait()
-                nursery.cancel_scope.cancel()
-
-    class Silent:
-        due_us = None
-
-        def send(self):
-            pass
-
-    host.run(turn_once)
-    assert quiet == [True, False]
-    quiet.clear()
-    trio.run(turn_once)
-    assert quiet == [False, False]
-
-
-def test_a_lone_command_does_not_leave_the_thread_that_serves(
+def test_a_hung_disk_does_not_freeze_the_thread_that_serves(
     cluster_text: ClusterText, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    config = Config.parse(cluster_text(1, ports=free_ports(2)), source="test")
-    own = []
-    write_here = StagedStore.write_here
-
-    def watched(store, group):
-        own.append(write_here(store, group))
-        return own[-1]
-
-    monkeypatch.setattr(StagedStore, "write_here", watched)
-    monkeypatch.setattr(syncer, "QUICK_US", 1 << 60)
+    text = cluster_text(1, ports=free_ports(2), extra="[limits]\nrequest_timeout_ms = 2000\n")
+    works = threading.Event()
+    works.set()
+    monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=PureWorker))
+    monkeypatch.setattr(os, "fdatasync", lambda fd: works.wait(WITHIN_S))
 
     async def main():
         with trio.fail_after(WITHIN_S):
-            async with open_replica(config, "CA", Kv(), data=tmp_path) as replica:
-                for _ in range(20):
+            async with open_replica(Config.parse(text), "CA", Kv(), data=tmp_path) as replica:
+                await replica.barrier()
+                works.clear()
+                with pytest.raises(Unknown):
                     await replica.barrier()
+                works.set()
+                await replica.barrier()
 
     host.run(main)
-    assert sum(own) >= 20

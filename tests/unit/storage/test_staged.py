@@ -24,7 +24,7 @@ import pytest
 from epaxos.errors import StorageError
 from epaxos.storage import records, staged, wal
 from epaxos.storage.identity import Owner
-from epaxos.storage.interface import Store, WriteGroup
+from epaxos.storage.interface import Store
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.staged import StagedStore, StoredRecords
@@ -86,33 +86,6 @@ def test_the_staged_store_conforms_without_a_compiler(
 ) -> None:
     monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=PureWorker))
     test_the_staged_store_conforms(check, 1 << 16, tmp_path)
-
-
-class OwnHand(StagedStore):
-    """A store whose owner waits for the disk itself."""
-
-    def write(self, group: WriteGroup) -> None:
-        self.write_here(group)
-
-
-@pytest.mark.parametrize("worker", [None, PureWorker])
-@pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
-def test_the_staged_store_conforms_when_its_owner_waits_for_the_disk(
-    check: Check, worker: type[PureWorker] | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(StagedBench, "store", OwnHand)
-    if worker is not None:
-        monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=worker))
-    test_the_staged_store_conforms(check, 1 << 16, tmp_path)
-
-
-def test_a_write_is_durable_at_once_when_its_owner_waits_for_the_disk(tmp_path: Path) -> None:
-    store = StagedStore.open(tmp_path / "records")
-    store.write(group(1, [(b"k", b"the first makes the log longer")]))
-    settle(store)
-    assert store.write_here(group(2, [(b"k", b"v")]))
-    assert (store.durable, store.get(b"k"), store.backlog_bytes) == (2, b"v", 0)
-    store.close()
 
 
 def contents(store: StagedStore | Table | StoredRecords) -> dict[bytes, bytes]:
@@ -320,7 +293,7 @@ def test_a_log_that_cannot_even_be_overwritten_waits_for_free_space(
     point_log_at(store, "/dev/full")
     for mark in (10, 11, 12):
         store.look_for_room()
-        store.write_here(group(mark, [(b"%d" % mark, b"late")]))
+        store.write(group(mark, [(b"%d" % mark, b"late")]))
         expected[b"%d" % mark] = b"late"
         while store._wal.failure is None:
             select.select([store], [], [])
@@ -336,7 +309,7 @@ def test_a_log_that_cannot_even_be_overwritten_waits_for_free_space(
 
 def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store, expected = written(tmp_path, 3)
-    monkeypatch.setattr(store._wal, "write", lambda *_, here: bytes(1 << 60))
+    monkeypatch.setattr(store._wal, "write", lambda *_: bytes(1 << 60))
     with pytest.raises(MemoryError):
         store.write(group(4, [(b"k", b"v")]))
     store.close()

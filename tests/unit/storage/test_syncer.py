@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from epaxos.storage import syncer
-from epaxos.storage.syncer import QUICK_US, PureWorker, Syncer, Worker
+from epaxos.storage.syncer import PureWorker, Syncer, Worker
 
 WORKERS = list(dict.fromkeys((PureWorker, syncer._WORKER)))
 
@@ -60,57 +60,6 @@ def test_an_error_ends_the_thread_and_nothing_later_counts(worker: type[Worker],
     thread.close()
     assert [error.errno for error in errors] == [errno.EBADF]
     assert thread.progress().synced == 0
-    os.close(fd)
-
-
-@pytest.mark.parametrize("worker", WORKERS)
-def test_the_owner_may_write_itself_while_the_thread_has_no_work(
-    worker: type[Worker], wake_fd: int, tmp_path: Path
-) -> None:
-    fd = os.open(tmp_path / "log", os.O_RDWR | os.O_CREAT)
-    idle = worker(fd, wake_fd)
-    assert idle.write_here(0, b"one") >= 0
-    assert tuple(idle.progress())[:2] == (1, 1)
-    idle.write(3, b"two")  # no thread runs that would take it
-    assert idle.write_here(6, b"not before the second") == -1
-    idle.end()
-    idle.run()
-    assert tuple(idle.progress())[:2] == (2, 2)
-    assert os.pread(fd, 100, 0) == b"onetwo"
-    os.close(fd)
-
-
-@pytest.mark.parametrize("worker", WORKERS)
-def test_an_error_of_the_owner_ends_the_thread_too(worker: type[Worker], wake_fd: int, tmp_path: Path) -> None:
-    (tmp_path / "log").touch()
-    fd = os.open(tmp_path / "log", os.O_RDONLY)
-    errors: list[OSError] = []
-    thread = Syncer(fd, wake_fd, on_error=errors.append, worker=worker)
-    thread.write_here(0, b"lost")
-    thread._thread.join()
-    assert [error.errno for error in errors] == [errno.EBADF]
-    assert not thread.write_here(4, b"lost")
-    thread.close()
-    assert thread.progress().synced == 0
-    os.close(fd)
-
-
-def test_after_a_slow_sync_the_thread_has_the_next_writes(wake_fd: int, tmp_path: Path) -> None:
-    class Slow(PureWorker):
-        def write_here(self, offset: int, data: bytes) -> int:
-            super().write_here(offset, data)
-            return 2 * QUICK_US
-
-    fd = os.open(tmp_path / "log", os.O_RDWR | os.O_CREAT)
-    thread = Syncer(fd, wake_fd, on_error=pytest.fail, worker=Slow)
-    here = []
-    for number in range(6):
-        here.append(thread.write_here(number, b"x"))
-        while thread.progress().synced <= number:
-            select.select([wake_fd], [], [])
-            os.eventfd_read(wake_fd)
-    assert here == [True, False, False, True, False, False]
-    thread.close()
     os.close(fd)
 
 
