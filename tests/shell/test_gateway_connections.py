@@ -15,6 +15,7 @@ from epaxos.net.endpoint import carry
 from epaxos.net.loop import Loop
 from tests.conftest import WITHIN_S
 from tests.shell.fake_replica import FakeReplica
+from tests.shell.test_gateway_blocking import Site
 
 pytestmark = pytest.mark.trio
 
@@ -59,3 +60,21 @@ async def test_a_half_closed_client_gets_more_replies_than_the_socket_holds(line
     await stream.send_all(b"SET k %b\r\n" % value + b"GET k\r\n" * 200)
     await stream.send_eof()
     assert (await rest(stream)).count(value) == 200
+
+
+async def test_client_list_shows_the_open_connections(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+
+    async def listed(options: str) -> list[tuple[str, str, str]]:
+        rows = (await site.ask(f"CLIENT LIST{options}")).decode().split("\r\n")[1].splitlines()
+        found = [dict(pair.split("=") for pair in row.split()) for row in rows]
+        return [(each["id"], each["name"], each["flags"]) for each in found]
+
+    await site.client("CLIENT SETNAME worker", "BLPOP jobs 0")
+    await site.client("SUBSCRIBE news")
+    assert await listed("") == [("1", "worker", "b"), ("2", "", "P"), ("3", "", "N")]
+    assert await listed(" TYPE pubsub") == await listed(" ID 2 3") == [("2", "", "P")]
+    assert await listed(" TYPE replica") == []
+    assert await site.ask("CLIENT LIST TYPE odd") == b"-ERR Unknown client type 'odd'\r\n"
+    assert await site.ask("CLIENT LIST ID x") == b"-ERR Invalid client ID\r\n"
+    assert await site.ask("CLIENT LIST ID") == b"-ERR syntax error\r\n"

@@ -101,6 +101,7 @@ _SPECS: Final = (
              Subcommand("getname", 2, "The name of this connection."),
              Subcommand("id", 2, "The number of this connection."),
              Subcommand("info", 2, "The properties of this connection."),
+             Subcommand("list", -2, "The connections of this replica: all, or by TYPE or ID."),
              Subcommand("no-evict", 3, "ON or OFF, without effect: no connection is evicted."),
              Subcommand("setinfo", 4, "Set LIB-NAME or LIB-VER, the client's library."),
              Subcommand("setname", 3, "Give this connection a name."),

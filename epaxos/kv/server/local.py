@@ -22,7 +22,7 @@ from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseL
 from epaxos.kv.parse.table import TABLE, Spec
 from epaxos.kv.server import subscriptions
 from epaxos.kv.server.blocking import UNBLOCKED
-from epaxos.kv.server.context import Answer, Client, Context
+from epaxos.kv.server.context import Answer, Client, Context, Server
 from epaxos.kv.server.information import REDIS_VERSION, info
 
 _USER: Final = b"default"
@@ -213,12 +213,36 @@ def _client_unblock(context: Context) -> bytes:
 
 
 def _client_info(context: Context) -> bytes:
-    client = context.client
-    line = b"id=%d addr=%b laddr=%b name=%b db=0 resp=%d lib-name=%b lib-ver=%b\n" % (
-        *(client.id, client.address.encode(), client.local_address.encode()),
-        *(client.name, client.dialect, client.library, client.library_version),
+    return replies.text(_client_line(context.server, context.client), context.client.dialect)
+
+
+def _client_list(context: Context) -> bytes:
+    """List the connections of this replica: all, those of a TYPE, or those with the given IDs."""
+    connected, args = context.server.connected, context.args[2:]
+    clients = list(connected.values())
+    if len(args) == 2 and args[0].lower() == b"type":
+        kind = args[1].lower()
+        if kind not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
+            return replies.error(b"ERR Unknown client type '%b'" % args[1])
+        clients = [each for each in clients if kind == (b"pubsub" if each.subscriptions else b"normal")]
+    elif len(args) >= 2 and args[0].lower() == b"id":
+        ids = dict.fromkeys(map(parse_i64, args[1:]))
+        if None in ids:
+            return replies.error(b"ERR Invalid client ID")
+        clients = [connected[id_] for id_ in ids if id_ in connected]
+    elif args:
+        return SYNTAX_ERROR
+    return replies.text(b"".join(_client_line(context.server, each) for each in clients), context.client.dialect)
+
+
+def _client_line(server: Server, client: Client) -> bytes:
+    now_us = server.host.now_us()
+    flags = b"P" * bool(client.subscriptions) + b"b" * (client.id in server.room) + b"r" * client.reads_here
+    return b"id=%d addr=%b laddr=%b name=%b age=%d idle=%d flags=%b db=0 resp=%d lib-name=%b lib-ver=%b\n" % (
+        *(client.id, client.address.encode(), client.local_address.encode(), client.name),
+        *((now_us - client.connected_us) // 1_000_000, (now_us - client.active_us) // 1_000_000, flags or b"N"),
+        *(client.dialect, client.library, client.library_version),
     )
-    return replies.text(line, client.dialect)
 
 
 # ---------------------------------------------------------------------------------------------------------- the server
@@ -422,6 +446,7 @@ _ANSWERS: Final[Mapping[bytes, Answer]] = {
     b"client|getname": _client_getname,
     b"client|id": _client_id,
     b"client|info": _client_info,
+    b"client|list": _client_list,
     b"client|no-evict": _client_no_evict,
     b"client|setinfo": _client_setinfo,
     b"client|setname": _client_setname,
