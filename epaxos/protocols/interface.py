@@ -413,6 +413,10 @@ class Protocol(abc.ABC):
         protocol's own units. They are equal when everything is at rest.
         """
 
+    def obstacle(self) -> str:
+        """Return why new commands must wait even with links to a majority, or an empty text. Only for reports."""
+        return ""
+
     @abc.abstractmethod
     def digest(self) -> bytes:
         """Return a hash of the whole state, equal for equal states. The simulator and the model checker use it."""

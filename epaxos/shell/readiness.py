@@ -48,8 +48,10 @@ class Readiness:
             return f"its disk has completed no write for {self._disk_stall_s} s"
         if not self.has_quorum:
             return "no quorum: it serves only stale reads until it has links to a majority"
-        if self._engine.checkpoints.fetching.source is not None:
+        if self._engine.checkpoints.needs_snapshot:
             return "it is fetching a snapshot"
+        if obstacle := self._engine.protocol.obstacle():
+            return obstacle
         if self._stall_s >= self._timeout_s and not self.has_executed:
             return f"commands wait, and none has executed for {self._stall_s} s: check the other replicas"
         return ""

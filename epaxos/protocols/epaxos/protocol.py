@@ -390,6 +390,9 @@ class EPaxos(Protocol):
             "executed": list(state.executed.low),
         }
 
+    def obstacle(self) -> str:
+        return "it is catching up" if self.query.catching_up.is_behind() else ""
+
     def digest(self) -> bytes:
         return digest(self.state, self.lead, self.recovery)
 

@@ -271,6 +271,9 @@ class Raft(Protocol):
             "repeated": len(state.dedup.refused),
         }
 
+    def obstacle(self) -> str:
+        return "it knows no leader" if self.state.leader is None else ""
+
     def digest(self) -> bytes:
         roles = (self.elect.digest(), self.lead.digest(), self.transfer.digest())
         return self.state.digest_of(roles, self.forward.digest(), self.reads.digest())
