@@ -155,7 +155,7 @@ async def test_the_copies_of_a_call_are_one_whatever_the_dialect(
     alone: Config, tmp_path: Path, first: int, second: int
 ) -> None:
     async with stream(alone, tmp_path) as client:
-        await client.send_all(b"SADD s a b\r\nEPAXOS SESSION OPEN\r\n")
+        await client.send_all(b"SADD s a\r\nEPAXOS SESSION OPEN\r\n")
         handle = (await receive(client, 4 + 4 + 7)).split(b"\r\n")[2]
         replies = []
         for dialect in (first, second):
