@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from epaxos.kv import replies
@@ -9,8 +10,11 @@ from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import ALL, GENERIC, NONE, SERVER, TWO
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.glob import matching
-from epaxos.kv.keyspace.store import NAMES, refuse
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import NAMES, Hash, Value, refuse
+from epaxos.kv.keyspace.stream import MAX_ID, Stream
 
+_DB_MAX: Final = (1 << 31) - 1
 _TRIES: Final = 16
 """RANDOMKEY draws this many keys. If all have expired, it searches."""
 
@@ -70,6 +74,55 @@ def _move(call: Call, *, replace: bool) -> bool:
     if end_ms is not None:
         call.store.end_at(target, end_ms)
     return True
+
+
+@GENERIC.command(0x18, "copy -3 6.2.0 write denyoom", TWO, since=3, event=b"copy_to")
+def copy(call: Call) -> bytes:
+    """Copy a value and its expiry to another key (REPLACE, DB 0)."""
+    replace, store, (source, target) = _copy_options(call), call.store, call.keys
+    if source == target:
+        raise refuse(b"source and destination objects are the same")
+    value = store.values.get(source)
+    if value is None or (target in store.values and not replace):
+        return replies.integer(0)
+    for words in _contents(call, value):
+        call.budget.store(words)
+    store.put_new(target, value)
+    if not isinstance(value, bytes):
+        store.renew(target, value)
+    if isinstance(value, Stream):  # its copy shares blocks that the original would change in place
+        store.renew(source, value)
+    if (end_ms := store.ends.get(source)) is not None:
+        store.ends[target] = end_ms
+    return replies.integer(1)
+
+
+def _copy_options(call: Call) -> bool:
+    """Return whether REPLACE is given. Raises Refusal."""
+    replace, options = False, enumerate(call.words, 1)
+    for after, option in options:
+        if option.lower() == b"replace":
+            replace = True
+        elif option.lower() != b"db" or next(options, None) is None:
+            raise refuse(SYNTAX_ERROR)
+        elif not -_DB_MAX - 1 <= call.integer(after) <= _DB_MAX:
+            raise refuse(b"value is out of range, value must between %d and %d" % (-_DB_MAX - 1, _DB_MAX))
+        elif call.integer(after):
+            raise refuse(b"DB index is out of range")
+    return replace
+
+
+def _contents(call: Call, value: Value) -> Iterator[Collection[bytes]]:
+    """Yield the strings that a copy of the value adds to a snapshot."""
+    if isinstance(value, Stream):
+        yield [fields for _, fields in call.budget.each(value.entries.walk(0, MAX_ID))]
+        yield value.groups
+        for group in value.groups.values():
+            yield from (group.consumers, [b""] * len(group.pending))
+    elif isinstance(value, Hash):
+        yield from (value, value.values())
+    else:
+        yield (value,) if isinstance(value, bytes) else value.scores if isinstance(value, SortedSet) else value
 
 
 @SERVER.command(0x13, "dbsize 1 1.0.0 readonly fast", NONE)
