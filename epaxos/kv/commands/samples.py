@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from epaxos.kv import replies
 from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
-from epaxos.kv.commands.registry import SET, SORTED_SET
+from epaxos.kv.commands.registry import HASH, SET, SORTED_SET
 from epaxos.kv.commands.zsets import items_reply
 from epaxos.kv.keyspace.budget import BYTES_A_STEP
 from epaxos.kv.keyspace.members import SMALL, Members, V
 from epaxos.kv.keyspace.numbers import I64_MAX
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import Set, refuse
+from epaxos.kv.keyspace.store import Hash, Set, refuse
 
 _STEPS_A_DRAW: Final = 4
 _COUNTED_A_STEP: Final = 4096
@@ -34,6 +35,18 @@ def zrandmember(call: Call) -> bytes:
     if not with_scores:
         return _reply(call, chosen)
     return items_reply(call, [(scores[member], member) for member in chosen], scores=True)
+
+
+@HASH.command(0x2F, "hrandfield -2 6.2.0 readonly", typed=True, since=3)
+def hrandfield(call: Call) -> bytes:
+    """Get random fields of a hash (WITHVALUES)."""
+    count, with_values = sample_options(call, b"withvalues")
+    found = call.value(Hash)
+    chosen = _choose(call, found, count)
+    if not with_values:
+        return _reply(call, chosen)
+    words = map(replies.bulk, call.budget.reply([word for field in chosen for word in (field, found[field])]))
+    return replies.array(map(replies.array, zip(words, words, strict=True)) if call.typed else words)
 
 
 @SET.command(0x36, "spop -2 1.0.0 write fast", typed=True)
