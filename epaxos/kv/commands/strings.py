@@ -7,7 +7,7 @@ from typing import Final
 
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import NOT_AN_INTEGER, OVERFLOW, Call, Misfit
-from epaxos.kv.commands.registry import ALL, EVERY_OTHER, STRING, operation
+from epaxos.kv.commands.registry import ALL, BITMAP, EVERY_OTHER, STRING, operation
 from epaxos.kv.keyspace.budget import BYTES_A_STEP
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_OPTIONS, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, format_float, is_infinite, parse_float, parse_i64, round_float
@@ -189,3 +189,25 @@ def add_decimals(call: Call, value: Fraction | None, increment: Fraction | None)
     call.budget.send(len(text))
     call.budget.grow(len(text))
     return text
+
+
+@BITMAP.command(0x19, "setbit 4 2.2.0 write denyoom", since=3)
+def setbit(call: Call) -> bytes:
+    """Set a bit of a string and return the one before."""
+    at, mask = _bit(call)
+    if call.words[1] not in (b"0", b"1"):
+        raise refuse(b"bit is not an integer or out of range")
+    value = call.value(bytes)
+    before = int.from_bytes(value[at : at + 1])
+    after = before | mask if call.words[1] == b"1" else before & ~mask
+    if after != before or at >= len(value):
+        _overwrite(call, value, at, after.to_bytes())
+    return replies.integer(bool(before & mask))
+
+
+def _bit(call: Call) -> tuple[int, int]:
+    """Return the byte and the mask of the bit offset in the first argument. Raises Refusal."""
+    offset = parse_i64(call.words[0])
+    if offset is None or not 0 <= offset < 1 << 32:
+        raise refuse(b"bit offset is not an integer or out of range")
+    return offset // 8, 0x80 >> offset % 8
