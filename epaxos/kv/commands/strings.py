@@ -205,6 +205,13 @@ def setbit(call: Call) -> bytes:
     return replies.integer(bool(before & mask))
 
 
+@BITMAP.command(0x1A, "getbit 3 2.2.0 readonly fast", since=3)
+def getbit(call: Call) -> bytes:
+    """Get a bit of a string."""
+    at, mask = _bit(call)
+    return replies.integer(bool(int.from_bytes(call.value(bytes)[at : at + 1]) & mask))
+
+
 def _bit(call: Call) -> tuple[int, int]:
     """Return the byte and the mask of the bit offset in the first argument. Raises Refusal."""
     offset = parse_i64(call.words[0])
