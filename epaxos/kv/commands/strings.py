@@ -6,7 +6,7 @@ from fractions import Fraction
 from typing import Final
 
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import NOT_AN_INTEGER, OVERFLOW, Call, Misfit
+from epaxos.kv.commands.operations import NOT_AN_INTEGER, OVERFLOW, SYNTAX_ERROR, Call, Misfit
 from epaxos.kv.commands.registry import ALL, BITMAP, EVERY_OTHER, STRING, operation
 from epaxos.kv.keyspace.budget import BYTES_A_STEP
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_OPTIONS, SET_XX, Op
@@ -218,3 +218,27 @@ def _bit(call: Call) -> tuple[int, int]:
     if offset is None or not 0 <= offset < 1 << 32:
         raise refuse(b"bit offset is not an integer or out of range")
     return offset // 8, 0x80 >> offset % 8
+
+
+@BITMAP.command(0x1B, "bitcount -2 2.6.0 readonly", since=3)
+def bitcount(call: Call) -> bytes:
+    """Count the set bits of a string, or of a part of it (BYTE, BIT)."""
+    value = call.store.get(call.key, bytes)
+    if value is None:
+        return replies.integer(0)
+    if len(call.words) not in (0, 2, 3):
+        raise refuse(SYNTAX_ERROR)
+    first, last = (call.integer(0), call.integer(1)) if call.words else (0, -1)
+    if last < first < 0:
+        return replies.integer(0)
+    unit = {b"byte": 8, b"bit": 1}.get(call.words[2].lower()) if len(call.words) == 3 else 8
+    if unit is None:
+        raise refuse(SYNTAX_ERROR)
+    first, last = (max(at + 8 * len(value) // unit, 0) if at < 0 else at for at in (first, last))
+    bits = range(8 * len(value))[first * unit : (last + 1) * unit]
+    if not bits:
+        return replies.integer(0)
+    call.budget.work(len(bits) // BYTES_A_STEP)  # counting a bit takes about as long as copying a byte
+    part = value[bits[0] // 8 : bits[-1] // 8 + 1]
+    outside = (part[0] >> (8 - bits[0] % 8)).bit_count() + (part[-1] & (0x7F >> bits[-1] % 8)).bit_count()
+    return replies.integer(int.from_bytes(part).bit_count() - outside)
