@@ -215,7 +215,7 @@ def getbit(call: Call) -> bytes:
 def _bit(call: Call) -> tuple[int, int]:
     """Return the byte and the mask of the bit offset in the first argument. Raises Refusal."""
     offset = parse_i64(call.words[0])
-    if offset is None or not 0 <= offset < 1 << 32:
+    if offset is None or not 0 <= offset < 8 * MAX_VALUE_BYTES:
         raise refuse(b"bit offset is not an integer or out of range")
     return offset // 8, 0x80 >> offset % 8
 
