@@ -193,3 +193,25 @@ def test_a_stale_read_changes_nothing_and_leaves_nothing() -> None:
     assert cluster.states() == before
     status = cluster.sites[1].engine.status()
     assert (status["executed"], status["in_flight"], status["pending"]) == (executed, 0, 0)
+
+
+def test_a_replica_without_the_cluster_clock_serves_no_expired_key() -> None:
+    cluster = Cluster()
+    cluster.turn(0, Clock(1, 0), Clock(2, 0))
+    cluster.submit(0, command("pexpire k 5000"))
+    cluster.heal(1_000_000)
+    for i in range(3):
+        cluster.crash(i)
+    cluster.restart(1, alone=True)
+    assert cluster.look(1)[0] == [OLD]
+    cluster.wait(5_000_000)
+    assert cluster.look(1)[0] == []
+
+
+def test_stale_reads_at_one_moment_draw_different_members() -> None:
+    cluster, waiter = Cluster(), Waiter()
+    cluster.submit(0, command("sadd s a b c"))
+    cluster.heal(1_000_000)
+    for _ in range(30):
+        cluster.read_here(1, encode_run(SECRET, [command("srandmember s")]), waiter)
+    assert len(set(waiter.replies)) == 3

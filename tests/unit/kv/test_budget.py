@@ -1,0 +1,89 @@
+"""The budget of commands, and the results that depend on the version of a batch."""
+
+from __future__ import annotations
+
+import tracemalloc
+from typing import Any
+
+import hiredis
+import pytest
+
+from epaxos.command import Batch
+from epaxos.ids import BatchNumber
+from epaxos.kv.keyspace import budget
+from epaxos.kv.parse.commands import plan
+from epaxos.packing import encode_run
+from tests.fuzz.commands import OVER, TOO_MUCH, check, words_of
+from tests.unit.kv.test_kv import LIMITS, SECRET, Machine, both
+
+
+def batch(*lines: str, version: int = 3, time_ms: int = 1) -> Batch:
+    run = encode_run(SECRET, [plan(words_of(line.encode()), LIMITS) for line in lines])
+    return Batch.of(BatchNumber(0, 1, 1), run, 0, time_ms, version)
+
+
+def ask(kv: Any, *lines: str, **header: int) -> list[Any]:
+    """Run the lines as one batch, and return the parsed replies."""
+    reader = hiredis.Reader()
+    reader.feed(kv.apply_batch(batch(*lines, **header), [len(lines)])[0])
+    return [reader.gets() for _ in lines]
+
+
+def refused(replies: list[Any]) -> list[bool]:
+    return [isinstance(reply, Exception) and "over budget" in str(reply) for reply in replies]
+
+
+@pytest.mark.parametrize("data", TOO_MUCH, ids=lambda data: data.splitlines()[-1][:24].decode())
+def test_a_command_over_the_budget_is_refused_and_changes_nothing(data: bytes) -> None:
+    *earlier, last = check(data)
+    assert last.startswith(OVER) and not any(reply.startswith(b"-") for reply in earlier)
+
+
+@both
+def test_a_large_reply_is_refused_before_it_is_built(machine: Machine) -> None:
+    kv = machine()
+    ask(kv, "setrange k 900000 x")
+    tracemalloc.start()
+    try:
+        assert refused(ask(kv, "mget k#200")) == [True]
+        assert tracemalloc.get_traced_memory()[1] < 900_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_commands_of_a_transaction_share_one_budget() -> None:
+    reply = check(b"set k a^30000\nmulti\nget k\nget k\nget k\nincr n\nexec")[-1]
+    assert reply.count(b"$30000") == 2 and reply.count(OVER) == 1 and reply.endswith(b":1\r\n")
+
+
+@both
+def test_a_batch_is_bounded_alike_with_and_without_replies(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "BATCH_BYTES", 100_000)
+    lines = [
+        *(f"setrange {key} 40000 x" for key in "abc"),
+        *["get a"] * 3,
+        *(f"getset a {value}^40000" for value in "xyz"),
+        *("setbit small 99 1", "get small"),
+    ]
+    kv, silent = machine(), machine()
+    assert refused(ask(kv, *lines)) == [False, False, True] * 3 + [False] * 2
+    silent.apply_batch(batch(*lines), ())
+    assert silent.digest() == kv.digest()
+    assert ask(kv, "get a") == [b"y" * 40_000]
+    assert not any(refused(ask(machine(), *lines, version=2)))
+
+
+@both
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_stream_id_with_many_digits_is_an_error(machine: Machine, version: int) -> None:
+    found = ask(machine(), "xadd s 1^4301 f v", "xrange s - 0^5000", "xread streams s 9^9999", version=version)
+    assert all("Invalid stream ID" in str(reply) for reply in found)
+
+
+@both
+def test_batches_below_version_3_keep_their_results(machine: Machine) -> None:
+    kv = machine()
+    ask(kv, "sadd s %300", "zadd z 2 a 1 b")
+    found = ask(kv, "srandmember s", "zrandmember z -3", "spop s 2", "sscan s 7 count 1", version=2)
+    assert found == [b"0", [b"b", b"a", b"b"], [b"0", b"1"], [b"0", words_of(b"%300")[2:]]]
+    assert set(ask(kv, *["randomkey"] * 20, version=2)) == set(ask(kv, "scan 0 count 1")[0][1])
