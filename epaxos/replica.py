@@ -189,6 +189,11 @@ class Replica:
         """Return the fields that `epaxos status --json` shows. Names that end in `_us` are microseconds."""
         return status_of(self._driver)
 
+    @property
+    def cluster_version(self) -> int:
+        """The version whose features all replicas have enabled. It never falls."""
+        return self._driver.witness.version.number
+
     def finish_upgrade(self) -> str:
         """Enable this release's features in the cluster. Afterwards no replica can be downgraded.
 

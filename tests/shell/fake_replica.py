@@ -35,6 +35,7 @@ class FakeReplica:
     """See `gateway.server.Replica`. With `holding`, nothing is answered before `answer` or `fail`."""
 
     secret = SECRET
+    cluster_version = 3
     carry = staticmethod(carry)
 
     def __init__(self, *, holding: bool = False) -> None:
@@ -108,7 +109,7 @@ class FakeReplica:
         waiter, _, run, commands, _ = self.submitted[at]
         count = commands - first if count is None else count
         run = cut_run(run, first, count)
-        batch = Batch.of(BatchNumber(0, 1, at), run, count_engine_entries(run))
+        batch = Batch.of(BatchNumber(0, 1, at), run, count_engine_entries(run), version=self.cluster_version)
         if not batch.engine_entries:
             waiter.reply(first, count, *self._applier.apply(batch, [count]))
             return

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from epaxos.command import operations
 from epaxos.kv.scripting.calls import sha1
+from epaxos.kv.scripting.stored import CACHED
 from epaxos.packing import footprint, key_hash
 from tests.shell.fake_replica import SECRET, FakeReplica, request
 from tests.shell.test_gateway import connected, receive
@@ -98,10 +100,82 @@ async def test_replies_have_the_types_of_resp3_for_a_client_that_speaks_it() -> 
     script = b"redis.setresp(3) return {true, false, {double=1.5}, redis.call('hgetall', KEYS[1])}"
     async with connected(FakeReplica()) as client:
         await ask(client, (b"hset", b"h", b"f", b"v"), replies=b":1\r\n")
-        flat = b"*4\r\n:1\r\n$-1\r\n$3\r\n1.5\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n"
+        flat = b"*4\r\n:1\r\n:0\r\n$3\r\n1.5\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n"
         await ask(client, (b"eval", script, b"1", b"h"), replies=flat)
         await client.send_all(request(b"hello", b"3"))
         while not (await client.receive_some(4096)).endswith(b"modules\r\n*0\r\n"):
             pass
         typed = b"*4\r\n#t\r\n#f\r\n,1.5\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n"
         await ask(client, (b"eval", script, b"1", b"h"), replies=typed)
+
+
+LONG = b"return redis.call('incr', KEYS[1]) --" + b"x" * 20_000
+INCREMENT = (b"evalsha", sha1(LONG), b"1", b"n")
+LOAD = (b"script", b"load", LONG)
+LOADED = b"$40\r\n%b\r\n" % sha1(LONG)
+SENT = [(LOAD, LOADED), ((b"eval", LONG, b"1", b"other"), b":1\r\n")]
+
+
+def shipped(replica: FakeReplica) -> int:
+    """Return how often the long source was replicated."""
+    return sum(each.run.count(LONG) for each in replica.submitted)
+
+
+@pytest.mark.parametrize(("words", "reply"), SENT, ids=["load", "eval"])
+async def test_evalsha_travels_without_its_source_and_touches_its_keys(words: tuple[bytes, ...], reply: bytes) -> None:
+    replica, restored = FakeReplica(), FakeReplica()
+    async with connected(replica) as client:
+        await ask(client, words, replies=reply)
+        for count in range(1, 5):
+            await ask(client, INCREMENT, replies=b":%d\r\n" % count)
+    assert shipped(replica) == (1 if words is LOAD else 2)
+    assert [footprint(each.run).whole_write for each in replica.submitted] == [False, True, False, False, False]
+    restored.kv.load(iter(replica.kv.freeze()))
+    async with connected(restored) as client:
+        await ask(client, INCREMENT, replies=b":5\r\n")
+    assert footprint(restored.submitted[0].run).writes == {key_hash(SECRET, b"n")} and not shipped(restored)
+
+
+@pytest.mark.parametrize(("words", "reply"), SENT, ids=["load", "eval"])
+async def test_a_transaction_does_not_repeat_a_source(words: tuple[bytes, ...], reply: bytes) -> None:
+    replica = FakeReplica()
+    counts = b"".join(b":%d\r\n" % count for count in range(1, 101))
+    async with connected(replica) as client:
+        await ask(client, (b"multi",), words, INCREMENT, (b"discard",), replies=OK + QUEUED * 2 + OK)
+        await ask(client, (b"multi",), words, *[INCREMENT] * 100, replies=OK + QUEUED * 101)
+        await ask(client, (b"exec",), replies=b"*101\r\n" + reply + counts)
+    assert shipped(replica) == 2
+
+
+async def test_a_script_is_loaded_again_while_its_flush_is_in_flight() -> None:
+    async with connected(FakeReplica()) as client:
+        await ask(client, LOAD, INCREMENT, replies=LOADED + b":1\r\n")
+        await ask(client, (b"multi",), (b"script", b"flush"), INCREMENT, LOAD, INCREMENT, replies=OK + QUEUED * 4)
+        await ask(client, (b"exec",), replies=b"*4\r\n" + OK + NO_SCRIPT + LOADED + b":2\r\n")
+
+
+async def test_a_flush_reaches_the_scripts_that_other_servers_know() -> None:
+    replica = FakeReplica()
+    async with connected(replica) as client, connected(replica) as other:
+        await ask(client, LOAD, replies=LOADED)
+        await ask(other, (b"script", b"flush"), replies=OK)
+        await ask(client, INCREMENT, (b"evalsha", b"flushes", b"0"), replies=NO_SCRIPT * 2)
+
+
+async def test_below_version_3_evalsha_is_an_eval() -> None:
+    replica = FakeReplica()
+    replica.cluster_version = 2
+    async with connected(replica) as client:
+        await ask(client, INCREMENT, LOAD, INCREMENT, replies=NO_SCRIPT + LOADED + b":1\r\n")
+    assert [operations(each.run) for each in replica.submitted] == [b"\xae", b"\xac"]
+
+
+async def test_a_full_cache_drops_no_loaded_script(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.kv.scripting.stored.MAX_CACHED", 3)
+    replica, sources = FakeReplica(), [b"return 1 -- %d" % number for number in range(20)]
+    async with connected(replica) as client:
+        await ask(client, LOAD, INCREMENT, replies=LOADED + b":1\r\n")
+        for source in sources:
+            await ask(client, (b"eval", source, b"0"), (b"evalsha", sha1(source), b"0"), replies=b":1\r\n" * 2)
+    assert sum(replica.kv.script(CACHED + sha1(source)) is not None for source in sources) == 3
+    assert replica.kv.script(CACHED + sha1(LONG)) == LONG

@@ -76,3 +76,24 @@ async def test_replicas_agree_on_whatever_scripts_do(
     await linked(cluster)
     assert {machine.digest() for machine in cluster.machines.values()} == states
     assert await ask(cluster, "VA", b"evalsha", sha1(COUNT.encode()), b"1", b"new") == b":1\r\n"
+
+
+async def test_evalsha_is_ordered_against_loads_and_flushes_elsewhere(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    name, replies = sha1(COUNT.encode()), []
+
+    async def count(site: str) -> None:
+        replies.extend([await ask(cluster, site, b"evalsha", name, b"1", site.encode()) for _ in range(20)])
+
+    async with trio.open_nursery() as nursery:
+        for site in cluster.config.names:
+            nursery.start_soon(count, site)
+        for number in range(1, 4):
+            await ask(cluster, "CA", b"script", b"load", COUNT.encode())
+            assert await ask(cluster, "VA", b"evalsha", name, b"1", b"n") == b":%d\r\n" % number
+            await ask(cluster, "VA", b"script", b"flush")
+            assert (await ask(cluster, "CA", b"evalsha", name, b"1", b"n")).startswith(b"-NOSCRIPT")
+    await trio.sleep(10)
+    assert {reply[:1] for reply in replies} == {b":", b"-"}
+    assert len({machine.digest() for machine in cluster.machines.values()}) == 1

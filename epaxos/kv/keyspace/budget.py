@@ -28,13 +28,15 @@ SHORT_BYTES: Final = 1 << 15
 """A reply or new data of this size does not count against the batch, so other commands cannot cause its refusal."""
 FRAME_BYTES: Final = 16
 """Each string counts this much more than its length."""
+OVER: Final = b"-ERR over budget: "
+"""The start of every refusal."""
 _UNBOUNDED: Final = 1 << 200
 
 
 class Budget:
     """What the running command and its batch have left. Methods that charge raise Refusal."""
 
-    __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "reply_bytes", "steps")
+    __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "_compiled", "grown", "reply_bytes", "steps")
 
     def __init__(self) -> None:
         self.begin_batch(0)
@@ -51,6 +53,9 @@ class Budget:
         """Begin a command of the batch."""
         self.steps, self.reply_bytes = (STEPS, REPLY_BYTES) if self._bounded else (_UNBOUNDED, _UNBOUNDED)
         self._short_growth = SHORT_BYTES
+        self._compiled: set[bytes] = set()
+        self.grown = 0
+        """The sum of the charges of `grow`."""
         if self._replied:
             left = BATCH_BYTES - self._replied.get(_only_reads(command), 0)
             self.reply_bytes = min(REPLY_BYTES, max(left, SHORT_BYTES))
@@ -98,6 +103,14 @@ class Budget:
             self._growth -= size
         else:
             raise refuse(b"over budget: too much new data in one batch, not applied. Create less at a time")
+        self.grown += size
+
+    def compile(self, source: bytes, steps: int) -> None:
+        """Charge for compiling a script, once in a transaction. That work is done, so a refusal leaves no steps."""
+        if source not in self._compiled:
+            self._compiled.add(source)
+            self.steps = max(self.steps - steps, 0)
+            self.work(1)
 
     def store(self, words: Collection[bytes]) -> None:
         """Charge for copies of these elements, with their overhead in memory."""

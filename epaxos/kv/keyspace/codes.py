@@ -42,6 +42,8 @@ class Op(enum.IntEnum):
     EVAL_RO = 0xAD
     SCRIPT_LOAD = 0xAE
     SCRIPT_FLUSH = 0xAF
+    EVALSHA = 0xC0
+    EVALSHA_RO = 0xC1
 
 
 SET_NX: Final = OPTION_1

@@ -12,8 +12,11 @@ from epaxos.kv.lua.values import READONLY, STRING_META, Constants, Function, Tab
 UNPACKED_MAX: Final = 8_000
 """The most results of `unpack`. Redis has a stack of about this size."""
 
+_ERROR_STEPS: Final = 12
+"""The work of raising and catching an error."""
 
 _U64: Final = (1 << 64) - 1
+_DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 
 
 def assert_(run: Run, arguments: list[Value]) -> list[Value]:
@@ -30,12 +33,18 @@ def error(run: Run, arguments: list[Value]) -> list[Value]:
 
 def pcall(run: Run, arguments: list[Value]) -> list[Value]:
     """Call a function. Return false and the error if it raises one."""
-    depth = run.depth
+    depth = run.depth, run.levels
     try:
         return [True, *values.call(run, need(b"pcall", arguments, 0), arguments[1:])]
     except LuaError as error:
-        run.depth = depth
-        return [False, _text_of(error.value)]
+        return [False, _text_of(_caught(run, error, depth))]
+
+
+def _caught(run: Run, error: LuaError, depth: tuple[int, int]) -> Value:
+    """Go on at the depth of a protected call. Return the value of its error."""
+    run.depth, run.levels = depth
+    run.surcharge(_ERROR_STEPS, len(error.value) if type(error.value) is bytes else 0)
+    return error.value
 
 
 def _text_of(error: Value) -> Value:
@@ -46,12 +55,18 @@ def _text_of(error: Value) -> Value:
 
 def xpcall(run: Run, arguments: list[Value]) -> list[Value]:
     """Call a function. Return false and what the handler makes of the error if it raises one."""
-    depth, handler = run.depth, need(b"xpcall", arguments, 1)
+    depth, handler = (run.depth, run.levels), need(b"xpcall", arguments, 1)
     try:
         return [True, *values.call(run, arguments[0], [])]
     except LuaError as error:
-        run.depth = depth
-        return [False, values.first(values.call(run, handler, [error.value]))]
+        value = _caught(run, error, depth)
+    return [False, values.first(run.rules.pick(call_error_handler)(run, handler, [value]))]
+
+
+def call_error_handler(run: Run, handler: Value, arguments: list[Value]) -> list[Value]:
+    """Call the handler of `xpcall`. An error of its own does not leave `xpcall` either."""
+    succeeded, *results = pcall(run, [handler, *arguments])
+    return results if succeeded else [b"error in error handling"]
 
 
 def type_(run: Run, arguments: list[Value]) -> list[Value]:
@@ -74,16 +89,21 @@ def tonumber(run: Run, arguments: list[Value]) -> list[Value]:
     text = need_string(b"tonumber", arguments, 0)
     if not 2 <= base <= 36:
         raise bad_argument(b"tonumber", 1, b"base out of range")
+    run.surcharge(values.CONVERSION_STEPS, len(text))
     digits = text.partition(b"\0")[0].strip(b" \t\n\v\f\r").lower()
     sign, digits = (-1, digits[1:]) if digits[:1] == b"-" else (1, digits.removeprefix(b"+"))
     digits = digits.removeprefix(b"0x") if base == 16 else digits
-    if len(digits) > 64 or not digits.isalnum():
-        return [None]
-    try:
-        value = int(digits, base)
-    except ValueError:
+    value = run.rules.pick(read_digits)(digits, base)
+    if value is None:
         return [None]
     return [float(min(value, _U64) if sign > 0 else -value % (_U64 + 1))]  # as C reads an unsigned number
+
+
+def read_digits(digits: bytes, base: int) -> int | None:
+    """Return the number with these digits, or None. Digits beyond the range of 64 bits are not read."""
+    if not digits or digits.translate(None, _DIGITS[:base]):
+        return None
+    return int(digits.lstrip(b"0")[:65] or b"0", base)
 
 
 def next_(run: Run, arguments: list[Value]) -> list[Value]:
@@ -131,6 +151,7 @@ def unpack(run: Run, arguments: list[Value]) -> list[Value]:
     run.work(max(last - first, 0) // 4)
     if first == 1 and last == len(table.array):
         return list(table.array)
+    run.surcharge(max(last - first, 0) // 2)
     return [table.get(float(at)) for at in range(first, last + 1)]
 
 
@@ -147,7 +168,7 @@ def rawset(run: Run, arguments: list[Value]) -> list[Value]:
     run.compare(need(b"rawset", arguments, 1))
     if isinstance(table, Constants):
         raise OperationError(READONLY)
-    table.set(need(b"rawset", arguments, 1), need(b"rawset", arguments, 2))
+    table.set(run, need(b"rawset", arguments, 1), need(b"rawset", arguments, 2))
     return [table]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from functools import reduce
 from operator import and_, or_, xor
@@ -14,10 +15,15 @@ from epaxos.kv.lua.values import Function
 _ALL: Final = 0xFFFFFFFF
 
 
-def _bits(name: bytes, arguments: list[Value], at: int) -> int:
+def _bits(run: Run, name: bytes, arguments: list[Value], at: int) -> int:
     """Return an argument as 32 bits, rounded to the nearest integer."""
-    value = need_number(name, arguments, at)
-    return round(value) & _ALL if abs(value) < 2.0**53 else 0
+    run.surcharge(3)
+    return run.rules.pick(low_bits)(need_number(name, arguments, at))
+
+
+def low_bits(value: float) -> int:
+    """Return the low bits of the mantissa once the units are its last place. Redis does so for any size of number."""
+    return int.from_bytes(struct.pack("<d", value + 1.5 * 2**52)[:4], "little") if value == value else 0
 
 
 def _signed(bits: int) -> list[Value]:
@@ -27,37 +33,37 @@ def _signed(bits: int) -> list[Value]:
 
 def _folded(name: bytes, operate: Callable[[int, int], int]) -> Function:
     def fold(run: Run, arguments: list[Value]) -> list[Value]:
-        first = _bits(name, arguments, 0)
-        return _signed(reduce(operate, [_bits(name, arguments, at) for at in range(1, len(arguments))], first))
+        first = _bits(run, name, arguments, 0)
+        return _signed(reduce(operate, [_bits(run, name, arguments, at) for at in range(1, len(arguments))], first))
 
     return fold
 
 
 def _shifted(name: bytes, operate: Callable[[int, int], int]) -> Function:
     def shift(run: Run, arguments: list[Value]) -> list[Value]:
-        return _signed(operate(_bits(name, arguments, 0), _bits(name, arguments, 1) & 31))
+        return _signed(operate(_bits(run, name, arguments, 0), _bits(run, name, arguments, 1) & 31))
 
     return shift
 
 
 def tobit(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the lowest 32 bits."""
-    return _signed(_bits(b"tobit", arguments, 0))
+    return _signed(_bits(run, b"tobit", arguments, 0))
 
 
 def bnot(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the opposite of all bits."""
-    return _signed(~_bits(b"bnot", arguments, 0))
+    return _signed(~_bits(run, b"bnot", arguments, 0))
 
 
 def bswap(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the bytes in the opposite order."""
-    return _signed(int.from_bytes(_bits(b"bswap", arguments, 0).to_bytes(4, "little"), "big"))
+    return _signed(int.from_bytes(_bits(run, b"bswap", arguments, 0).to_bytes(4, "little"), "big"))
 
 
 def tohex(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the bits as hexadecimal digits."""
-    bits, digits = _bits(b"tohex", arguments, 0), max(min(need_int(b"tohex", arguments, 1, 8), 8), -8)
+    bits, digits = _bits(run, b"tohex", arguments, 0), max(min(need_int(b"tohex", arguments, 1, 8), 8), -8)
     text = b"%08x" % bits
     return [text[8 - abs(digits) :].upper() if digits < 0 else text[8 - digits :]]
 

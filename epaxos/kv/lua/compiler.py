@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from epaxos.kv.lua import loops, operators
-from epaxos.kv.lua.operators import Evaluator, Site
-from epaxos.kv.lua.run import Exhausted, Run, Value
+from epaxos.kv.lua.loops import Statement
+from epaxos.kv.lua.operators import Evaluator, Field, Frame, Many, Site, Store, TailCall
+from epaxos.kv.lua.run import VALUES_A_STEP, Exhausted, LuaError, Rules, Run, Value
 from epaxos.kv.lua.syntax import (
     Assign,
     Binary,
@@ -45,12 +46,6 @@ from epaxos.kv.lua.syntax import (
 )
 from epaxos.kv.lua.values import Function, Table
 
-Frame = list[Any]
-Statement = Callable[[Frame], "list[Value] | None"]
-Store = Callable[[Frame, Value], None]
-Many = Callable[[Frame], list[Value]]
-"""An expression list: it returns all values."""
-
 RUN: Final = 0
 EXTRA: Final = 1
 CELLS: Final = 2
@@ -58,17 +53,24 @@ CELLS: Final = 2
 
 _CALL_STEPS: Final = 4
 """The work of calling a function, or of making a table, beside that of its parts."""
+_CLOSURE_STEPS: Final = 12
+"""The memory of a new function, in steps."""
+_HEIGHT_A_LEVEL: Final = 4
+"""The number of nested expressions that count as one of `run.LEVELS`."""
 
 
-def compile_body(body: Body, globals_: Table) -> Callable[[Frame], Function]:
+def compile_body(body: Body, globals_: Table, rules: Rules) -> Callable[[Frame], Function]:
     """Return the function that makes this function of Lua, given the frame around it."""
-    return _Compiler(body, globals_).function()
+    return _Compiler(body, globals_, rules).function()
 
 
 class _Compiler:
-    def __init__(self, body: Body, globals_: Table) -> None:
+    def __init__(self, body: Body, globals_: Table, rules: Rules) -> None:
         self._body = body
         self._globals = globals_
+        self._rules = rules
+        self._height = 0
+        """The number of expressions around the one that is compiled."""
         self._first = CELLS + len(body.captured)
         """The place of the first variable."""
         self._steps = 0
@@ -81,7 +83,7 @@ class _Compiler:
             Index: self._index,
             Call: lambda e: _only_first(self._call(e)),
             MethodCall: lambda e: _only_first(self._method_call(e)),
-            Closure: lambda e: compile_body(e.body, self._globals),
+            Closure: lambda e: self._closure(e.body),
             TableOf: self._table,
             Binary: self._binary,
             Unary: self._unary,
@@ -106,7 +108,10 @@ class _Compiler:
 
     def function(self) -> Callable[[Frame], Function]:
         body = self._body
-        run_block = self._block(body.block)
+        boxed = 2 * sum(each.is_captured for each in body.variables[: body.parameters])
+        run_block = self._block(
+            body.block, 1 + self._surcharge((self._first + len(body.variables)) // VALUES_A_STEP + boxed)
+        )
         parameters, has_extra = body.parameters, body.has_varargs
         cells = [self._outer_place(variable) for variable in body.captured]
         own = [None] * (len(body.variables) - parameters)
@@ -117,7 +122,7 @@ class _Compiler:
         def make(outer: Frame) -> Function:
             held = [outer[place] for place in cells]
 
-            def function(run: Run, arguments: list[Value]) -> list[Value]:
+            def lua_function(run: Run, arguments: list[Value], is_tail: bool = False) -> list[Value]:
                 extra = arguments[parameters:] if has_extra else None
                 frame = [run, extra, *held, *arguments[:parameters], *missing[len(arguments) :], *own]
                 for place in captured:
@@ -127,11 +132,21 @@ class _Compiler:
                     raise Exhausted("its calls are nested too deeply")
                 results = run_block(frame)
                 run.depth += depth
-                return [] if results is None else results
+                if results is None:
+                    return []
+                return _finish(run, results) if type(results) is TailCall and not is_tail else results
 
-            return function
+            return lua_function
 
         return make
+
+    def _closure(self, body: Body) -> Evaluator:
+        self._steps += self._surcharge(_CLOSURE_STEPS + len(body.captured) // 4)
+        return compile_body(body, self._globals, self._rules)
+
+    def _surcharge(self, steps: int) -> int:
+        """See `Run.surcharge`."""
+        return steps if self._rules.surcharges else 0
 
     def _outer_place(self, variable: Variable) -> int:
         """Return the place of a captured variable's cell in the frame around this function."""
@@ -139,12 +154,12 @@ class _Compiler:
         assert outer is not None
         if variable.owner is outer:
             return CELLS + len(outer.captured) + variable.index
-        return CELLS + outer.captured.index(variable)
+        return CELLS + outer.captured[variable]
 
     def _place(self, variable: Variable) -> int:
         if variable.owner is self._body:
             return self._first + variable.index
-        return CELLS + self._body.captured.index(variable)
+        return CELLS + self._body.captured[variable]
 
     # -- blocks
 
@@ -159,6 +174,7 @@ class _Compiler:
         variables, values = statement.variables, statement.values
         if len(variables) == len(values) == 1:
             return self._declare_one(variables[0], self._value(values[0]))
+        self._steps += self._surcharge(2 * len(variables))
         stores = [self._fresh(variable) for variable in variables]
         return operators.assign_all(stores, self._many(values)) if values else operators.clear_all(stores)
 
@@ -204,8 +220,9 @@ class _Compiler:
             if isinstance(targets[0], Index):
                 return self._assign_field(targets[0], self._value(values[0]))
             return operators.assign_one(self._target(targets[0]), self._value(values[0]))
-        stores = [self._target(target) for target in targets]
-        return operators.assign_all(stores, self._many(values))
+        self._steps += self._surcharge(2 * len(targets))
+        stores = [self._field(each) if isinstance(each, Index) else self._target(each) for each in targets]
+        return self._rules.pick(operators.assign_many)(stores, self._many(values))
 
     def _target(self, target: Expression) -> Store:
         if isinstance(target, Local):
@@ -213,15 +230,16 @@ class _Compiler:
             if target.variable.is_captured:
                 return lambda f, value: f[place].__setitem__(0, value)
             return lambda f, value: f.__setitem__(place, value)
-        if isinstance(target, Global):
-            site = Site(target.line)
-            return lambda f, value: operators.store_field(f, self._globals, target.name, value, site)
-        assert isinstance(target, Index)
-        table, key, site = self._value(target.table), self._value(target.key), self._site(target.line, target.table)
-        return lambda f, value: operators.store_field(f, table(f), key(f), value, site)
+        assert isinstance(target, Global)
+        globals_, site = self._globals, Site(target.line)
+        return lambda f, value: operators.store_field(f, globals_, target.name, value, site)
+
+    def _field(self, target: Index) -> Field:
+        return Field(self._value(target.table), self._value(target.key), self._site(target.line, target.table))
 
     def _assign_field(self, target: Index, value: Evaluator) -> Statement:
-        table, key, site = self._value(target.table), self._value(target.key), self._site(target.line, target.table)
+        table, key, site = self._field(target)
+        key, value = self._operands(target.key, key, value)
 
         def assign(f: Frame) -> None:
             operators.store_field(f, table(f), key(f), value(f), site)
@@ -237,7 +255,7 @@ class _Compiler:
         return evaluate
 
     def _return(self, statement: Return) -> Statement:
-        return self._many(statement.values)
+        return self._many(statement.values, is_tail=self._rules.pick(operators.is_tail_call)(statement.values))
 
     # -- control
 
@@ -264,7 +282,7 @@ class _Compiler:
 
     def _iterate(self, statement: Iterate) -> Statement:
         stores = [self._fresh(variable) for variable in statement.variables]
-        block = self._block(statement.block, 2 + _CALL_STEPS)
+        block = self._block(statement.block, 2 + _CALL_STEPS + self._surcharge(2 * len(stores[2:])))
         return loops.iterate(stores, self._many(statement.values), block, Site(statement.line))
 
     # -- expressions
@@ -272,9 +290,20 @@ class _Compiler:
     def _value(self, expression: Expression) -> Evaluator:
         """Return an expression with one value."""
         self._steps += 1
-        return self._expressions[type(expression)](expression)
+        self._height += 1
+        value = self._expressions[type(expression)](expression)
+        self._height -= 1
+        # `Body.depth` misses chains that are the left operand of a chain, as in `(a + b + c) + d + e`.
+        is_uncounted = self._height > self._body.depth and not self._height % _HEIGHT_A_LEVEL
+        return operators.nested(value) if is_uncounted else value
 
-    def _many(self, expressions: Sequence[Expression]) -> Many:
+    def _operands(self, first: Expression, left: Evaluator, right: Evaluator) -> tuple[Evaluator, Evaluator]:
+        """Return two operands in Lua's order of evaluation. `first` is the source of the left one."""
+        if isinstance(first, Local) and first.variable.is_captured and first.variable.owner is self._body:
+            return self._rules.pick(operators.read_late)(left, right)
+        return left, right
+
+    def _many(self, expressions: Sequence[Expression], *, is_tail: bool = False) -> Many:
         """Return an expression list. Its last element gives all its values."""
         if not expressions:
             return lambda f: []
@@ -282,7 +311,7 @@ class _Compiler:
         before = [self._value(head) for head in heads]
         if isinstance(last, Call | MethodCall | Varargs):
             self._steps += 1
-            all_of = self._all(last)
+            all_of = self._all(last, is_tail=is_tail)
             if not before:
                 return all_of
             return lambda f: [*[value(f) for value in before], *all_of(f)]
@@ -295,10 +324,10 @@ class _Compiler:
         each = [*before, final]
         return lambda f: [value(f) for value in each]
 
-    def _all(self, expression: Call | MethodCall | Varargs) -> Many:
+    def _all(self, expression: Call | MethodCall | Varargs, *, is_tail: bool) -> Many:
         if isinstance(expression, Call):
-            return self._call(expression)
-        return _all_extra if isinstance(expression, Varargs) else self._method_call(expression)
+            return self._call(expression, is_tail=is_tail)
+        return _all_extra if isinstance(expression, Varargs) else self._method_call(expression, is_tail=is_tail)
 
     def _local(self, variable: Variable) -> Evaluator:
         place = self._place(variable)
@@ -322,28 +351,34 @@ class _Compiler:
             return operators.field(table, expression.key.value, site)
         return operators.element(table, self._value(expression.key), site)
 
-    def _call(self, expression: Call) -> Many:
+    def _call(self, expression: Call, *, is_tail: bool = False) -> Many:
         self._steps += _CALL_STEPS
         function, arguments = self._value(expression.function), self._many(expression.arguments)
-        return operators.call(function, arguments, self._site(expression.line, expression.function))
+        return operators.call(function, arguments, self._site(expression.line, expression.function), is_tail=is_tail)
 
-    def _method_call(self, expression: MethodCall) -> Many:
+    def _method_call(self, expression: MethodCall, *, is_tail: bool = False) -> Many:
         self._steps += _CALL_STEPS
         table, arguments = self._value(expression.table), self._many(expression.arguments)
         site = self._site(expression.line, expression.table)
-        return operators.call_method(table, expression.name, arguments, site)
+        return operators.call_method(table, expression.name, arguments, site, is_tail=is_tail)
 
     def _table(self, expression: TableOf) -> Evaluator:
-        self._steps += _CALL_STEPS
-        array = self._many(expression.array)
-        fields = [(self._value(key), self._value(value)) for key, value in expression.fields]
-        return operators.new_table(array, fields, Site(expression.line))
+        self._steps += _CALL_STEPS + self._surcharge(_CALL_STEPS)
+        if all(key is None for key, _ in expression.fields):
+            return operators.new_list(self._many([value for _, value in expression.fields]))
+        fields: list[tuple[Evaluator | None, Evaluator]] = [
+            (None, self._many([value])) if key is None else (self._value(key), self._value(value))
+            for key, value in expression.fields
+        ]
+        return self._rules.pick(operators.new_table)(fields, Site(expression.line))
 
     def _binary(self, expression: Binary) -> Evaluator:
         operator, left, right = expression.operator, self._value(expression.left), self._value(expression.right)
         if isinstance(expression.right, Constant) and operator in ("==", "~="):
             return operators.equals_constant(left, expression.right.value, is_equal=operator == "==")
         site = Site(expression.line, self._name_of(expression.left), self._name_of(expression.right))
+        if operator not in ("and", "or", ".."):
+            left, right = self._operands(expression.left, left, right)
         return operators.BINARY[operator](left, right, site)
 
     def _unary(self, expression: Unary) -> Evaluator:
@@ -368,11 +403,25 @@ class _Compiler:
         return b""
 
 
+def _finish(run: Run, results: list[Value]) -> list[Value]:
+    """Make tail calls until a function returns values."""
+    calls = 0
+    try:
+        while type(results) is TailCall:
+            calls += 1
+            results = results[0](run, results[1], True)
+    except LuaError as error:
+        error.level = max(error.level - calls, 0)  # the callers that have ended have no line
+        raise
+    return results
+
+
 def _first_extra(f: Frame) -> Value:
     return f[EXTRA][0] if f[EXTRA] else None
 
 
 def _all_extra(f: Frame) -> list[Value]:
+    f[RUN].surcharge(len(f[EXTRA]) // VALUES_A_STEP)
     return list(f[EXTRA])
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from epaxos.kv.lua import values
 from epaxos.kv.lua.arguments import bad_argument, need_string
 from epaxos.kv.lua.numbers import INF, parse, show
-from epaxos.kv.lua.run import ENTRY_BYTES, LuaError, Run, Value
+from epaxos.kv.lua.run import BYTES_A_STEP, ENTRY_BYTES, LuaError, Run, Value
 from epaxos.kv.lua.values import NULL, Function, Table
 
 MAX_DEPTH: Final = 1000
@@ -102,7 +102,7 @@ def list_size(items: list[tuple[Value, Value]]) -> int:
 # ------------------------------------------------------------------------------------------------------------- decoding
 
 _SPACE: Final = re.compile(rb"[ \t\r\n]*")
-_NUMBER: Final = re.compile(rb"[-+0-9.][-+0-9.eExXa-fA-F]*")
+_NUMBER: Final = re.compile(rb"[-+]?(?:inf(?:inity)?|nan)|[-+0-9][-+0-9.xa-f]{0,256}", re.IGNORECASE)
 _PLAIN: Final = re.compile(rb'[^"\\]*')
 _UNICODE: Final = re.compile(rb"u([0-9a-fA-F]{4})")
 _WORDS: Final = {b"true": True, b"false": False, b"null": NULL}
@@ -130,10 +130,17 @@ def decode(run: Run, arguments: list[Value]) -> list[Value]:
     return [value]
 
 
+def match_number(text: bytes, at: int) -> re.Match[bytes] | None:
+    """Match the characters of a number. As in Redis, `NaN` and `Infinity` are numbers."""
+    return _NUMBER.match(text, at)
+
+
 class _Reader:
     def __init__(self, run: Run, text: bytes) -> None:
         self._run = run
         self._text = text
+        self._number = run.rules.pick(match_number)
+        run.surcharge(len(text) // BYTES_A_STEP)
         self._at = 0
 
     def sign(self) -> bytes:
@@ -145,7 +152,7 @@ class _Reader:
 
     def expected(self, what: bytes) -> LuaError:
         """Return the error for what comes next."""
-        found = _SIGNS.get(self.sign()) or (b"T_NUMBER" if _NUMBER.match(self._text, self._at) else b"invalid token")
+        found = _SIGNS.get(self.sign()) or (b"T_NUMBER" if self._number(self._text, self._at) else b"invalid token")
         return LuaError(b"Expected %b but found %b at character %d" % (what, found, self._at + 1))
 
     def value(self, depth: int) -> Value:
@@ -161,7 +168,7 @@ class _Reader:
             self._at += 1
             return self._object(depth + 1) if sign == b"{" else self._array(depth + 1)
         word = _WORD.match(self._text, self._at)
-        found = word or _NUMBER.match(self._text, self._at)
+        found = word or self._number(self._text, self._at)
         value = None if found is None else _WORDS[found.group()] if word else parse(found.group())
         if found is None or value is None:
             raise self.expected(b"value")
@@ -198,7 +205,7 @@ class _Reader:
             if self.sign() != b":":
                 raise self.expected(b"colon")
             self._at += 1
-            table.set(key, self.value(depth))
+            table.set(self._run, key, self.value(depth))
             if self._ends(b"}", b"comma or object end"):
                 return table
 

@@ -31,7 +31,7 @@ _MORE: Final = 3
 
 def names_its_keys(body: Body, places: Places) -> bool:
     """True if each `redis.call` in a script has `KEYS[…]`, or a variable for it, wherever its command has a key."""
-    nodes = list(_walk(body))
+    nodes = list(walk(body))
     keys = _key_variables(nodes)
     sound: set[int] = set()
     """The uses of KEYS and `redis` that cannot lead to other keys."""
@@ -49,7 +49,7 @@ def names_its_keys(body: Body, places: Places) -> bool:
     )
 
 
-def _walk(body: Body) -> Iterator[Any]:
+def walk(body: Body) -> Iterator[Any]:
     """Yield all statements and expressions, with those of the functions inside."""
     pending: list[Any] = [body]
     while pending:

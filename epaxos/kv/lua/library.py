@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 
 from epaxos.kv.lua import basics, bits, json, maths, msgpack, strings, tables
+from epaxos.kv.lua.arguments import need
 from epaxos.kv.lua.run import LuaError, Run, Value
 from epaxos.kv.lua.values import NULL, STRINGS, Constants, to_string
 
@@ -39,6 +40,14 @@ def library(more: Mapping[bytes, Value]) -> Constants:
 
 
 def _missing(run: Run, arguments: list[Value]) -> list[Value]:
-    """Refuse to read a global variable that does not exist."""
-    name = to_string(arguments[1]) or b"?"
-    raise LuaError(b"Script attempted to access nonexistent global variable '%b'" % name)
+    """Read a variable that `_G` does not have itself. Raises LuaError unless the run has it."""
+    name, found = run.rules.pick(global_of_run)(run, arguments)
+    if found is None:
+        raise LuaError(b"Script attempted to access nonexistent global variable '%b'" % (to_string(name) or b"?"))
+    return [found]
+
+
+def global_of_run(run: Run, arguments: list[Value]) -> tuple[Value, Value]:
+    """Return the name in `_G[name]`, and the value if it is one like `KEYS`."""
+    name = need(b"__index", arguments, 1)
+    return name, run.globals.get(name)

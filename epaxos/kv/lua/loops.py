@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from epaxos.kv.lua import values
-from epaxos.kv.lua.operators import Evaluator, Site
+from epaxos.kv.lua.operators import Evaluator, Frame, Site, Store
 from epaxos.kv.lua.run import Exhausted, LuaError, Value
 
-Frame = list[Any]
 Statement = Callable[[Frame], "list[Value] | None"]
-Store = Callable[[Frame, Value], None]
 
 BREAK: Final[list[Value]] = []
 """What a `break` returns."""
@@ -99,9 +97,7 @@ def count(store: Store, bounds: Sequence[Evaluator], body: Statement, site: Site
 def _bound(value: Value, name: bytes, site: Site) -> float:
     number = values.to_number(value)
     if number is None:
-        error = LuaError(b"'for' %b must be a number" % name)
-        site.place(error)
-        raise error
+        raise site.error(b"'for' %b must be a number" % name)
     return number
 
 

@@ -35,6 +35,7 @@ def abs_(run: Run, arguments: list[Value]) -> list[Value]:
 
 def max_(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the largest number."""
+    run.surcharge(2 * len(arguments))
     found = need_number(b"max", arguments, 0)
     for at in range(1, len(arguments)):
         value = need_number(b"max", arguments, at)
@@ -44,6 +45,7 @@ def max_(run: Run, arguments: list[Value]) -> list[Value]:
 
 def min_(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the smallest number."""
+    run.surcharge(2 * len(arguments))
     found = need_number(b"min", arguments, 0)
     for at in range(1, len(arguments)):
         value = need_number(b"min", arguments, at)
@@ -120,7 +122,9 @@ def rad(run: Run, arguments: list[Value]) -> list[Value]:
 
 
 def random(run: Run, arguments: list[Value]) -> list[Value]:
-    """Return the next number of a sequence that is the same for every run."""
+    """Return the next number of a sequence that is the same at every replica."""
+    if run.random is None:
+        run.random = run.rules.pick(first_state)(run)
     run.random = (run.random * _MULTIPLIER + _INCREMENT) % (1 << _STATE_BITS)
     fraction = (run.random >> _STATE_BITS - 31) % _RANDOM_MAX / _RANDOM_MAX
     if not arguments:
@@ -130,6 +134,12 @@ def random(run: Run, arguments: list[Value]) -> list[Value]:
     if low > high:
         raise bad_argument(b"random", int(len(arguments) > 1), b"interval is empty")
     return [float(math.floor(fraction * (high - low + 1)) + low)]
+
+
+def first_state(run: Run) -> int:
+    """Return the state of the generator before a script has used it."""
+    seed: int = run.host.seed()
+    return seed % (1 << _STATE_BITS)
 
 
 def randomseed(run: Run, arguments: list[Value]) -> list[Value]:

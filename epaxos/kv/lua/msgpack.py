@@ -7,7 +7,7 @@ from typing import Final
 
 from epaxos.kv.lua.arguments import bad_argument, need_string
 from epaxos.kv.lua.json import list_size
-from epaxos.kv.lua.numbers import is_integer
+from epaxos.kv.lua.numbers import INF
 from epaxos.kv.lua.run import ENTRY_BYTES, LuaError, Run, Value
 from epaxos.kv.lua.values import Function, Table
 
@@ -16,6 +16,10 @@ MAX_DEPTH: Final = 16
 _UNPACKED_DEPTH: Final = 1000
 
 _VALUE_STEPS: Final = 8
+
+_NAN: Final = bytes.fromhex("cbfff8000000000000")
+"""Every NaN, as Redis packs `0/0` on x86. The bits of a computed one depend on the processor and the Python build."""
+_SINGLE_MAX: Final = float.fromhex("0x1.fffffep127")
 
 _UNSIGNED: Final = ((0xCC, ">BB"), (0xCD, ">BH"), (0xCE, ">BI"), (0xCF, ">BQ"))
 _SIGNED: Final = ((0xD0, ">Bb"), (0xD1, ">Bh"), (0xD2, ">Bi"), (0xD3, ">Bq"))
@@ -42,14 +46,14 @@ def _pack(run: Run, value: Value, parts: list[bytes], depth: int) -> None:
     if type(value) is bytes:
         parts += (_head(len(value), 0xA0, 32, ((0xD9, ">BB"), (0xDA, ">BH"), (0xDB, ">BI"))), value)
     elif type(value) is float:
-        parts.append(_pack_number(value))
+        parts.append(run.rules.pick(pack_number)(value))
     elif type(value) is bool:
         parts.append(b"\xc3" if value else b"\xc2")
     elif not isinstance(value, Table) or depth == MAX_DEPTH:
         parts.append(b"\xc0")
     else:
         items = value.items(run)
-        if items and list_size(items) == len(items):
+        if run.rules.pick(is_list)(items):
             parts.append(_head(len(items), 0x90, 16, ((0xDC, ">BH"), (0xDD, ">BI"))))
             for at in range(1, len(items) + 1):
                 _pack(run, value.get(float(at)), parts, depth + 1)
@@ -70,11 +74,24 @@ def _head(size: int, short: int, short_max: int, forms: tuple[tuple[int, str], .
     raise LuaError(b"too large for MessagePack")
 
 
-def _pack_number(value: float) -> bytes:
-    if not is_integer(value):
-        if value != value or abs(value) > 3e38 or struct.unpack(">f", struct.pack(">f", value))[0] != value:
-            return struct.pack(">Bd", 0xCB, value)
-        return struct.pack(">Bf", 0xCA, value)
+def is_list(items: list[tuple[Value, Value]]) -> bool:
+    """True if a table with these keys is packed as an array."""
+    return list_size(items) == len(items)
+
+
+def pack_float(value: float) -> bytes:
+    """Return a number in single precision if that is exact, else in double precision."""
+    if _SINGLE_MAX < abs(value) < INF or struct.unpack(">f", struct.pack(">f", value))[0] != value:
+        return struct.pack(">Bd", 0xCB, value)
+    return struct.pack(">Bf", 0xCA, value)
+
+
+def pack_number(value: float) -> bytes:
+    """Return a number in its shortest form."""
+    if value != value:
+        return _NAN
+    if not (value.is_integer() and -(2.0**63) <= value < 2.0**63):
+        return pack_float(value)
     number = int(value)
     if -32 <= number < 128:
         return bytes((number & 0xFF,))
@@ -148,7 +165,7 @@ class _Reader:
         table = Table()
         for at in range(size):
             key = self.value(depth + 1) if is_map else at + 1.0
-            table.set(key, self.value(depth + 1))
+            table.set(self._run, key, self.value(depth + 1))
         return table
 
 

@@ -10,8 +10,10 @@ from typing import Final
 NAN: Final = math.nan
 INF: Final = math.inf
 
-_DECIMAL: Final = re.compile(rb"[ \t-\r]*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)[ \t-\r]*")
-_HEX: Final = re.compile(rb"[ \t-\r]*([+-]?0[xX](?:[\da-fA-F]+\.?[\da-fA-F]*|\.[\da-fA-F]+)(?:[pP][+-]?\d+)?)[ \t-\r]*")
+_DECIMAL: Final = re.compile(rb"[ \t-\r]*([+-]?(?:\d++\.?\d*+|\.\d+)(?:[eE][+-]?\d+)?)[ \t-\r]*")
+_HEX: Final = re.compile(
+    rb"[ \t-\r]*([+-]?0[xX](?:[\da-fA-F]++\.?[\da-fA-F]*+|\.[\da-fA-F]+)(?:[pP][+-]?\d+)?)[ \t-\r]*"
+)
 _NAMED: Final = {b"inf": INF, b"infinity": INF, b"nan": NAN}
 _DIGITS_MAX: Final = 200
 """A longer number is none: long ones take time."""
@@ -21,11 +23,13 @@ _EXPONENT_MAX: Final = 1100
 """Powers of 2 and of e beyond this are infinite or 0."""
 _CONTEXT: Final = Context(prec=60, rounding=ROUND_HALF_EVEN, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
 """Decimal numbers, whose functions are defined to the last digit."""
+_exact: Final = Decimal.from_float
+"""Unlike the constructor, it ignores the traps that an embedding program has set."""
 
 
 def parse(text: bytes) -> float | None:
     """Return the number that a string holds, or None."""
-    text = text.partition(b"\0")[0]  # where a number ends in C
+    text = text[: _DIGITS_MAX + 1].partition(b"\0")[0]  # where a number ends in C
     if len(text) > _DIGITS_MAX:
         return None
     if found := _DECIMAL.fullmatch(text):
@@ -98,18 +102,19 @@ def power(a: float, b: float) -> float:
     if b == 0.5 and a >= 0:
         return math.sqrt(a)
     if a and is_integer(a) and is_integer(b) and 0 < b < _EXPONENT_MAX:
-        return to_float(int(a) ** int(b))
+        overflows = (int(a).bit_length() - 1) * b > _EXPONENT_MAX
+        return (-INF if a < 0 and b % 2 else INF) if overflows else to_float(int(a) ** int(b))
     size, odd = abs(a), is_integer(b) and int(b) % 2 == 1
     sign = -1.0 if odd and math.copysign(1.0, a) < 0 else 1.0
     if size in (0.0, INF) or abs(b) == INF:
         return 1.0 if size == 1 else sign * (INF if (size > 1) == (b > 0) else 0.0)
     if a < 0 and abs(b) < _EXACT_MAX and not is_integer(b):
         return NAN
-    return sign * _exp(_CONTEXT.multiply(_CONTEXT.ln(Decimal(size)), Decimal(b)))
+    return sign * _exp(_CONTEXT.multiply(_CONTEXT.ln(_exact(size)), _exact(b)))
 
 
 def _exp(exponent: Decimal) -> float:
-    if abs(exponent) > _EXPONENT_MAX:
+    if exponent.copy_abs() > _EXPONENT_MAX:
         return INF if exponent > 0 else 0.0
     return float(_CONTEXT.exp(exponent))
 
@@ -120,18 +125,18 @@ def exp(value: float) -> float:
         return NAN
     if abs(value) == INF:
         return INF if value > 0 else 0.0
-    return _exp(Decimal(value))
+    return _exp(_exact(value))
 
 
 def log(value: float) -> float:
     """Return the natural logarithm."""
     if not 0 < value < INF:
         return -INF if value == 0 else INF if value > 0 else NAN
-    return float(_CONTEXT.ln(Decimal(value)))
+    return float(_CONTEXT.ln(_exact(value)))
 
 
 def log10(value: float) -> float:
     """Return the logarithm to base 10."""
     if not 0 < value < INF:
         return log(value)
-    return float(_CONTEXT.log10(Decimal(value)))
+    return float(_CONTEXT.log10(_exact(value)))

@@ -8,15 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from epaxos.kv.lua import values
 from epaxos.kv.lua.numbers import divide, modulo
-from epaxos.kv.lua.run import LuaError, OperationError, Value
+from epaxos.kv.lua.run import VALUES_A_STEP, LuaError, OperationError, Value
+from epaxos.kv.lua.syntax import Call, Expression, MethodCall
 from epaxos.kv.lua.values import Table, Wrong, arithmetic, table_of
 
 Frame = list[Any]
 Evaluator = Callable[[Frame], Value]
+Many = Callable[[Frame], list[Value]]
+"""An expression list: it returns all values."""
+Store = Callable[[Frame, Value], None]
 
 
 class Site:
@@ -35,6 +39,12 @@ class Site:
             error.name(name[0])
         error.pass_call(self.line)
 
+    def error(self, text: bytes) -> LuaError:
+        """Return a new error with this place."""
+        error = LuaError(text)
+        self.place(error)
+        return error
+
     def leave(self, error: LuaError) -> None:
         """Take note that an error leaves a function that was called here."""
         if isinstance(error, OperationError) and not error.line:
@@ -47,15 +57,35 @@ def constant(value: Value) -> Evaluator:
     return lambda f: value
 
 
+def nested(inner: Evaluator) -> Evaluator:
+    """Return an expression that counts as a level of nesting."""
+
+    def get(f: Frame) -> Value:
+        f[0].descend()
+        found = inner(f)
+        f[0].levels += 1
+        return found
+
+    return get
+
+
+def read_late(variable: Evaluator, other: Evaluator) -> tuple[Evaluator, Evaluator]:
+    """Return two operands of which the second is evaluated first: in `n + f()`, Lua sees a change of `n` by `f`."""
+
+    def get(f: Frame) -> Value:
+        f.append(other(f))
+        return variable(f)
+
+    return get, list.pop
+
+
 def global_of_run(name: bytes, site: Site) -> Evaluator:
     """Return a global variable that each run has of its own. Raises LuaError if there is none of that name."""
 
     def get(f: Frame) -> Value:
         found = f[0].globals.get(name)
         if found is None:
-            error = LuaError(b"Script attempted to access nonexistent global variable '%b'" % name)
-            site.place(error)
-            raise error
+            raise site.error(b"Script attempted to access nonexistent global variable '%b'" % name)
         return found
 
     return get
@@ -107,7 +137,7 @@ def store_field(f: Frame, held: Value, key: Value, value: Value, site: Site) -> 
     f[0].compare(key)
     try:
         if type(held) is Table and held.meta is None:
-            held.set(key, value)
+            held.set(f[0], key, value)
         else:
             values.set_index(f[0], held, key, value)
     except LuaError as error:
@@ -115,17 +145,28 @@ def store_field(f: Frame, held: Value, key: Value, value: Value, site: Site) -> 
         raise
 
 
-def new_table(
-    array: Callable[[Frame], list[Value]], fields: Sequence[tuple[Evaluator, Evaluator]], site: Site
-) -> Evaluator:
-    """Return a table constructor."""
-    if not fields:
-        return lambda f: table_of(f[0], array(f))
+def new_list(array: Many) -> Evaluator:
+    """Return a table constructor without keys."""
+    return lambda f: table_of(f[0], array(f))
+
+
+def new_table(fields: Sequence[tuple[Evaluator | None, Evaluator]], site: Site) -> Evaluator:
+    """Return a table constructor. A field without a key is a `Many`; only the last field gives all its values."""
 
     def make(f: Frame) -> Value:
-        table = table_of(f[0], array(f))
-        for key, value in fields:
-            store_field(f, table, key(f), value(f), site)
+        keyed = Table()
+        array: list[Value] = []
+        for at, (key, value) in enumerate(fields, 1):
+            if key is not None:
+                store_field(f, keyed, key(f), value(f), site)
+            else:
+                array += value(f) if at == len(fields) else [values.first(value(f))]
+        if not array:
+            return keyed
+        size, table = len(array), table_of(f[0], array)
+        for name, held in keyed.items(f[0]):
+            if not (type(name) is float and 0 < name <= size and name.is_integer()):
+                table.set(f[0], name, held)
         return table
 
     return make
@@ -134,7 +175,22 @@ def new_table(
 # ---------------------------------------------------------------------------------------------------------------- calls
 
 
-def call(function: Evaluator, arguments: Callable[[Frame], list[Value]], site: Site) -> Callable[[Frame], list[Value]]:
+class TailCall(list[Value]):
+    """The result of `return f(…)`: the function and its arguments. It is called once its caller has ended."""
+
+    __slots__ = ()
+
+
+def is_tail_call(expressions: Sequence[Expression]) -> bool:
+    """True if a `return` of these expressions takes no stack."""
+    return len(expressions) == 1 and isinstance(expressions[0], Call | MethodCall)
+
+
+_OF_A_SCRIPT: Final = "lua_function"
+"""The name of all functions that `compiler.py` makes. As in Lua, library functions are never tail calls."""
+
+
+def call(function: Evaluator, arguments: Many, site: Site, *, is_tail: bool) -> Many:
     """Return `function(arguments)`."""
 
     def run(f: Frame) -> list[Value]:
@@ -142,11 +198,15 @@ def call(function: Evaluator, arguments: Callable[[Frame], list[Value]], site: S
         given = arguments(f)
         if type(called) is not FunctionType:
             called, given = _handler(called, site), [called, *given]
+        if is_tail and called.__name__ == _OF_A_SCRIPT:
+            return TailCall((called, given))
         try:
             found: list[Value] = called(f[0], given)
         except LuaError as error:
             site.leave(error)
             raise
+        if len(found) > VALUES_A_STEP:
+            f[0].surcharge(len(found) // VALUES_A_STEP)
         return found
 
     return run
@@ -160,9 +220,7 @@ def _handler(called: Value, site: Site) -> Callable[[Any, list[Value]], list[Val
         raise
 
 
-def call_method(
-    table: Evaluator, name: bytes, arguments: Callable[[Frame], list[Value]], site: Site
-) -> Callable[[Frame], list[Value]]:
+def call_method(table: Evaluator, name: bytes, arguments: Many, site: Site, *, is_tail: bool) -> Many:
     """Return `table:name(arguments)`."""
     method = Site(site.line, b"method '%b'" % name)
 
@@ -172,11 +230,15 @@ def call_method(
         given = [held, *arguments(f)]
         if type(called) is not FunctionType:
             called, given = _handler(called, method), [called, *given]
+        if is_tail and called.__name__ == _OF_A_SCRIPT:
+            return TailCall((called, given))
         try:
             found: list[Value] = called(f[0], given)
         except LuaError as error:
             site.leave(error)
             raise
+        if len(found) > VALUES_A_STEP:
+            f[0].surcharge(len(found) // VALUES_A_STEP)
         return found
 
     return run
@@ -185,7 +247,7 @@ def call_method(
 # ----------------------------------------------------------------------------------------------------------- assignment
 
 
-def assign_one(store: Callable[[Frame, Value], None], value: Evaluator) -> Callable[[Frame], None]:
+def assign_one(store: Store, value: Evaluator) -> Callable[[Frame], None]:
     """Return `a = value`."""
 
     def assign(f: Frame) -> None:
@@ -194,10 +256,34 @@ def assign_one(store: Callable[[Frame, Value], None], value: Evaluator) -> Calla
     return assign
 
 
-def assign_all(
-    stores: Sequence[Callable[[Frame, Value], None]], many: Callable[[Frame], list[Value]]
-) -> Callable[[Frame], None]:
-    """Return `a, b = …`."""
+class Field(NamedTuple):
+    """`table[key]` as the target of an assignment."""
+
+    table: Evaluator
+    key: Evaluator
+    site: Site
+
+    def locate(self, f: Frame) -> Store:
+        """Evaluate the table and the key. Return the function that stores there."""
+        table, key = self.table(f), self.key(f)
+        return lambda f, value: store_field(f, table, key, value, self.site)
+
+
+def assign_many(targets: Sequence[Store | Field], many: Many) -> Callable[[Frame], None]:
+    """Return `a, b[c] = …`. It evaluates the targets, then the values, and then stores from right to left."""
+    missing = [None] * len(targets)
+
+    def assign(f: Frame) -> None:
+        stores = [target.locate(f) if isinstance(target, Field) else target for target in targets]
+        found = [*many(f), *missing]
+        for at in reversed(range(len(stores))):
+            stores[at](f, found[at])
+
+    return assign
+
+
+def assign_all(stores: Sequence[Store], many: Many) -> Callable[[Frame], None]:
+    """Return `local a, b = …`."""
     missing = [None] * len(stores)
 
     def assign(f: Frame) -> None:
@@ -208,7 +294,7 @@ def assign_all(
     return assign
 
 
-def clear_all(stores: Sequence[Callable[[Frame, Value], None]]) -> Callable[[Frame], None]:
+def clear_all(stores: Sequence[Store]) -> Callable[[Frame], None]:
     """Return `local a, b`."""
 
     def clear(f: Frame) -> None:

@@ -1,6 +1,6 @@
 """From the words of a script to its syntax tree.
 
-The depth of the tree has a bound, since a tree is read and run by functions that call each other.
+The nesting of the source has a bound, since it is read by functions that call each other.
 """
 
 from __future__ import annotations
@@ -387,8 +387,7 @@ class _Parser:
 
     def _table(self) -> Expression:
         line = self._need("{").line
-        array: list[Expression] = []
-        fields: list[tuple[Expression, Expression]] = []
+        fields: list[tuple[Expression | None, Expression]] = []
         while self._now.kind != "}":
             if self._skip("["):
                 key = self._expression()
@@ -400,11 +399,11 @@ class _Parser:
                 self._at += 1
                 fields.append((Constant(name), self._expression()))
             else:
-                array.append(self._expression())
+                fields.append((None, self._expression()))
             if not self._skip(",") and not self._skip(";"):
                 break
         self._close("}", "{", line)
-        return TableOf(array, fields, line)
+        return TableOf(fields, line)
 
     def _closure(self, line: int, *, is_method: bool = False) -> Closure:
         """Return a function whose parameters come next."""

@@ -6,6 +6,7 @@ length of the text: every attempt is counted as a step.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -19,24 +20,34 @@ _KEPT_BYTES: Final = 256
 
 _OPEN, _CLOSE, _POSITION, _BACK, _BALANCED, _FRONTIER, _END, _ONE, _ANY, _FEW, _MAYBE, _SOME = range(12)
 
-_SPACE: Final = frozenset(b" \t\n\v\f\r")
-_DIGITS: Final = frozenset(b"0123456789")
-_LOWER: Final = frozenset(range(ord("a"), ord("z") + 1))
-_UPPER: Final = frozenset(range(ord("A"), ord("Z") + 1))
-_EVERY: Final = frozenset(range(256))
-_CONTROL: Final = frozenset((*range(32), 127))
+
+def _mask(codes: Iterable[int]) -> int:
+    """Return a set of bytes as a number, in which each of them has a byte of its own."""
+    return sum(1 << 8 * code for code in codes)
+
+
+def _table(mask: int) -> bytes:
+    return mask.to_bytes(256, "little")
+
+
+_DIGITS: Final = _mask(b"0123456789")
+_LOWER: Final = _mask(range(ord("a"), ord("z") + 1))
+_UPPER: Final = _mask(range(ord("A"), ord("Z") + 1))
+_EVERY: Final = _mask(range(256))
 _CLASSES: Final = {
     ord("a"): _LOWER | _UPPER,
-    ord("c"): _CONTROL,
+    ord("c"): _mask((*range(32), 127)),
     ord("d"): _DIGITS,
     ord("l"): _LOWER,
-    ord("p"): frozenset(range(33, 127)) - _LOWER - _UPPER - _DIGITS,
-    ord("s"): _SPACE,
+    ord("p"): _mask(range(33, 127)) - _LOWER - _UPPER - _DIGITS,
+    ord("s"): _mask(b" \t\n\v\f\r"),
     ord("u"): _UPPER,
     ord("w"): _LOWER | _UPPER | _DIGITS,
-    ord("x"): _DIGITS | frozenset(b"abcdefABCDEF"),
-    ord("z"): frozenset((0,)),
+    ord("x"): _DIGITS | _mask(b"abcdefABCDEF"),
+    ord("z"): _mask((0,)),
 }
+_LITERALS: Final = [_table(_mask((code,))) for code in range(256)]
+_DOT: Final = _table(_EVERY)
 _REPEATS: Final = {b"*": _ANY, b"+": _SOME, b"-": _FEW, b"?": _MAYBE}
 
 
@@ -44,8 +55,8 @@ class Item(NamedTuple):
     """One item of a pattern."""
 
     kind: int
-    fits: frozenset[int]
-    """The bytes that fit it."""
+    fits: bytes
+    """For each byte, 1 if it fits the item."""
     number: int
     """The number of a capture, or the two delimiters of `%b`."""
 
@@ -62,6 +73,7 @@ class Pattern(NamedTuple):
 def read(run: Run, text: bytes) -> Pattern:
     """Return a pattern. Raises LuaError if it is malformed."""
     run.work(1 + len(text))
+    run.surcharge(8 + 2 * len(text))
     return _kept(text) if len(text) <= _KEPT_BYTES else _read(text)
 
 
@@ -107,7 +119,7 @@ class _Reader:
         kind = _REPEATS.get(text[at : at + 1], _ONE)
         return self._add(kind, 0, at + (kind != _ONE), fits)
 
-    def _add(self, kind: int, number: int, end: int, fits: frozenset[int] = _EVERY) -> int:
+    def _add(self, kind: int, number: int, end: int, fits: bytes = _DOT) -> int:
         self.items.append(Item(kind, fits, number))
         return end
 
@@ -141,29 +153,29 @@ class _Reader:
 _kept = lru_cache(maxsize=256)(_read)
 
 
-def _single(text: bytes, at: int) -> tuple[frozenset[int], int]:
+def _single(text: bytes, at: int) -> tuple[bytes, int]:
     """Return the bytes that one position of a pattern allows, and where its description ends."""
     if text[at] == ord("."):
-        return _EVERY, at + 1
+        return _DOT, at + 1
     if text[at] == ord("%"):
-        return _escaped(text, at + 1), at + 2
-    return _set(text, at + 1) if text[at] == ord("[") else (frozenset((text[at],)), at + 1)
+        return _table(_escaped(text, at + 1)), at + 2
+    return _set(text, at + 1) if text[at] == ord("[") else (_LITERALS[text[at]], at + 1)
 
 
-def _escaped(text: bytes, at: int) -> frozenset[int]:
+def _escaped(text: bytes, at: int) -> int:
     if at >= len(text):
         raise LuaError(b"malformed pattern (ends with '%')")
     fits = _CLASSES.get(text[at] | 0x20) if text[at : at + 1].isalpha() else None
     if fits is None:
-        return frozenset((text[at],))
+        return 1 << 8 * text[at]
     return _EVERY - fits if text[at : at + 1].isupper() else fits
 
 
-def _set(text: bytes, at: int) -> tuple[frozenset[int], int]:
+def _set(text: bytes, at: int) -> tuple[bytes, int]:
     """Return what a set in brackets allows, and where it ends. `at` is behind its opening."""
     inverted = text[at : at + 1] == b"^"
     at += inverted
-    first, fits = at, set[int]()
+    first, fits = at, 0
     while text[at : at + 1] != b"]" or at == first:
         if at >= len(text):
             raise LuaError(b"malformed pattern (missing ']')")
@@ -171,12 +183,12 @@ def _set(text: bytes, at: int) -> tuple[frozenset[int], int]:
             fits |= _escaped(text, at + 1)
             at += 2
         elif text[at + 1 : at + 2] == b"-" and text[at + 2 : at + 3] not in (b"]", b""):
-            fits.update(range(text[at], text[at + 2] + 1))
+            fits |= (_EVERY << 8 * text[at]) & (_EVERY >> 8 * (255 - text[at + 2]))
             at += 3
         else:
-            fits.add(text[at])
+            fits |= 1 << 8 * text[at]
             at += 1
-    return frozenset(_EVERY - fits if inverted else fits), at + 1
+    return _table(_EVERY - fits if inverted else fits), at + 1
 
 
 class Matcher:
@@ -213,7 +225,7 @@ class Matcher:
             kind, fits, which = items[number]
             number += 1
             if kind == _ONE:
-                if at >= len(text) or text[at] not in fits:
+                if at >= len(text) or not fits[text[at]]:
                     return -1
                 at += 1
             elif kind in (_ANY, _SOME):
@@ -221,7 +233,7 @@ class Matcher:
             elif kind == _FEW:
                 return self._fewest(at, number, fits)
             elif kind == _MAYBE:
-                if at < len(text) and text[at] in fits:
+                if at < len(text) and fits[text[at]]:
                     end = self._match(at + 1, number)
                     if end >= 0:
                         return end
@@ -235,7 +247,7 @@ class Matcher:
                     return -1
         return at
 
-    def _match_special(self, at: int, kind: int, fits: frozenset[int], which: int) -> int:
+    def _match_special(self, at: int, kind: int, fits: bytes, which: int) -> int:
         text = self._text
         if kind == _END:
             return at if at == len(text) else -1
@@ -244,7 +256,7 @@ class Matcher:
             return at
         if kind == _FRONTIER:
             before, here = text[at - 1] if at else 0, text[at] if at < len(text) else 0
-            return at if before not in fits and here in fits else -1
+            return at if fits[here] and not fits[before] else -1
         if kind == _BALANCED:
             return self._balanced(at, which >> 8, which & 0xFF)
         captured = text[self._starts[which] : self._ends[which]]
@@ -259,9 +271,14 @@ class Matcher:
             places[which] = before
         return end
 
-    def _most(self, at: int, number: int, fits: frozenset[int], least: int) -> int:
+    def _horizon(self, at: int) -> int:
+        """Return the end of the text, or the place at which a scan from `at` has used up all steps."""
+        return min(len(self._text), at + 4 * (self._run.steps + 1))
+
+    def _most(self, at: int, number: int, fits: bytes, least: int) -> int:
         text, stop = self._text, at
-        while stop < len(text) and text[stop] in fits:
+        last = self._horizon(at)
+        while stop < last and fits[text[stop]]:
             stop += 1
         self._run.work((stop - at) // 4)
         if number == len(self._items):
@@ -272,12 +289,12 @@ class Matcher:
                 return found
         return -1
 
-    def _fewest(self, at: int, number: int, fits: frozenset[int]) -> int:
+    def _fewest(self, at: int, number: int, fits: bytes) -> int:
         while True:
             found = self._match(at, number)
             if found >= 0:
                 return found
-            if at >= len(self._text) or self._text[at] not in fits:
+            if at >= len(self._text) or not fits[self._text[at]]:
                 return -1
             self._run.work(2)
             at += 1
@@ -286,7 +303,7 @@ class Matcher:
         text, depth = self._text, 1
         if at >= len(text) or text[at] != opening:
             return -1
-        for place in range(at + 1, len(text)):
+        for place in range(at + 1, self._horizon(at)):
             if text[place] == closing:
                 depth -= 1
                 if not depth:
@@ -299,12 +316,11 @@ class Matcher:
 
     def captures(self, start: int, end: int, *, whole: bool = True) -> list[Value]:
         """Return the captures of a match, or the `whole` of it if the pattern has none."""
-        kinds = [item for item in self._items if item.kind in (_OPEN, _POSITION)]
-        if not kinds and whole:
+        if not self._starts and whole:
             kept = self._text[start:end]
             self._run.make(len(kept))
             return [kept]
-        return [self._captured(item.number) for item in kinds]
+        return [self._captured(which) for which in range(len(self._starts))]
 
     def _captured(self, which: int) -> Value:
         start, end = self._starts[which], self._ends[which]

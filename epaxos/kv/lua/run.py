@@ -3,29 +3,38 @@
 A step is about the work of one operation in the source. Everything that takes time is counted in steps, and everything
 that takes memory in bytes: strings when they are made, tables when they grow in one go. What is counted depends on the
 script and its data alone, so a script ends at the same point everywhere. These numbers are no settings for that reason.
+A step allocates at most about 64 bytes, so the steps also bound small tables, closures and frames.
 """
 
 from __future__ import annotations
 
+import gc
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 
 from epaxos.kv.lua.numbers import show
 
 Value = Any
 """A value of Lua: None, bool, float, bytes, `Table`, a function or `Userdata`."""
 
+F = TypeVar("F", bound=Callable[..., Any])
+
 STEPS: Final = 3_000_000
 """The steps of a script. They take 0.3 s to 2 s."""
 BYTES: Final = 1 << 27
 """The bytes that a script makes in all, whether it still needs them or not."""
 FRAMES: Final = 16_000
-"""The depth of calls, in frames of Python at most. A simple function takes about sixteen."""
+"""The depth of calls of Lua functions, in about frames of Python. A simple function takes sixteen."""
+LEVELS: Final = 10_000
+"""The depth of all other nesting: calls that library functions and metatables make, and long chains of operators."""
 
-_FRAMES_IN_ALL: Final = 20_000
-"""Python's own limit while scripts run, with room for the callers and for what is not counted."""
+_FRAMES_IN_ALL: Final = 4 * FRAMES + 20 * LEVELS
+"""Python's recursion limit while scripts run. No script within `FRAMES` and `LEVELS` reaches it."""
+_COLLECT_STEPS: Final = 200_000
+"""The steps of scripts between two collections of their garbage."""
 
 BYTES_A_STEP: Final = 64
 """A string operation takes a step for so many bytes."""
@@ -33,6 +42,8 @@ COMPARED_A_STEP: Final = 2048
 """Strings are compared much faster than they are made."""
 ENTRY_BYTES: Final = 64
 """What an entry of a table counts."""
+VALUES_A_STEP: Final = 8
+"""The number of arguments, results or variables that are copied in a step."""
 
 
 class Exhausted(Exception):
@@ -64,20 +75,41 @@ class OperationError(LuaError):
     """An operation on values failed. As in Lua, the message has a place only if the script did it itself."""
 
 
+class Rules(NamedTuple):
+    """The behaviour of scripts at one cluster version. `scripting/version2.py` has the only one but `CURRENT`."""
+
+    replaced: Mapping[Callable[..., Any], Any]
+    """A function of the interpreter -> the function that this version has in its place."""
+    surcharges: bool
+    """True if `Run.surcharge` counts."""
+
+    def pick(self, current: F) -> F:
+        """Return a function as it is at this version."""
+        found: F = self.replaced.get(current, current)
+        return found
+
+
+CURRENT: Final = Rules({}, surcharges=True)
+
+
 class Run:
     """One run of a script."""
 
-    __slots__ = ("bytes", "depth", "globals", "host", "random", "steps")
+    __slots__ = ("bytes", "depth", "globals", "host", "levels", "random", "rules", "steps", "walked")
 
-    def __init__(self, globals_: dict[bytes, Value], host: Any = None) -> None:
+    def __init__(self, globals_: dict[bytes, Value], host: Any = None, rules: Rules = CURRENT) -> None:
         """`globals_` are global variables of this run alone. `host` is for functions of the embedding program."""
         self.globals = globals_
         self.host = host
         self.steps = STEPS
         self.bytes = BYTES
         self.depth = FRAMES
-        self.random = 0x330E
-        """The state of `math.random`."""
+        self.levels = LEVELS
+        self.rules = rules
+        self.random: int | None = None
+        """The state of `math.random`, once the script has used it."""
+        self.walked: dict[Value, Value] = {}
+        """A shared table -> this run's own view of it, with the position of `next`."""
 
     def work(self, steps: int) -> None:
         """Count steps. Raises Exhausted."""
@@ -91,26 +123,65 @@ class Run:
             self.work(len(value) // COMPARED_A_STEP)
 
     def make(self, size: int) -> None:
-        """Count the bytes of a new string, before or after it is made. Raises Exhausted."""
+        """Count the bytes of a new string. Raises Exhausted."""
         self.bytes -= size
         if self.bytes < 0:
             raise Exhausted("it takes too much memory")
         if size > BYTES_A_STEP:
             self.work(size // BYTES_A_STEP)
 
-    def enter(self, frames: int) -> None:
-        """Count the depth of a call. `leave` undoes it."""
-        self.depth -= frames
-        if self.depth < 0:
+    def surcharge(self, steps: int, size: int = 0) -> None:
+        """Count steps and bytes that are free below cluster version 3. Raises Exhausted."""
+        if self.rules.surcharges:
+            if size:
+                self.make(size)
+            self.work(steps)
+
+    def descend(self) -> None:
+        """Count one of `LEVELS`. The caller gives it back, or the `pcall` that catches an error. Raises Exhausted."""
+        self.levels -= 1
+        if self.levels < 0:
             raise Exhausted("its calls are nested too deeply")
 
 
-@contextmanager
-def frames() -> Iterator[None]:
-    """Keep Python's recursion limit above what scripts may use. Nothing but Python frames is nested deeply."""
-    before = sys.getrecursionlimit()
-    sys.setrecursionlimit(max(before, _FRAMES_IN_ALL))
-    try:
-        yield
-    finally:
-        sys.setrecursionlimit(before)
+class _Process:
+    """The settings of Python that scripts need. Replicas in threads share them, so one script runs at a time."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self._steps = 0
+        """The steps since the last collection."""
+
+    @contextmanager
+    def deep(self) -> Iterator[None]:
+        """Raise the recursion limit. Scripts nest only Python frames, which take no C stack."""
+        with self.lock:
+            before = sys.getrecursionlimit()
+            sys.setrecursionlimit(max(before, _FRAMES_IN_ALL))
+            try:
+                yield
+            finally:
+                sys.setrecursionlimit(before)
+
+    def contain(self, run: Run, work: Callable[[], bytes]) -> bytes:
+        """Return the result of `work`, and free the reference cycles that its script leaves.
+
+        Python collects by the number of objects, but one cycle can hold 100 MB. With the collector off, all objects of
+        the script stay in the youngest generation, which is collected without a walk through the store.
+        """
+        with self.lock:
+            was_on, steps = gc.isenabled(), run.steps
+            gc.disable()
+            try:
+                return work()
+            finally:
+                run.globals.clear()
+                self._steps += steps - run.steps
+                if self._steps >= _COLLECT_STEPS:
+                    self._steps = 0
+                    gc.collect(0)
+                if was_on:
+                    gc.enable()
+
+
+PROCESS: Final = _Process()

@@ -7,15 +7,21 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from epaxos.kv.lua.compiler import compile_body
-from epaxos.kv.lua.keys import Places, names_its_keys
+from epaxos.kv.lua.keys import Places, names_its_keys, walk
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.lua.library import library
 from epaxos.kv.lua.parser import parse
-from epaxos.kv.lua.run import Run, Value, frames
+from epaxos.kv.lua.run import CURRENT, PROCESS, Rules, Run, Value
+from epaxos.kv.lua.syntax import Closure
 from epaxos.kv.lua.values import Function
 
 _NO_WRITES: Final = b"no-writes"
 _FLAGS: Final = frozenset((_NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"))
+
+_SCRIPT_BYTES: Final = 2048
+_NODE_BYTES: Final = 256
+_CAPTURE_BYTES: Final = 40
+"""About the memory of a compiled script: itself, a node of its tree, and a variable that a function captures."""
 
 
 class Script(NamedTuple):
@@ -26,51 +32,56 @@ class Script(NamedTuple):
     """True if it certainly touches only keys that it is given."""
     only_reads: bool
     """True if its first line says `#!lua flags=no-writes`."""
+    size: int
+    """Its estimated memory in bytes. A transaction is charged by it, so it is the same everywhere."""
 
 
 class Scripts:
     """Compiled scripts. Those that were used last are kept."""
 
-    def __init__(self, more: Mapping[bytes, Value], places: Places, kept_bytes: int) -> None:
-        """`more` are global variables beside those of Lua, `places` are for `names_its_keys`. The source of kept
-        scripts has `kept_bytes` together."""
+    def __init__(self, more: Mapping[bytes, Value], places: Places, kept_bytes: int, rules: Rules = CURRENT) -> None:
+        """`more` are global variables beside those of Lua, `places` are for `names_its_keys`. The kept scripts take
+        about `kept_bytes` of memory."""
+        self.rules = rules
         self._globals = library(more)
         self._places = places
         self._kept_bytes = kept_bytes
-        self._scripts: OrderedDict[bytes, Script | Malformed] = OrderedDict()
-        """source -> the script, or what is wrong with it."""
+        self._scripts: OrderedDict[bytes, tuple[Script | bytes, int]] = OrderedDict()
+        """source -> the script or its error, and its memory."""
         self._bytes = 0
 
     def get(self, source: bytes) -> Script:
         """Return a script. Raises Malformed."""
-        found = self._scripts.get(source)
-        if found is None:
-            found = self._scripts[source] = self._compile(source)
-            self._bytes += len(source)
-            while self._bytes > self._kept_bytes:
-                self._bytes -= len(self._scripts.popitem(last=False)[0])
-        else:
-            self._scripts.move_to_end(source)
-        if isinstance(found, Malformed):
-            raise found.with_traceback(None)
-        return found
+        with PROCESS.lock:
+            kept = self._scripts.get(source)
+            if kept is None:
+                kept = self._scripts[source] = self._compile(source)
+                self._bytes += kept[1]
+                while self._bytes > self._kept_bytes:
+                    self._bytes -= self._scripts.popitem(last=False)[1][1]
+            else:
+                self._scripts.move_to_end(source)
+        if isinstance(kept[0], bytes):
+            raise Malformed(0, kept[0])
+        return kept[0]
 
-    def _compile(self, source: bytes) -> Script | Malformed:
+    def _compile(self, source: bytes) -> tuple[Script | bytes, int]:
+        size = _SCRIPT_BYTES + 2 * len(source)
         try:
             flags = _flags(source)
-            with frames():
+            with PROCESS.deep():
                 body = parse(source[source.find(b"\n") :] if source.startswith(b"#!") else source)
-                function = compile_body(body, self._globals)([])
-                names = names_its_keys(body, self._places)
+                function = compile_body(body, self._globals, self.rules)([])
         except Malformed as error:
-            return error
+            return error.message, size
+        for node in walk(body):
+            size += _NODE_BYTES + (_CAPTURE_BYTES * len(node.body.captured) if isinstance(node, Closure) else 0)
 
         def run(budget: Run, arguments: list[Value]) -> list[Value]:
-            with frames():
-                found: list[Value] = function(budget, arguments)
-                return found
+            with PROCESS.deep():
+                return function(budget, arguments)
 
-        return Script(run, names, _NO_WRITES in flags)
+        return Script(run, names_its_keys(body, self._places), _NO_WRITES in flags, size), size
 
 
 def _flags(source: bytes) -> set[bytes]:

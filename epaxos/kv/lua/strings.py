@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from epaxos.kv.lua import values
 from epaxos.kv.lua.arguments import MISSING, bad_argument, need_int, need_number, need_string
-from epaxos.kv.lua.numbers import INF
-from epaxos.kv.lua.patterns import Matcher, read
+from epaxos.kv.lua.numbers import INF, show, to_int
+from epaxos.kv.lua.patterns import Matcher, Pattern, read
 from epaxos.kv.lua.run import BYTES_A_STEP, LuaError, Run, Value
 from epaxos.kv.lua.values import Function, Table
 
@@ -41,11 +41,13 @@ def byte(run: Run, arguments: list[Value]) -> list[Value]:
     if end - start > 8_000:
         raise LuaError(b"string slice too long")
     run.work(max(end - start, 0) // 4)
+    run.surcharge(max(end - start, 0) // 2)
     return [float(each) for each in text[start:end]]
 
 
 def char(run: Run, arguments: list[Value]) -> list[Value]:
     """Return numbers as characters."""
+    run.surcharge(2 * len(arguments))
     codes = [need_int(b"char", arguments, at) for at in range(len(arguments))]
     for at, code in enumerate(codes):
         if not 0 <= code <= 255:
@@ -98,6 +100,7 @@ def find(run: Run, arguments: list[Value]) -> list[Value]:
     """Return where a pattern matches, and its captures."""
     text, pattern = need_string(b"find", arguments, 0), need_string(b"find", arguments, 1)
     at = _start(b"find", arguments, len(text))
+    run.surcharge(len(pattern) // 32)
     if (len(arguments) > 3 and values.is_true(arguments[3])) or not _SPECIAL.search(pattern):
         run.work((len(text) - at) * (1 + len(pattern) // 8) // BYTES_A_STEP)
         place = text.find(pattern, at)
@@ -115,10 +118,15 @@ def match(run: Run, arguments: list[Value]) -> list[Value]:
     return [None] if found is None else matcher.captures(*found)
 
 
+def read_unanchored(run: Run, pattern: bytes) -> Pattern:
+    """Return the pattern of `gmatch`, in which `^` is a character like any other."""
+    return read(run, b"%" + pattern if pattern.startswith(b"^") else pattern)
+
+
 def gmatch(run: Run, arguments: list[Value]) -> list[Value]:
     """Return a function that gives one match after the other."""
     text, pattern = need_string(b"gmatch", arguments, 0), need_string(b"gmatch", arguments, 1)
-    matcher, at = Matcher(run, read(run, pattern)._replace(anchored=False), text), 0
+    matcher, at = Matcher(run, run.rules.pick(read_unanchored)(run, pattern), text), 0
 
     def following(run: Run, arguments: list[Value]) -> list[Value]:
         nonlocal at
@@ -167,6 +175,7 @@ def gsub(run: Run, arguments: list[Value]) -> list[Value]:
 
 def _replacement(run: Run, by: Value, matcher: Matcher, text: bytes, start: int, end: int) -> bytes:
     if isinstance(by, bytes):
+        run.surcharge(len(by) // 256)
         return _fill(run, by, matcher, text, start, end) if b"%" in by else by
     captures = matcher.captures(start, end)
     found = (
@@ -183,7 +192,9 @@ def _replacement(run: Run, by: Value, matcher: Matcher, text: bytes, start: int,
 def _fill(run: Run, by: bytes, matcher: Matcher, text: bytes, start: int, end: int) -> bytes:
     """Return a replacement with its captures, `%0` to `%9`, filled in."""
     captures = matcher.captures(start, end)
+    run.surcharge(4 + 2 * by.count(b"%"))
     head, *parts = by.split(b"%")
+    whole = text[start:end]
     found = [head]
     following = iter(parts)
     for part in following:
@@ -192,7 +203,7 @@ def _fill(run: Run, by: bytes, matcher: Matcher, text: bytes, start: int, end: i
         elif not part[:1].isdigit():
             found.append(part)
         elif part[:1] == b"0":
-            found += (text[start:end], part[1:])
+            found += (whole, part[1:])
         else:
             number = int(part[:1]) - 1
             if number >= len(captures):
@@ -206,15 +217,29 @@ def _fill(run: Run, by: bytes, matcher: Matcher, text: bytes, start: int, end: i
 
 _LONG: Final = 100
 """Shorter strings end at a NUL in `%s`, as they do in Redis."""
-_OPTION: Final = re.compile(rb"%([-+ #0]*)(\d*)(\.\d*)?(.?)", re.DOTALL)
-_ZEROS: Final = re.compile(rb"^(%[-+ #]*)0+")
-_QUOTED: Final = {b'"': b'\\"', b"\\": b"\\\\", b"\n": b"\\\n", b"\r": b"\\r", b"\0": b"\\000"}
+_OPTION: Final = re.compile(rb"%([-+ #0]{0,6})(\d{0,3})(\.\d{0,3})?(.?)", re.DOTALL)
+_QUOTED: Final = {b"\\": b"\\\\", b'"': b'\\"', b"\n": b"\\\n", b"\r": b"\\r", b"\0": b"\\000"}
+
+
+class Option(NamedTuple):
+    """One `%…` of a template, in its parts."""
+
+    flags: bytes
+    width: bytes
+    precision: bytes
+    """With its point, or empty."""
+    kind: bytes
+
+    def fill(self, value: float | bytes) -> bytes:
+        """Return a value as Python formats it."""
+        return (b"%" + b"".join(self)) % value
 
 
 def format_(run: Run, arguments: list[Value]) -> list[Value]:
     """Return a text with values filled in."""
     template = need_string(b"format", arguments, 0)
     parts: list[bytes] = []
+    run.surcharge(len(template) // 256 + 3 * template.count(b"%"))
     at, number = 0, 0
     while (place := template.find(b"%", at)) >= 0:
         parts.append(template[at:place])
@@ -232,7 +257,7 @@ def format_(run: Run, arguments: list[Value]) -> list[Value]:
         number += 1
         if number >= len(arguments):
             raise bad_argument(b"format", number, MISSING)
-        part = _format_one(arguments, number, kind, b"%" + flags + width + (precision or b""))
+        part = _format_one(run, arguments, number, Option(flags, width, precision or b"", kind))
         run.work(8)
         run.make(len(part))
         parts.append(part)
@@ -241,29 +266,47 @@ def format_(run: Run, arguments: list[Value]) -> list[Value]:
     return [b"".join(parts)]
 
 
-def _format_one(arguments: list[Value], at: int, kind: bytes, option: bytes) -> bytes:
-    if kind and kind in b"di":
-        return (option + b"d") % need_int(b"format", arguments, at)
-    if kind and kind in b"uoxX":
-        bits = need_int(b"format", arguments, at) & 0xFFFFFFFFFFFFFFFF
-        if not bits or kind == b"o":
-            option = option.replace(b"#", b"")  # Python has a prefix where C has none
-        return (option + kind.replace(b"u", b"d")) % bits
-    if kind and kind in b"eEfgG":
-        value = need_number(b"format", arguments, at)
-        if value != value or abs(value) == INF:
-            return (_ZEROS.sub(rb"\1", option.partition(b".")[0]) + b"s") % values.to_string(value)
-        return (option + kind) % value
+def _format_one(run: Run, arguments: list[Value], at: int, option: Option) -> bytes:
+    kind = option.kind
+    if kind and kind in b"diuoxXeEfgG":
+        return run.rules.pick(format_number)(option, need_number(b"format", arguments, at))
     if kind == b"c":
-        return ((option + b"c") % (need_int(b"format", arguments, at) & 0xFF)).partition(b"\0")[0]
+        return option.fill(need_int(b"format", arguments, at) & 0xFF).partition(b"\0")[0]
     if kind == b"s":
         text = need_string(b"format", arguments, at)
-        is_long = len(text) >= _LONG and b"." not in option
-        return (option + b"s") % (text if is_long else text.partition(b"\0")[0])
+        is_long = len(text) >= _LONG and not option.precision
+        return text if is_long else option.fill(text[:_LONG].partition(b"\0")[0])
     if kind == b"q":
         text = need_string(b"format", arguments, at)
-        return b'"' + re.sub(rb'["\\\n\r\0]', lambda each: _QUOTED[each.group()], text) + b'"'
+        run.surcharge(len(text) // 8)
+        for plain, quoted in _QUOTED.items():
+            text = text.replace(plain, quoted)
+        return b'"%b"' % text
     raise LuaError(b"invalid option '%%%b' to 'format'" % kind)
+
+
+def format_number(option: Option, value: float) -> bytes:
+    """Return a number as C formats it."""
+    flags, width, precision, kind = option
+    plus = b"+" if b"+" in flags else b" " if b" " in flags else b""
+    if kind in b"eEfgG":
+        if abs(value) < INF:
+            return option.fill(value)
+        text = (plus if value > 0 else b"") + show(value)
+    else:
+        if kind in b"di":
+            number = to_int(value)
+            prefix = b"-" if number < 0 else plus
+        else:
+            number = (int(min(value, 2.0**64)) if value > 0 else to_int(value)) % (1 << 64)
+            prefix = b"0x" if number and b"#" in flags and kind in b"xX" else b""
+        digits = ((b"%" + kind) % abs(number)).lstrip(b"0").zfill(int(precision[1:] or 0) if precision else 1)
+        if kind == b"o" and b"#" in flags and not digits.startswith(b"0"):
+            prefix = b"0"
+        if b"0" in flags and b"-" not in flags and not precision:
+            digits = digits.zfill(int(width or 0) - len(prefix))
+        text = prefix + digits
+    return Option(flags, width, b"", b"s").fill(text.upper() if kind.isupper() else text)
 
 
 FUNCTIONS: Final[dict[bytes, Function]] = {

@@ -32,8 +32,8 @@ class Body:
         """The number of its first variables that are parameters."""
         self.has_varargs = False
         self.variables: list[Variable] = []
-        self.captured: list[Variable] = []
-        """The variables of outer functions that it uses."""
+        self.captured: dict[Variable, int] = {}
+        """The variables of outer functions that it uses, each with its place among them."""
         self.block: Block = []
         self.depth = 0
         """How deeply its blocks and expressions are nested."""
@@ -41,12 +41,10 @@ class Body:
     def capture(self, variable: Variable) -> None:
         """Take note that this function uses a variable of an outer one."""
         body: Body | None = self
-        while body is not None and body is not variable.owner:
-            if variable not in body.captured:
-                body.captured.append(variable)
+        while body is not None and body is not variable.owner and variable not in body.captured:
+            body.captured[variable] = len(body.captured)
             body = body.outer
-        if body is not self:
-            variable.is_captured = True
+        variable.is_captured = True
 
 
 # ---------------------------------------------------------------------------------------------------------- expressions
@@ -93,8 +91,8 @@ class Closure(NamedTuple):
 
 
 class TableOf(NamedTuple):
-    array: list[Expression]
-    fields: list[tuple[Expression, Expression]]
+    fields: list[tuple[Expression | None, Expression]]
+    """Keys and values in the order of the source. An element of the list has no key."""
     line: int
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from epaxos.kv.lua import values
 from epaxos.kv.lua.arguments import bad_argument, need, need_int, need_string, need_table
-from epaxos.kv.lua.run import BYTES_A_STEP, LuaError, OperationError, Run, Value
+from epaxos.kv.lua.run import BYTES_A_STEP, COMPARED_A_STEP, LuaError, OperationError, Run, Value
 from epaxos.kv.lua.values import READONLY, Constants, Function, Table
 
 
@@ -23,17 +23,26 @@ def insert(run: Run, arguments: list[Value]) -> list[Value]:
     table = _changed(b"insert", arguments)
     size = len(table.array)
     if len(arguments) == 2:
-        table.set(size + 1.0, arguments[1])
+        table.set(run, size + 1.0, arguments[1])
         return []
     if len(arguments) != 3:
         raise LuaError(b"wrong number of arguments to 'insert'")
     at = need_int(b"insert", arguments, 1)
     if 1 <= at <= size:
         run.work((size - at) // BYTES_A_STEP)
-        table.set(size + 1.0, table.array[-1])  # as an assignment, which may take over what follows
+        table.set(run, size + 1.0, table.array[-1])  # as an assignment, which may take over what follows
         table.array[at:size] = table.array[at - 1 : size - 1]
-    table.set(float(at), arguments[2])
+    elif at < 1:
+        run.rules.pick(move_up)(run, table, at)
+    table.set(run, float(at), arguments[2])
     return []
+
+
+def move_up(run: Run, table: Table, first: int) -> None:
+    """Move all elements up by one, from a place before the list on."""
+    run.work(2 * (len(table.array) - first))
+    for at in range(len(table.array), first - 1, -1):
+        table.set(run, at + 1.0, table.get(float(at)))
 
 
 def remove(run: Run, arguments: list[Value]) -> list[Value]:
@@ -46,7 +55,7 @@ def remove(run: Run, arguments: list[Value]) -> list[Value]:
     run.work((size - at) // BYTES_A_STEP)
     found = table.array[at - 1]
     table.array[at - 1 : size - 1] = table.array[at:size]
-    table.set(float(size), None)
+    table.set(run, float(size), None)
     return [found]
 
 
@@ -75,6 +84,8 @@ def sort(run: Run, arguments: list[Value]) -> list[Value]:
         raise bad_argument(b"sort", 1, b"function expected, got %b" % values.type_name(before))
     kinds = set(map(type, table.array))
     run.work(len(table.array) * len(table.array).bit_length() // 8)
+    if before is None and kinds == {bytes}:
+        run.surcharge(sum(map(len, table.array)) * len(table.array).bit_length() // COMPARED_A_STEP)
     if before is None and (kinds <= {bytes} or (kinds == {float} and all(each == each for each in table.array))):
         table.array.sort()
     else:

@@ -7,13 +7,16 @@ from types import FunctionType
 from typing import Final
 
 from epaxos.kv.lua import numbers
-from epaxos.kv.lua.run import ENTRY_BYTES, OperationError, Run, Value
+from epaxos.kv.lua.run import COMPARED_A_STEP, ENTRY_BYTES, VALUES_A_STEP, OperationError, Run, Value
 
 Function = Callable[[Run, list[Value]], list[Value]]
 """A function of Lua: it takes the arguments and returns the results."""
 
 POWER_STEPS: Final = 400
 """The work of `^`, and of other functions with many digits."""
+
+CONVERSION_STEPS: Final = 4
+"""The work of reading a number from a string."""
 
 MAX_CHAIN: Final = 100
 """How many metatables one access may go through."""
@@ -62,11 +65,11 @@ class Table:
             key = _TRUE if key else _FALSE
         return self.hash.get(key)
 
-    def set(self, key: Value, value: Value) -> None:
+    def set(self, run: Run, key: Value, value: Value) -> None:
         """Set the value under `key`, without metatables. Raises LuaError for a key that cannot be."""
         if type(key) is float:
             if 0 < key <= len(self.array) + 1 and int(key) == key:
-                self._set_at(int(key), value)
+                self._set_at(run, int(key), value)
                 return
             if key != key:
                 raise OperationError(b"table index is NaN")
@@ -83,19 +86,26 @@ class Table:
                 self._order = []
             self.hash[key] = value
 
-    def _set_at(self, at: int, value: Value) -> None:
+    def _set_at(self, run: Run, at: int, value: Value) -> None:
         array = self.array
         if at <= len(array):
             array[at - 1] = value
             while array and array[-1] is None:
                 array.pop()
         elif self.hash and float(at) in self.hash:
-            self.hash[float(at)] = value
+            run.rules.pick(Table.set_again)(self, run, float(at), value)
         elif value is not None:
             array.append(value)
             while self.hash and self.hash.get(float(len(array) + 1)) is not None:
                 array.append(self.hash.pop(float(len(array) + 1)))
                 self._order = []
+
+    def set_again(self, run: Run, key: float, value: Value) -> None:
+        """Set the element after the list, whose key was in `hash` and has been removed."""
+        if value is not None:
+            del self.hash[key]
+            self._order = []
+            self.set(run, key, value)
 
     def next(self, run: Run, key: Value) -> list[Value]:
         """Return the next key and its value, or nil. Raises LuaError if `key` is none of the table."""
@@ -119,6 +129,8 @@ class Table:
         if key in self.hash:
             self._look(run)
             run.work(len(self._order) // 8)
+            if type(key) is bytes:
+                run.surcharge(len(self._order) * len(key) // COMPARED_A_STEP)
             return self._order.index(key)
         if type(key) is float and key > 0 and key == int(min(key, 2.0**53)):
             return -1  # the loop has removed the end of the list
@@ -154,9 +166,17 @@ class Table:
 
 
 class Constants(Table):
-    """A table that scripts cannot change."""
+    """A table that scripts cannot change. All runs of a process share it, so it keeps nothing of a run."""
 
     __slots__ = ()
+
+    def next(self, run: Run, key: Value) -> list[Value]:
+        """See `Table.next`."""
+        view: Table | None = run.walked.get(self)
+        if view is None:
+            view = run.walked[self] = Table()
+            view.hash, view._order = self.hash, list(self.hash)
+        return view.next(run, key)
 
 
 READONLY: Final = b"Attempt to modify a readonly table"
@@ -258,12 +278,16 @@ def metamethod(value: Value, event: bytes) -> Value:
 
 
 def call(run: Run, function: Value, arguments: list[Value]) -> list[Value]:
-    """Call a value. Raises LuaError if it cannot be called."""
-    if type(function) is FunctionType:
-        found: list[Value] = function(run, arguments)
-        return found
-    results: list[Value] = call_handler(function)(run, [function, *arguments])
-    return results
+    """Call a value for a library function or a metatable. Raises LuaError if it cannot be called."""
+    if type(function) is not FunctionType:
+        function, arguments = call_handler(function), [function, *arguments]
+    run.surcharge(2 + len(arguments) // VALUES_A_STEP)
+    run.descend()
+    found: list[Value] = function(run, arguments)
+    run.levels += 1
+    if len(found) > VALUES_A_STEP:
+        run.surcharge(len(found) // VALUES_A_STEP)
+    return found
 
 
 def call_handler(value: Value) -> Function:
@@ -289,9 +313,15 @@ def index(run: Run, value: Value, key: Value) -> Value:
         else:
             raise Wrong(b"index", value)
         if type(handler) is FunctionType:
-            return first(handler(run, [value, key]))
+            return first(call(run, handler, [value, key]))
+        _follow(run, key)
         value = handler
     raise OperationError(b"loop in gettable")
+
+
+def _follow(run: Run, key: Value) -> None:
+    """Count the search for a key in one more table."""
+    run.surcharge(2 + (len(key) // COMPARED_A_STEP if type(key) is bytes else 0))
 
 
 def set_index(run: Run, value: Value, key: Value, new: Value) -> None:
@@ -303,11 +333,12 @@ def set_index(run: Run, value: Value, key: Value, new: Value) -> None:
             raise Wrong(b"index", value)
         handler = None if value.meta is None else value.meta.hash.get(b"__newindex")
         if handler is None or value.get(key) is not None:
-            value.set(key, new)
+            value.set(run, key, new)
             return
         if type(handler) is FunctionType:
-            handler(run, [value, key, new])
+            call(run, handler, [value, key, new])
             return
+        _follow(run, key)
         value = handler
     raise OperationError(b"loop in settable")
 
@@ -395,6 +426,7 @@ _OPERATORS: Final[dict[bytes, Callable[[float, float], float]]] = {
 
 def arithmetic(run: Run, event: bytes, a: Value, b: Value) -> Value:
     """Return the result of an arithmetic operator. Raises LuaError if an operand is no number."""
+    run.surcharge(CONVERSION_STEPS)
     left, right = to_number(a), to_number(b)
     if left is not None and right is not None:
         if event == b"__pow":

@@ -9,19 +9,20 @@ from typing import Final
 from epaxos.command import MAX_KEY_BYTES, MAX_RUN_BYTES, READ, WHOLE, Command
 from epaxos.kv import replies
 from epaxos.kv.commands.registry import OPERATIONS, apply
+from epaxos.kv.keyspace.budget import OVER
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store
-from epaxos.kv.lua.run import BYTES_A_STEP, LuaError, Run, Value
-from epaxos.kv.lua.values import Table
-from epaxos.kv.parse.commands import arity_fits, plan
+from epaxos.kv.lua.run import BYTES, BYTES_A_STEP, Exhausted, LuaError, Run, Value
+from epaxos.kv.lua.values import Table, to_string
+from epaxos.kv.parse.commands import arity_fits, packed_bytes, plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE, Shape, Spec
 from epaxos.kv.scripting.journal import COPIED_A_STEP, Journal, size_of
 from epaxos.kv.scripting.values import LINE, fault, from_reply
 
 SINCE: Final = 2
-"""The cluster version of EVAL, and the latest one of the commands that its scripts may call."""
+"""The first cluster version with scripts."""
 
 REDIS_VERSION: Final = b"7.0.0"
 
@@ -31,12 +32,16 @@ _LIMITS: Final = {
 }
 """The limits of commands. They are those of the format, since replicas may be configured differently."""
 
+BUDGET_A_STEP: Final = 2
+"""The steps of a command's budget that one step of a script counts."""
 _CALL_STEPS: Final = 20
 """The work of a command beside what depends on sizes."""
+_WORD_STEPS: Final = 4
+"""The work of converting and packing an argument."""
 _KEYS_A_STEP: Final = 4
 """How many keys a command on the whole state looks at in the time of a step."""
 
-_EVAL: Final = int(Op.EVAL)
+_WRITING: Final = frozenset((Op.EVAL, Op.EVALSHA))
 _PUBLISH: Final = int(Op.PUBLISH)
 _SCAN: Final = int(Op.SCAN)
 """Looking up a member of an enumeration takes longer than all else in its line."""
@@ -49,7 +54,7 @@ class Strayed(Exception):
 class Host:
     """What the commands of one run work on."""
 
-    __slots__ = ("_journal", "_keys", "_messages", "_store", "dialect", "may_write", "now_ms")
+    __slots__ = ("_journal", "_keys", "_messages", "_store", "dialect", "may_write", "now_ms", "version")
 
     def __init__(self, store: Store, command: Command) -> None:
         """`command` is that of the script. See `scripts.eval_`."""
@@ -58,9 +63,14 @@ class Host:
         self._messages: list[Command] = []
         self._keys = None if command[0].flags & WHOLE else {entry.key for entry in command}
         """The footprint, or None for the whole state."""
-        self.may_write = command[0].op == _EVAL
+        self.may_write = command[0].op in _WRITING
         self.now_ms = store.now_ms
+        self.version = max(store.version, SINCE)
         self.dialect = 2
+
+    def seed(self) -> int:
+        """Return a seed for `math.random`: another for each run, and the same at every replica."""
+        return self._store.dice.below(1 << 64)
 
     def undo(self) -> None:
         """Take back all changes."""
@@ -95,7 +105,28 @@ class Host:
         if command[0].op == _PUBLISH:
             self._messages.append(command)
             return 0.0
-        return from_reply(run, apply(self._store, command), null=None if self.dialect == 3 else False)
+        return from_reply(run, self._apply(run, command), null=None if self.dialect == 3 else False)
+
+    def _apply(self, run: Run, command: Command) -> bytes:
+        """Run a command with what the script has left as its budget. Raises Exhausted or Refusal beyond that."""
+        budget = self._store.budget
+        if OPERATIONS[command[0].op].grows:
+            budget.grow(packed_bytes(command))
+        outer, grown = (budget.steps, budget.reply_bytes), budget.grown
+        if run.rules.surcharges:
+            budget.steps, budget.reply_bytes = run.steps * BUDGET_A_STEP, run.bytes
+        else:  # the budget overestimates replies, and must refuse only those that `from_reply` would
+            budget.reply_bytes = 2 * BYTES
+        lent = budget.steps
+        try:
+            reply = apply(self._store, command)
+            used = lent - budget.steps
+        finally:
+            budget.steps, budget.reply_bytes = outer
+        run.surcharge(used // BUDGET_A_STEP, budget.grown - grown)
+        if reply.startswith(OVER):
+            raise Exhausted("one of its commands takes too many steps or too much memory")
+        return reply
 
     def _enter_all(self, op: int, flags: int, *, is_fast: bool) -> int:
         """Let a command touch the whole state. Return its steps."""
@@ -132,15 +163,17 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
     host: Host = run.host
     if not arguments:
         return fault(b"ERR Please specify at least one argument for this redis lib call")
+    run.surcharge(_WORD_STEPS * len(arguments))
     words: list[bytes] = []
     for argument in arguments:
         word = to_word(argument)
         if word is None:
             return fault(b"ERR Lua redis lib command arguments must be strings or integers")
         words.append(word)
+    run.surcharge(_CALL_STEPS, sum(map(len, words)))
     name = words[0].lower()
     spec = TABLE.get(name)
-    if spec is None or (spec.op and OPERATIONS[spec.op].since > SINCE):
+    if spec is None or (spec.op and OPERATIONS[spec.op].since > host.version):
         return fault(b"ERR Unknown Redis command called from script")
     if not arity_fits(spec.arity, len(words)):
         return fault(b"ERR Wrong number of args calling Redis command from script")
@@ -153,7 +186,7 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
         return _local(run, name, words)
     if isinstance(command, Blocking):
         command = command.first
-    if OPERATIONS[command[0].op].since > SINCE:
+    if OPERATIONS[command[0].op].since > host.version:
         return fault(b"ERR syntax error")  # as releases say that do not know the option
     return host.perform(run, command, spec)
 
@@ -183,8 +216,13 @@ def pcall(run: Run, arguments: list[Value]) -> list[Value]:
     return [_perform(run, arguments)]
 
 
-def _one_string(arguments: list[Value]) -> bytes | None:
-    return arguments[0] if len(arguments) == 1 and type(arguments[0]) is bytes else None
+def _one_string(run: Run, arguments: list[Value]) -> bytes | None:
+    """Return the only argument if it is a string, and count a copy of it."""
+    text = arguments[0] if len(arguments) == 1 else None
+    if type(text) is not bytes:
+        return None
+    run.surcharge(_WORD_STEPS, len(text))
+    return text
 
 
 _WRONG: Final = b"ERR wrong number or type of arguments"
@@ -192,7 +230,7 @@ _WRONG: Final = b"ERR wrong number or type of arguments"
 
 def error_reply(run: Run, arguments: list[Value]) -> list[Value]:
     """Return an error for the client. One without a code gets ERR."""
-    text = _one_string(arguments)
+    text = _one_string(run, arguments)
     if text is None:
         return [fault(_WRONG)]
     text = text.removeprefix(b"-")
@@ -201,17 +239,22 @@ def error_reply(run: Run, arguments: list[Value]) -> list[Value]:
 
 def status_reply(run: Run, arguments: list[Value]) -> list[Value]:
     """Return a status line for the client."""
-    text = _one_string(arguments)
+    text = _one_string(run, arguments)
     table = Table()
     table.hash[b"err" if text is None else b"ok"] = _WRONG if text is None else text.translate(LINE)
     return [table]
+
+
+def hashed_text(value: Value) -> bytes | None:
+    """Return the text that `sha1hex` takes for a value: a number is written as by Lua, not as for a command."""
+    return to_string(value)
 
 
 def sha1hex(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the SHA1 of a string."""
     if len(arguments) != 1:
         raise LuaError(fault(b"ERR wrong number of arguments"), 0)
-    text = to_word(arguments[0]) or b""
+    text = run.rules.pick(hashed_text)(arguments[0]) or b""
     run.work(len(text) // BYTES_A_STEP)
     return [sha1(text)]
 

@@ -3,8 +3,8 @@
 The keys that a script names are its footprint, or the whole state if its command says so. A script that touches another
 key is undone. So is one that reaches a limit; one that ends with an error leaves what it has done, as in Redis.
 
-What a script does belongs to its operation, since replicas of two releases run the same script. So the results of
-`epaxos/kv/lua` and its limits stay as they are, and scripts call no command that is newer than the operation.
+What a script does depends on the cluster version of its batch, since replicas of two releases run the same script.
+`version2.py` has the earlier results, and a script calls no command that is newer than its batch.
 """
 
 from __future__ import annotations
@@ -12,39 +12,49 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from epaxos.command import OPTION_1, READ, WHOLE
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import ANY, TYPED, Call, Misfit
 from epaxos.kv.commands.registry import operation
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
-from epaxos.kv.keyspace.store import Script as Source, refuse
+from epaxos.kv.keyspace.refusal import Refusal
+from epaxos.kv.keyspace.store import Store, refuse
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.lua.library import constants
-from epaxos.kv.lua.run import Exhausted, LuaError, Run, Value
+from epaxos.kv.lua.run import CURRENT, PROCESS, Exhausted, LuaError, Run
 from epaxos.kv.lua.script import Script, Scripts
 from epaxos.kv.lua.values import Table, first
 from epaxos.kv.parse.table import TABLE, Shape
-from epaxos.kv.scripting import calls as script_calls
-from epaxos.kv.scripting.calls import Host, Strayed, sha1, to_word
-from epaxos.kv.scripting.values import Replier
+from epaxos.kv.scripting import calls as script_calls, stored, version2
+from epaxos.kv.scripting.calls import BUDGET_A_STEP, Host, Strayed, sha1
+from epaxos.kv.scripting.values import Replier, error_text
 
 MAX_SOURCE_BYTES: Final = 1 << 16
 """The longest script."""
-MAX_STORED: Final = 10_000
-"""The most loaded scripts."""
-STORED_BYTES: Final = 1 << 24
-"""The size of all loaded scripts together."""
-_COMPILED_BYTES: Final = 1 << 20
-"""The size of the scripts that are kept compiled."""
+_COMPILED_BYTES: Final = 1 << 26
+"""The memory of the scripts that are kept compiled."""
+_COMPILED_A_STEP: Final = 6
+"""The bytes of a compiled script that count as a step of the budget. So all scripts of a transaction stay compiled."""
+_START_STEPS: Final = 50
+"""The steps of the budget for starting a script."""
 
-STRAYED: Final = replies.error(b"ERR the script was undone: it touches a key that it does not name")
-"""The reply of a script that has to run again, with the whole state as its footprint."""
+WITH_SOURCE: Final = OPTION_1
+"""The EVALSHA has the source in place of the SHA1, and caches it. It writes the whole state."""
 
+NO_SCRIPT: Final = replies.error(b"NOSCRIPT No matching script. Please use EVAL.")
+_STRAYED: Final = replies.error(b"ERR the script was undone: it touches a key that it does not name")
 
 _BROKEN: Final = replies.error(b"ERR the script was undone: the interpreter has a fault")
 _FAULTS: Final = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 """What a fault of the interpreter raises. It depends on the script and its data alone, so all replicas go on alike. If
 they stopped, the script would stop them at every start. What depends on the machine, like MemoryError, is not here."""
+
+
+@operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True)
+def eval_(call: Call) -> bytes:
+    """EVAL: run a script and return its reply."""
+    return _evaluate(call, call.words[0])
 
 
 @operation(Op.EVAL_RO, -3, keys=ANY, since=2, timed=True)
@@ -53,49 +63,85 @@ def eval_ro(call: Call) -> bytes:
     return eval_.run(call)
 
 
-@operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True)
-def eval_(call: Call) -> bytes:
-    """EVAL: run a script and return its reply, or `STRAYED`."""
+@operation(Op.EVALSHA, -3, keys=ANY, grows=True, since=stored.CACHE_SINCE, timed=True, options=TYPED | WITH_SOURCE)
+def evalsha(call: Call) -> bytes:
+    """EVALSHA: run a script of the cache."""
+    flags = call.command[0].flags
+    is_whole = flags & (WHOLE | READ) == WHOLE
+    if not flags & WITH_SOURCE:
+        source = stored.find(call.store, call.words[0], is_whole=is_whole)
+        return NO_SCRIPT if source is None else _evaluate(call, source)
+    if not is_whole or len(call.words[0]) > MAX_SOURCE_BYTES:
+        raise Misfit
+    stored.cache(call.store, sha1(call.words[0]), call.words[0])
+    return eval_.run(call)
+
+
+@operation(Op.EVALSHA_RO, -3, keys=ANY, since=stored.CACHE_SINCE, timed=True, options=TYPED | WITH_SOURCE)
+def evalsha_ro(call: Call) -> bytes:
+    """EVALSHA_RO. `Host` refuses its writes."""
+    return evalsha.run(call)
+
+
+def _evaluate(call: Call, source: bytes) -> bytes:
     store, _, words, command = call
     count = parse_i64(words[1])
     if count is None or not 0 <= count <= len(words) - 2:
         raise Misfit
-    source = words[0]
+    store.budget.work(_START_STEPS)
+    script = _compile(store, source)
     host = Host(store, command)
+    host.may_write = host.may_write and not script.only_reads
     globals_ = {b"KEYS": Table(words[2 : 2 + count]), b"ARGV": Table(words[2 + count :])}
-    budget = Run(globals_, host)
-    try:
-        script = _compiled(source)
-        host.may_write = host.may_write and not script.only_reads
-        result = first(script.function(budget, []))
-        reply = Replier(budget, typed=bool(command[0].flags & TYPED), has_types=host.dialect == 3).reply(result)
-    except Malformed as error:
-        return replies.error(b"ERR " + error.message)
-    except LuaError as error:
-        reply = _failed(error, source)
-    except Strayed:
-        host.undo()
-        return STRAYED
-    except Exhausted as error:
-        host.undo()
-        return replies.error(b"ERR the script was undone: %b" % str(error).encode())
-    except _FAULTS:
-        host.undo()
-        return _BROKEN
-    host.publish()
+    run = Run(globals_, host, _scripts(store.version).rules)
+    run.steps = steps = min(run.steps, store.budget.steps // BUDGET_A_STEP)
+    reply = PROCESS.contain(run, lambda: _run(call, script, source, run))
+    store.budget.work(min((steps - run.steps) * BUDGET_A_STEP, store.budget.steps))
     return reply
 
 
-def _failed(error: LuaError, source: bytes) -> bytes:
+def _compile(store: Store, source: bytes) -> Script:
+    """Return a script, and charge for it whether or not this process has it compiled. Raises Refusal."""
+    try:
+        script = compiled(source, store.version)
+    except Malformed as error:
+        raise refuse(error.message) from None
+    store.budget.compile(source, script.size // _COMPILED_A_STEP)
+    return script
+
+
+def _run(call: Call, script: Script, source: bytes, run: Run) -> bytes:
+    """Return the reply of a script. Undo the script if it cannot end."""
+    host: Host = run.host
+    try:
+        try:
+            result = first(script.function(run, []))
+            reply = Replier(run, typed=call.typed, has_types=host.dialect == 3).reply(result)
+        except LuaError as error:
+            reply = _failed(run, error, source)
+        call.budget.send(len(reply))
+    except Strayed:
+        reply = _STRAYED
+    except Exhausted as error:
+        reply = replies.error(b"ERR the script was undone: %b" % str(error).encode())
+    except Refusal as refusal:
+        reply = refusal.reply
+    except _FAULTS:
+        reply = _BROKEN
+    else:
+        host.publish()
+        return reply
+    host.undo()
+    return reply
+
+
+def _failed(run: Run, error: LuaError, source: bytes) -> bytes:
     """Return the reply to a script that ended with an error."""
     text = error.value.hash.get(b"err") if isinstance(error.value, Table) else None
     if type(text) is not bytes:
-        text = b"ERR " + (error.value if type(error.value) is bytes else _shown(error.value))
+        shown = run.rules.pick(error_text)(error.value)
+        text = b"ERR " + (b"unknown error" if shown is None else shown)
     return replies.error(b"%b script: %b, on @user_script:%d." % (text, sha1(source), max(error.line, 1)))
-
-
-def _shown(value: Value) -> bytes:
-    return b"nil" if value is None else to_word(value) or b"unknown error"
 
 
 # ------------------------------------------------------------------------------------------------------ loaded scripts
@@ -105,22 +151,16 @@ def _shown(value: Value) -> bytes:
 def script_load(call: Call) -> bytes:
     """SCRIPT LOAD."""
     source = call.words[0]
-    try:
-        _compiled(source)
-    except Malformed as error:
-        raise refuse(error.message) from None
-    stored, name = call.store.scripts, sha1(source)
-    if name not in stored:
-        if sum(map(len, stored.values())) + len(source) > STORED_BYTES or len(stored) == MAX_STORED:
-            raise refuse(b"there is no room for more scripts. SCRIPT FLUSH removes those that are loaded")
-        stored[name] = Source(source)
+    _compile(call.store, source)
+    name = sha1(source)
+    stored.load(call.store, name, source)
     return replies.bulk(name)
 
 
 @operation(Op.SCRIPT_FLUSH, since=2)
 def script_flush(call: Call) -> bytes:
     """SCRIPT FLUSH."""
-    call.store.scripts.clear()
+    stored.flush(call.store)
     return replies.OK
 
 
@@ -135,19 +175,19 @@ def key_places(name: bytes, words: int) -> Sequence[int] | None:
     return range(first_, last + 1 if last > 0 else words, step)
 
 
-_SCRIPTS: Final = Scripts({b"redis": constants(script_calls.FUNCTIONS)}, key_places, _COMPILED_BYTES)
+_CURRENT, _VERSION_2 = (
+    Scripts({b"redis": constants(script_calls.FUNCTIONS)}, key_places, _COMPILED_BYTES, rules)
+    for rules in (CURRENT, version2.RULES)
+)
 """Compiled scripts. All machines of a process share them."""
 
 
-def _compiled(source: bytes) -> Script:
+def _scripts(version: int) -> Scripts:
+    return _CURRENT if version > 2 else _VERSION_2
+
+
+def compiled(source: bytes, version: int) -> Script:
+    """Return a script as it runs at a cluster version. Raises Malformed."""
     if len(source) > MAX_SOURCE_BYTES:
         raise Malformed(0, b"a script of more than %d bytes" % MAX_SOURCE_BYTES)
-    return _SCRIPTS.get(source)
-
-
-def names_its_keys(source: bytes) -> bool:
-    """True if the script certainly touches only the keys that it is given, or nothing because it is malformed."""
-    try:
-        return _compiled(source).names_its_keys
-    except Malformed:
-        return True
+    return _scripts(version).get(source)

@@ -64,6 +64,9 @@ class Publisher(Interface):
     channels: Channels
     news: News
 
+    def script(self, name: bytes) -> bytes | None:
+        """Return a stored script."""
+
 
 class Replica(context.Host, sessions.Namer, Interface):
     """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
@@ -91,6 +94,10 @@ class Replica(context.Host, sessions.Namer, Interface):
     @property
     def machine(self) -> object:
         """The state machine. The key-value machine is a `Publisher`."""
+
+    @property
+    def cluster_version(self) -> int:
+        """The version whose features all replicas have enabled."""
 
     def now_us(self) -> int:
         """Return the time of the monotonic clock, which deadlines refer to."""
@@ -185,7 +192,9 @@ class Connection(Endpoint):
                 continue
             parse_limits = self._gateway.parse_limits(self._client)
             for admitted in local.admit(self._client, item):
-                for each in self._transactions.take(self._gateway.scripts.take(admitted, parse_limits)):
+                queued, reads_here = self._transactions.scripts, self._client.reads_here
+                taken = self._gateway.scripts.take(admitted, parse_limits, queued, stale=reads_here)
+                for each in self._transactions.take(taken):
                     self._take(each, now_us)
             if not self._items and self._parser.held and halts(item):
                 self._items.extend(self._parser.feed(b"", self._gateway.parse_limits(self._client)))
@@ -387,7 +396,8 @@ class Gateway:
             for stranger in (False, True)
             for subscribed in (False, True)
         }
-        self.scripts = Scripts(replica.secret, loaded_script, self._widened)
+        stored = replica.machine.script if isinstance(replica.machine, Publisher) else loaded_script
+        self.scripts = Scripts(replica.secret, stored, lambda: replica.cluster_version, self._widened)
         self._hinted_s = -math.inf
         """The time of the last log line about a script that touches the whole state."""
         self.connections = 0

@@ -1,11 +1,13 @@
 """EVAL, EVALSHA and SCRIPT: a step between the parser of a connection and its transactions.
 
-A script travels with its source, so every replica can run it. This replica knows the sources that its clients have
-sent, and those that were loaded anywhere (`kv/scripting/scripts.py`).
+EVAL travels with its source, EVALSHA with the SHA1 of a script in the replicated cache (`kv/scripting/stored.py`).
+Until this replica finds a script there, its EVALSHA writes the whole state and caches it. Below cluster version 3 there
+is no cache, and every EVALSHA becomes an EVAL.
 """
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -15,17 +17,20 @@ from epaxos.kv import replies
 from epaxos.kv.commands.operations import TYPED, pack_words
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
+from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.encode import NOT_AN_INTEGER
 from epaxos.kv.parse.items import Item, Local, ParseLimits, Refused, Run
 from epaxos.kv.scripting.calls import sha1
-from epaxos.kv.scripting.scripts import names_its_keys
+from epaxos.kv.scripting.scripts import NO_SCRIPT, WITH_SOURCE, compiled
+from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES
 from epaxos.packing import encode_run
 
 KNOWN_BYTES: Final = 1 << 24
-"""The size of the scripts that this replica remembers from its clients."""
+MAX_KNOWN: Final = 10_000
+"""The total size and the number of the scripts that this replica remembers from its clients."""
 
-_NO_SCRIPT: Final = Refused(replies.error(b"NOSCRIPT No matching script. Please use EVAL."))
+_NO_SCRIPT: Final = Refused(NO_SCRIPT)
 _NEGATIVE: Final = Refused(replies.error(b"ERR Number of keys can't be negative"))
 _TOO_MANY: Final = Refused(replies.error(b"ERR Number of keys can't be greater than number of args"))
 _WRONG_FLUSH: Final = Refused(replies.error(b"ERR SCRIPT FLUSH only support SYNC|ASYNC option"))
@@ -33,8 +38,8 @@ _WRONG_FLUSH: Final = Refused(replies.error(b"ERR SCRIPT FLUSH only support SYNC
 _SCRIPTS_KEY: Final = b"\0scripts"
 """The key under which the commands that change the loaded scripts conflict."""
 
-_EVALS: Final = {b"eval": Op.EVAL, b"evalsha": Op.EVAL, b"eval_ro": Op.EVAL_RO, b"evalsha_ro": Op.EVAL_RO}
-_BY_NAME: Final = frozenset((b"evalsha", b"evalsha_ro"))
+_EVALS: Final = frozenset((b"eval", b"eval_ro", b"evalsha", b"evalsha_ro"))
+_SHA1: Final = re.compile(rb"[0-9a-f]{40}")
 
 
 class Scripts:
@@ -43,79 +48,129 @@ class Scripts:
     def __init__(
         self,
         secret: bytes,
-        loaded: Callable[[bytes], bytes | None],
+        stored: Callable[[bytes], bytes | None],
+        version: Callable[[], int] = lambda: CACHE_SINCE,
         widened: Callable[[bytes], None] = lambda name: None,
     ) -> None:
-        """`loaded` returns a script that SCRIPT LOAD has stored, by its SHA1. `widened` is called with that of a script
-        that has to touch the whole state."""
+        """`stored` reads `Store.scripts`, `version` returns the cluster version. `widened` is called with the SHA1 of a
+        script that has to touch the whole state."""
         self._secret = secret
-        self._loaded = loaded
+        self._stored = stored
+        self._version = version
         self._widened = widened
         self._known: OrderedDict[bytes, bytes] = OrderedDict()
-        """SHA1 -> source, the last used at the end."""
+        """SHA1 -> the source that a client has sent, the last one at the end."""
         self._bytes = 0
+        self._flushes = 0
+        """The number of SCRIPT FLUSHes that `_known` has followed, with those in flight."""
+        self._flushed: set[bytes] = set()
+        """The known scripts whose stored copy is about to go by a SCRIPT FLUSH in flight."""
 
-    def take(self, item: Item, limits: ParseLimits) -> Item:
-        """Return the item, or what takes the place of a command of scripts."""
+    def take(self, item: Item, limits: ParseLimits, queued: set[bytes] | None = None, *, stale: bool = False) -> Item:
+        """Return the item, or what takes the place of a command of scripts. See `command`."""
         if not isinstance(item, Local):
             return item
-        found = self.command(item.args, limits)
+        found = self.command(item.args, limits, queued, stale=stale)
         if found is None:
             return item
         return found if isinstance(found, Refused) else Run(encode_run(self._secret, [found]), 1)
 
-    def command(self, args: Sequence[bytes], limits: ParseLimits) -> Command | Refused | None:
-        """Return the command to be replicated or the reply, or None if this is no command of scripts."""
-        name = args[0].lower()
-        if name in _EVALS:
-            found = self._eval(name, args, limits)
-        elif name == b"script" and args[1].lower() in (b"load", b"exists", b"flush"):
-            found = self._script(args)
-        else:
+    def command(
+        self, args: Sequence[bytes], limits: ParseLimits, queued: set[bytes] | None = None, *, stale: bool = False
+    ) -> Command | Refused | None:
+        """Return the command to be replicated or the reply, or None if this is no command of scripts.
+
+        `queued` collects the scripts that an open transaction caches. With `stale`, this replica answers reads alone.
+        """
+        name, queued = args[0].lower(), set() if queued is None else queued
+        if name not in _EVALS and not (name == b"script" and args[1].lower() in (b"load", b"exists", b"flush")):
             return None
+        if (flushes := self._executed_flushes()) > self._flushes:
+            self._forget(flushes)
+        found = self._eval(name, args, limits, queued, stale=stale) if name in _EVALS else self._script(args, queued)
         return found if isinstance(found, Refused) else too_large(found, limits) or found
 
-    def _eval(self, name: bytes, args: Sequence[bytes], limits: ParseLimits) -> Command | Refused:
+    def _eval(
+        self, verb: bytes, args: Sequence[bytes], limits: ParseLimits, queued: set[bytes], *, stale: bool
+    ) -> Command | Refused:
         count = parse_i64(args[2])
         if count is None:
             return Refused(NOT_AN_INTEGER)
         if count < 0 or count > len(args) - 3:
             return _NEGATIVE if count < 0 else _TOO_MANY
-        source = self._source(args[1].lower()) if name in _BY_NAME else args[1]
-        if source is None:
-            return _NO_SCRIPT
-        self._know(source)
-        op = _EVALS[name]
-        flags = (READ if op == Op.EVAL_RO or not count else 0) | (TYPED if limits.dialect == 3 else 0)
-        payload = pack_words((source, *args[2:]))
-        keys = args[3 : 3 + count] or [b""]  # without keys it reads one that does not exist
-        command = tuple(Entry(op, flags, key, b"" if i else payload) for i, key in enumerate(keys))
-        if names_its_keys(source):
+        only_reads = verb.endswith(b"_ro")
+        flags = (READ if only_reads or not count else 0) | (TYPED if limits.dialect == 3 else 0)
+        by_source, by_name = (Op.EVAL_RO, Op.EVALSHA_RO) if only_reads else (Op.EVAL, Op.EVALSHA)
+
+        def packed(op: int, script: bytes, option: int = 0) -> Command:
+            payload = pack_words((script, *args[2:]))
+            keys = args[3 : 3 + count] or [b""]  # without keys it reads one that does not exist
+            return tuple(Entry(op, flags | option, key, b"" if i else payload) for i, key in enumerate(keys))
+
+        if not verb.startswith(b"evalsha"):
+            return self._know(args[1]) or self._with_footprint(packed(by_source, args[1]), args[1])
+        name = args[1].lower()
+        source = self._source(name)
+        if self._version() < CACHE_SINCE or (stale and flags & READ):
+            return _NO_SCRIPT if source is None else self._with_footprint(packed(by_source, source), source)
+        if source is None:  # another replica may have loaded it a moment ago
+            return whole(packed(by_name, name)) if _SHA1.fullmatch(name) else _NO_SCRIPT
+        if name not in self._flushed:
+            if name in queued or self._stored(CACHED + name) is not None:
+                return self._with_footprint(packed(by_name, name), source)
+            if self._stored(name) is not None:
+                return whole(packed(by_name, name))
+        self._flushed.discard(name)
+        queued.add(name)
+        return whole(packed(by_name, source, WITH_SOURCE))
+
+    def _with_footprint(self, command: Command, source: bytes) -> Command:
+        if compiled(source, self._version()).names_its_keys:
             return command
         self._widened(sha1(source))
         return whole(command)
 
-    def _source(self, name: bytes) -> bytes | None:
-        return self._known.get(name) or self._loaded(name)
-
-    def _know(self, source: bytes) -> None:
-        name = sha1(source)
-        if name not in self._known:
-            self._bytes += len(source)
-        self._known[name] = source
-        self._known.move_to_end(name)
-        while self._bytes > KNOWN_BYTES:
-            self._bytes -= len(self._known.popitem(last=False)[1])
-
-    def _script(self, args: Sequence[bytes]) -> Command | Refused:
+    def _script(self, args: Sequence[bytes], queued: set[bytes]) -> Command | Refused:
         verb = args[1].lower()
         if verb == b"exists":
             return Refused(replies.array(replies.integer(self._source(name.lower()) is not None) for name in args[2:]))
         if verb == b"load":
-            self._know(args[2])
-            return (Entry(Op.SCRIPT_LOAD, 0, _SCRIPTS_KEY, pack_words((args[2],))),)
+            return self._know(args[2]) or (Entry(Op.SCRIPT_LOAD, 0, _SCRIPTS_KEY, pack_words((args[2],))),)
         if len(args) > 3 or (len(args) == 3 and args[2].lower() not in (b"sync", b"async")):
             return _WRONG_FLUSH
+        self._forget(self._flushes + (self._version() >= CACHE_SINCE))
+        queued.clear()
+        return whole((Entry(Op.SCRIPT_FLUSH, 0, b"", b""),))
+
+    def _source(self, name: bytes) -> bytes | None:
+        if not _SHA1.fullmatch(name):
+            return None
+        places = self._stored(CACHED + name), self._stored(name), self._known.get(name)
+        return next((source for source in places if source is not None), None)
+
+    def _know(self, source: bytes) -> Refused | None:
+        """Remember a script. Return the reply if it is malformed."""
+        try:
+            compiled(source, self._version())
+        except Malformed as error:
+            return Refused(replies.error(b"ERR " + error.message))
+        name = sha1(source)
+        if name not in self._known:
+            self._bytes += len(source)
+            if self._executed_flushes() < self._flushes:
+                self._flushed.add(name)
+        self._known[name] = source
+        self._known.move_to_end(name)
+        while self._bytes > KNOWN_BYTES or len(self._known) > MAX_KNOWN:
+            name, source = self._known.popitem(last=False)
+            self._bytes -= len(source)
+            self._flushed.discard(name)
+        return None
+
+    def _executed_flushes(self) -> int:
+        return int(self._stored(FLUSHES) or 0)
+
+    def _forget(self, flushes: int) -> None:
         self._known.clear()
-        self._bytes = 0
-        return (Entry(Op.SCRIPT_FLUSH, 0, _SCRIPTS_KEY, b""),)
+        self._flushed.clear()
+        self._bytes, self._flushes = 0, flushes

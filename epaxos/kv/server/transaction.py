@@ -58,6 +58,7 @@ class Transactions:
         self._lost = False
         self._bytes = 0
         self._entries = 0
+        self._scripts: set[bytes] = set()
         self._watched: dict[bytes, None] = {}
         self._watcher = b""
         self._verbs: dict[bytes, Callable[[Local], list[Step]]] = {
@@ -73,6 +74,11 @@ class Transactions:
     def is_open(self) -> bool:
         """True between MULTI and EXEC. Otherwise `take` returns what is to be replicated as it is."""
         return self._queue is not None
+
+    @property
+    def scripts(self) -> set[bytes] | None:
+        """The SHA1s of the scripts that the open transaction caches, or None. `scripts.py` fills it."""
+        return self._scripts if self.is_open else None
 
     def take(self, item: Item) -> Sequence[Step]:
         """Return the steps that take the place of `item`."""
@@ -115,6 +121,7 @@ class Transactions:
         if self._queue is not None:
             return [_NESTED]
         self._queue, self._lost, self._bytes, self._entries = [], False, 0, 0
+        self._scripts.clear()
         return [_OK]
 
     def _exec(self, item: Local) -> list[Step]:

@@ -9,7 +9,7 @@ import pytest
 from epaxos.command import WHOLE
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.table import TABLE
-from epaxos.kv.scripting.scripts import key_places, names_its_keys
+from epaxos.kv.scripting.scripts import compiled, key_places
 from tests.unit.kv.test_kv import LIMITS
 from tests.unit.kv.test_scripts import VOCABULARY
 
@@ -28,7 +28,6 @@ PROVED = (
     "local redis = {call = 1} return redis.call",
     "local function f() return redis.call('get', KEYS[1]) end return f()",
     "redis.call('nonsense', 'x')",
-    "return (",
 )
 UNPROVED = (
     "return redis.call('get', 'k')",
@@ -62,12 +61,12 @@ UNPROVED = (
 
 @pytest.mark.parametrize("source", PROVED)
 def test_this_script_names_its_keys(source: str) -> None:
-    assert names_its_keys(source.encode())
+    assert compiled(source.encode(), 3).names_its_keys
 
 
 @pytest.mark.parametrize("source", UNPROVED)
 def test_this_script_may_touch_others(source: str) -> None:
-    assert not names_its_keys(source.encode())
+    assert not compiled(source.encode(), 3).names_its_keys
 
 
 def test_a_command_touches_only_the_keys_in_its_places() -> None:

@@ -18,7 +18,7 @@ from epaxos.kv.keyspace.stream import Stream as StreamValue
 from epaxos.kv.machine import PyKv
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.saved_stream import stream_words
-from epaxos.kv.scripting import scripts
+from epaxos.kv.scripting import stored
 from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import encode_run
 from tests.field.redis_stream import Stream
@@ -28,7 +28,7 @@ from tests.unit.kv.test_kv_types import command
 
 pytestmark = pytest.mark.parametrize("make", TWINS)
 
-LOOP = "while true do end"
+LOOP = "local s = ('a'):rep(1e6) while true do s:find('b') end"
 NOW_MS = 1_700_000_000_000
 
 
@@ -38,8 +38,8 @@ def evaluated(source: str, *keys: bytes, args: tuple[bytes, ...] = (), op: int =
     return tuple(Entry(op, flags, key, b"" if i else payload) for i, key in enumerate(keys or (b"",)))
 
 
-def run(kv: Any, *commands: Command, time_ms: int = NOW_MS) -> list[bytes]:
-    packed = Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands), time_ms=time_ms)
+def run(kv: Any, *commands: Command, time_ms: int = NOW_MS, version: int = 3) -> list[bytes]:
+    packed = Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands), time_ms=time_ms, version=version)
     replies: list[bytes] = kv.apply_batch(packed, [1] * len(commands))
     return replies
 
@@ -222,25 +222,22 @@ def test_loaded_scripts_are_a_part_of_the_state(make: Any) -> None:
     assert other.script(sha1(source)) == source and other.digest() == kv.digest() != empty
     (refused,) = run(kv, (Entry(Op.SCRIPT_LOAD, 0, b"x", pack_words([b"return ("])),))
     assert refused.startswith(b"-ERR Error compiling script")
-    assert run(kv, (Entry(Op.SCRIPT_FLUSH, 0, b"x", b""),)) == [b"+OK\r\n"]
+    assert run(kv, (Entry(Op.SCRIPT_FLUSH, 0, b"x", b""),), version=2) == [b"+OK\r\n"]
     assert kv.script(sha1(source)) is None and kv.digest() == empty
 
 
 def test_loaded_scripts_have_a_bound(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scripts, "STORED_BYTES", 20)
+    monkeypatch.setattr(stored, "LOADED_BYTES", 20)
     kv = make()
     loads = [(Entry(Op.SCRIPT_LOAD, 0, b"x", pack_words([b"return %d" % i])),) for i in (1, 2, 3, 1)]
     replies = run(kv, *loads)
     assert [reply[:1] for reply in replies] == [b"$", b"$", b"-", b"$"]
 
 
-def test_a_script_calls_no_command_that_is_newer_than_it(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epaxos.kv.scripting.calls.SINCE", 1)
-    kv = make()
-    unknown = b"-ERR Unknown Redis command called from script\r\n"
-    assert run(kv, evaluated("return redis.pcall('ttl', KEYS[1])", b"k")) == [unknown]
-    option = "return redis.pcall('set', KEYS[1], 1, 'ex', 5)"
-    assert run(kv, evaluated(option, b"k")) == [b"-ERR syntax error\r\n"]
+def test_a_script_calls_no_command_that_is_newer_than_its_batch(make: Any) -> None:
+    script = evaluated("return redis.pcall('getbit', KEYS[1], 0)", b"k")
+    assert run(make(), script, version=2) == [b"-ERR Unknown Redis command called from script\r\n"]
+    assert run(make(), script) == [b":0\r\n"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,76 @@
+"""The scripts in the replicated state: those of SCRIPT LOAD, and the cache that EVALSHA runs from.
+
+An EVALSHA has only its keys as its footprint, yet every replica must find the same script or none. So only commands
+that write the whole state change the cache: they are ordered against every EVALSHA. SCRIPT LOAD is no such command, and
+only they read what it has stored.
+
+All of it is in `Store.scripts`, and so in snapshots: a loaded script under its SHA1, a cached one under `CACHED` and
+its SHA1.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.kv.keyspace.store import Script, Store, refuse
+
+CACHE_SINCE: Final = 3
+"""The first cluster version with the cache."""
+CACHED: Final = b"+"
+FLUSHES: Final = b"flushes"
+"""The key of the number of SCRIPT FLUSHes. By it a server notices those of other replicas."""
+NAME_BYTES: Final = 40
+
+MAX_LOADED: Final = 10_000
+LOADED_BYTES: Final = 1 << 24
+"""The number and the total size of the loaded scripts."""
+MAX_CACHED: Final = 1_000
+CACHED_BYTES: Final = 1 << 24
+"""The number and the total size of the cached scripts that are not loaded."""
+
+
+def load(store: Store, name: bytes, source: bytes) -> None:
+    """Keep a script until SCRIPT FLUSH. Raises Refusal if there are too many."""
+    if name not in store.scripts:
+        store.budget.work(len(store.scripts))
+        sizes = [len(each) for key, each in store.scripts.items() if len(key) == NAME_BYTES]
+        if sum(sizes) + len(source) > LOADED_BYTES or len(sizes) == MAX_LOADED:
+            raise refuse(b"there is no room for more scripts. SCRIPT FLUSH removes those that are loaded")
+        store.scripts[name] = Script(source)
+
+
+def find(store: Store, name: bytes, *, is_whole: bool) -> bytes | None:
+    """Return the source for an EVALSHA, or None. `is_whole` says that the command writes the whole state."""
+    found = store.scripts.get(CACHED + name)
+    if found is None and is_whole and (found := store.scripts.get(name)) is not None:
+        store.scripts[CACHED + name] = found
+    return found
+
+
+def cache(store: Store, name: bytes, source: bytes) -> None:
+    """Cache a script, for a command that writes the whole state.
+
+    If the cache is full, the scripts with the next lower SHA1s go. Replicas could not agree on the least recently used.
+    """
+    scripts, new = store.scripts, CACHED + name
+    if new in scripts:
+        return
+    store.budget.work(len(scripts))
+    others = [key for key in scripts if key.startswith(CACHED) and key.removeprefix(CACHED) not in scripts]
+    others.sort(key=lambda key: (key < new, key))
+    size = len(source) + sum(len(scripts[key]) for key in others)
+    while len(others) >= MAX_CACHED or size > CACHED_BYTES:
+        size -= len(scripts[others[-1]])
+        del scripts[others.pop()]
+    scripts[new] = Script(source)
+
+
+def flush(store: Store) -> None:
+    """Remove all scripts. Below `CACHE_SINCE` the command may not write the whole state, so the cache stays."""
+    if store.version < CACHE_SINCE:
+        for name in [key for key in store.scripts if len(key) == NAME_BYTES]:
+            del store.scripts[name]
+        return
+    flushes = int(store.scripts.get(FLUSHES, 0)) + 1
+    store.scripts.clear()
+    store.scripts[FLUSHES] = Script(b"%d" % flushes)
