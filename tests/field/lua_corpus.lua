@@ -329,3 +329,67 @@ return math.floor('x')
 return math.max()
 return os.time()
 return type(os)
+local a = {} a.x, a.x = 1, 2 return a.x
+local a a, a = 1, 2 return a
+local function f() return 1, 2 end return {f(), x = 1}
+return {[1] = 'a', 'b'}
+return {'b', [1] = 'a'}
+return {1, 2, [3] = 3, [2] = 9}
+local t = {} t[3] = 1 t[3] = nil t[1] = 1 t[2] = 2 t[3] = 3 t[4] = 4 return #t
+local t = {1, 2, 3} table.insert(t, 0, 9) return {t[0], tostring(t[1]), t[2], t[4]}
+local t = {1, 2, 3} table.insert(t, 7, 9) return {t[7], t[3]}
+local a = 1 local function f() a = 10 return 1 end return a + f()
+local t, i = {}, 1 local function f() i = 2 return 5 end t[i] = f() return {t[1] or 0, t[2] or 0}
+return cmsgpack.pack(1/0, -1/0, 2^63, -2^63, 2^53, 2^127 * 1.9375, 1e300, 2^64)
+return cmsgpack.pack(0/0)
+return cmsgpack.pack({{}, {a = {}}})
+return {redis.sha1hex(1e15), redis.sha1hex(true), redis.sha1hex({})}
+error(0.1, 0)
+error(0.1)
+error(true)
+error({err = 'MY x'})
+error('x', -1)
+return {pcall(error, {err = 5})}
+return {xpcall(error, error)}
+return {xpcall(function() error('a') end, function() error('b') end)}
+return {xpcall(error, nil)}
+return cjson.decode('.5')
+return cjson.encode({[true] = 1})
+return {big_number = '1\r\n2'}
+return {verbatim_string = {format = 'txt', string = 'hi'}}
+return {double = 1/0}
+return {err = 'one'}
+return {err = '-A b'}
+return {err = ''}
+redis.setresp(3) return {true, false}
+return setmetatable({}, {__index = function(t, k) if k == 1 then return 5 end end})
+return _G.KEYS
+local r = {} for w in ('^a a'):gmatch('^a') do r[#r + 1] = w end return r
+return {('a\0.'):find('\0.')}
+return {('abc'):byte(-10)}
+return {('abc'):byte(0)}
+return {('abc'):find('', 10)}
+return string.format('%#o|%+x|% u|%05.3d|%.0d|%#.3x|%05s', 8, 255, 3, 7, 0, 1, 'a')
+return string.format('%x|%u|%x', 2^63 + 2048, 2^63 + 2048, 2^64)
+return string.format('%E|%+f|%G|%5.1f', 1/0, 1/0, -1/0, 1/0)
+return {pcall(string.format, '%', 1)}
+return {tonumber('0b1', 2) or 'no', tonumber('0o7', 8) or 'no', tonumber('0x0x1', 16) or 'no', tonumber(('0'):rep(70) .. '1', 2) or 'no'}
+math.randomseed(7) return {math.random(100), math.random(100)}
+return {bit.tobit(2^52 + 5), bit.tobit(2^53 + 2), bit.tobit(1700000000000000000), bit.tobit(2^51 + 3), bit.tobit(1/0)}
+local function g() error('x', 2) end local function f() return g() end f()
+local t = {} for i = 0.1, 0.5, 0.3 do t[#t + 1] = ('%.17g'):format(i) end return t
+return #{nil, nil, 3}
+local t = {1, 2, 3} t[2] = nil table.remove(t, 1) return {t[2]}
+return 1 .. 2
+for i = 1, 2 do local x = i end return math.fmod(5, 1/0)
+return {unpack({1, 2}, -1, 1)}
+local t = {} t[#t+1], t[#t+2] = 'a', 'b' return t
+local i, a = 3, {} i, a[i] = i + 1, 20 return a[3]
+local t = {} t[2] = 1 t[2] = nil for i = 1, 3 do table.insert(t, i) end return t
+local n = 0 local function f() n = n + 1 return n end local t = {a = f(), f()} return t.a
+return cmsgpack.pack({})
+return cmsgpack.pack(1700000000000000000):byte()
+return redis.sha1hex(0.1) == redis.sha1hex('0.1')
+return #cjson.decode('[NaN, Infinity]')
+local function f(n) if n == 0 then return 0 end return f(n - 1) end return f(5000)
+return {big_number = '123'}

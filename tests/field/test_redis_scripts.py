@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -9,17 +10,16 @@ from typing import Final
 
 import pytest
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.machine import PyKv
-from epaxos.kv.parse.items import ParseLimits
-from epaxos.kv.server.scripts import Scripts
 from tests.field.lua_scripts import random_scripts
 from tests.field.redis_pair import Talk, redis_server
+from tests.fuzz.lua import batch_of
+from tests.fuzz.lua_programs import tame_program
 
 pytestmark = pytest.mark.field
 
 CORPUS: Final = Path(__file__).with_name("lua_corpus.lua")
-LIMITS: Final = ParseLimits.of(LimitsConfig())
+PROGRAMS: Final = int(os.environ.get("EPAXOS_LUA_PROGRAMS", "500"))
 OF_SEVERAL_LINES: Final = (
     "local function f() error('x', 2) end\n\nf()",
     "local x\nlocal y = 1\nreturn x.z",
@@ -55,13 +55,9 @@ def steady(reply: bytes) -> bytes:
 
 def compare(redis: Talk, scripts: Iterable[str]) -> None:
     kv = PyKv()
-    kv.store.now_ms = 1
-    known = Scripts(bytes(16), kv.script)
     for script in scripts:
-        words = (b"eval", script.encode(), b"0")
-        command = known.command(words, LIMITS)
-        assert isinstance(command, tuple)
-        assert steady(kv.apply(command)) == steady(redis.ask(*words)), script
+        words = (script.encode(), b"0")
+        assert steady(kv.apply_batch(batch_of(words), [1])[0]) == steady(redis.ask(b"eval", *words)), script
 
 
 def test_chosen_scripts_are_answered_as_redis_does(redis: Talk) -> None:
@@ -71,3 +67,7 @@ def test_chosen_scripts_are_answered_as_redis_does(redis: Talk) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_random_scripts_are_answered_as_redis_does(redis: Talk, seed: int) -> None:
     compare(redis, random_scripts(seed, 500))
+
+
+def test_generated_programs_are_answered_as_redis_does(redis: Talk) -> None:
+    compare(redis, map(tame_program, range(PROGRAMS)))

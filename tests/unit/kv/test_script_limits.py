@@ -1,0 +1,125 @@
+"""No script raises out of the machine, or takes time or memory that its counts do not show."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from random import Random
+
+import pytest
+
+from epaxos.command import Batch
+from epaxos.ids import BatchNumber
+from epaxos.kv.commands.transactions import exec_command
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.lua.run import STEPS, Run
+from epaxos.kv.lua.script import Scripts
+from epaxos.kv.machine import PyKv
+from epaxos.kv.scripting import scripts
+from epaxos.packing import encode_run
+from tests.fuzz.lua import batch_of, check
+from tests.fuzz.lua_costs import HEAVY, LIGHT
+from tests.unit.kv.test_scripts import evaluated
+
+UNDONE = b"-ERR the script was undone: "
+
+
+def reply(source: str, *, version: int = 3, number: int = 1) -> bytes:
+    return PyKv().apply_batch(batch_of((source.encode(), b"0"), version, number), [1])[0]
+
+
+CHAINS = "(" * 40 + "f()" + (" + 1" * 100 + ")") * 40
+TOO_DEEP = {
+    "tostring": "return tostring(setmetatable({}, {__tostring = tostring}))",
+    "pcall": "return setmetatable({}, {__call = pcall})()",
+    "xpcall": "local function f() xpcall(error, f) end f()",
+    "chains of chains": f"local function f() return {CHAINS} end f()",
+    "a long name": f"function KEYS{'.a' * 32_000}() end",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("name", TOO_DEEP)
+def test_all_nesting_ends_with_an_error(name: str, version: int) -> None:
+    expected = b"attempt to index" if name == "a long name" else UNDONE + b"its calls are nested too deeply"
+    assert expected in reply(TOO_DEEP[name], version=version)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", HEAVY)
+def test_work_that_depends_on_data_is_counted(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each of these takes at least the time or memory of 200 steps, and far more than version 2 counts."""
+    runs: list[Run] = []
+    monkeypatch.setattr(scripts, "Run", lambda *arguments: runs.append(Run(*arguments)) or runs[-1])
+    before, statement = HEAVY[name]
+    for version in (2, 3):
+        for times in (0, 1):
+            reply(f"{before} for _ = 1, {times} do {statement} end", version=version)
+    then, now = runs[0].steps - runs[1].steps, runs[2].steps - runs[3].steps
+    assert now >= max(200, 2 * then)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "version"), [("large read", 2), ("large read", 3), ("wide reply", 3), ("ranges", 3)])
+def test_memory_is_counted_before_it_is_taken(name: str, version: int) -> None:
+    before, statement = (HEAVY | LIGHT)[name]
+    tracemalloc.start()
+    try:
+        assert reply(f"{before} while true do {statement} end", version=version).startswith(UNDONE)
+        assert tracemalloc.get_traced_memory()[1] < 200 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_reference_cycles_of_a_script_are_freed() -> None:
+    was_on = gc.isenabled()
+    tracemalloc.start()
+    try:
+        assert reply("KEYS[1] = KEYS KEYS[2] = ('a'):rep(2e7) return 1") == b":1\r\n"
+        assert tracemalloc.get_traced_memory()[0] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    assert gc.isenabled() == was_on
+
+
+def test_steps_do_not_depend_on_earlier_scripts() -> None:
+    library = Scripts({}, lambda name, words: (), 1 << 20)
+
+    def steps(source: bytes) -> int:
+        run = Run({})
+        library.get(source).function(run, [])
+        return STEPS - run.steps
+
+    first = steps(b"next(math, 'ceil') next(bit)")
+    steps(b"next(math, 'abs')")
+    assert steps(b"next(math, 'ceil') next(bit)") == first
+
+
+@pytest.mark.parametrize("nan", ["0/0", "-(0/0)", "math.huge - math.huge", r"cmsgpack.unpack('\202\127\128\0\1')"])
+def test_no_bit_of_a_nan_shows(nan: str) -> None:
+    shown = "local n = %s return {cmsgpack.pack(n), bit.tobit(n), n .. '', ('%%f %%x'):format(n, n), {double = n}, n}"
+    assert reply(shown % nan) == reply(shown % "tonumber('nan')")
+
+
+def test_random_numbers_follow_from_the_batch() -> None:
+    source = "return {math.random(1e9), math.random(1e9)}"
+    assert reply(source) == reply(source)
+    assert len({reply(source, number=number) for number in range(1, 21)}) == 20
+    assert reply(source, version=2) == reply(source, version=2, number=2)
+
+
+@pytest.mark.slow
+def test_seeded_inputs_pass_the_fuzz_target() -> None:
+    replies = [check(Random(seed).randbytes(200)) for seed in range(1500)]
+    assert sum(each.startswith(UNDONE) for each in replies) > 50
+    assert sum(not each.startswith(b"-") for each in replies) > 300
+
+
+def test_the_scripts_of_a_transaction_share_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.kv.keyspace.budget.STEPS", 100_000)
+    script = evaluated("redis.call('incr', KEYS[1]) for _ = 1, 10000 do end", b"n")
+    together = encode_run(bytes(16), [exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [script] * 5)])
+    kv = PyKv()
+    (found,) = kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), together, time_ms=1, version=3), [1])
+    assert found.count(b"-ERR") == 3 and kv.get(b"n") == b"2"
