@@ -165,8 +165,7 @@ class Exchange:
 
     def _proceed(self, transfer: Transfer, now_us: int) -> None:
         self._request(self._fetching.proceed(now_us))
-        done = f"{transfer.size_bytes / 1e6:.1f} of {transfer.head.size_bytes / 1e6:.1f} MB"
-        if self._report("fetching", f"{done} from replica {self._fetching.source}", now_us):
+        if self._report("fetching", f"{transfer.progress} from replica {self._fetching.source}", now_us):
             self._send(self._others, Retain(number=transfer.head.number))
 
     def _request(self, requests: Requests) -> None:

@@ -109,6 +109,11 @@ class Transfer:
         """True if all parts have arrived."""
         return not self._in_flight and not self._lost and self._next >= self._offer.parts
 
+    @property
+    def progress(self) -> str:
+        """How much has arrived, for people."""
+        return f"{self.size_bytes / 1e6:.1f} of {self.head.size_bytes / 1e6:.1f} MB"
+
     def memory(self) -> bytes | None:
         """Return the source's `Protocol.memory`, or None if the complete transfer fails its checksums."""
         data = b"".join(self._memory[part] for part in sorted(self._memory))

@@ -49,7 +49,8 @@ class Readiness:
         if not self.has_quorum:
             return "no quorum: it serves only stale reads until it has links to a majority"
         if self._engine.checkpoints.needs_snapshot:
-            return "it is fetching a snapshot"
+            transfer = self._engine.checkpoints.fetching.transfer
+            return "it is fetching a snapshot" + ("" if transfer is None else f": {transfer.progress}")
         if obstacle := self._engine.protocol.obstacle():
             return obstacle
         if self._stall_s >= self._timeout_s and not self.has_executed:

@@ -208,7 +208,7 @@ async def test_the_cluster_may_be_named_by_its_file(cluster_text: ClusterText, t
             raise AssertionError("opened")
 
 
-@pytest.mark.parametrize("after", [-1, 1 << 63])
+@pytest.mark.parametrize("after", [-1, 1 << 95])
 async def test_a_cursor_is_that_of_an_entry(alone: Config, tmp_path: Path, after: int) -> None:
     async with epaxos.open_replica(alone, "CA", Register(), data=tmp_path) as replica:
         with pytest.raises(ValueError, match=f"a cursor is that of an entry, or 0 for all of them, not {after}"):
