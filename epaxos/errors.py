@@ -22,7 +22,7 @@ class Rejected(EpaxosError):
 
     REASONS = frozenset(
         {
-            *("busy", "closed", "deadline", "too_large", "malformed", "no_quorum", "no_room"),
+            *("busy", "closed", "deadline", "too_large", "malformed", "no_quorum", "no_room", "no_memory"),
             *("session_closed", "out_of_order", "too_new"),
         }
     )

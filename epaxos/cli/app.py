@@ -96,6 +96,7 @@ def replica(
     from epaxos.net import host
     from epaxos.observe.log import Log
     from epaxos.observe.outlet import unwaited
+    from epaxos.shell.watchdog import Watchdog
 
     # a paused pager must not stop the replica
     sys.stdout, sys.stderr = unwaited(sys.stdout), unwaited(sys.stderr)
@@ -103,7 +104,9 @@ def replica(
     # the log is the only result of a replica, so with --json it goes to stdout
     out = sys.stdout if as_json else sys.stderr
     log = Log(name, found.names, out=out, form="json" if as_json else log_form, trace=trace)
-    host.run(partial(serve, found, name, data=data, log=log, matrix=emulate, parent=parent))
+    watchdog = Watchdog()
+    with watchdog.watching():
+        host.run(partial(serve, watchdog, found, name, data=data, log=log, matrix=emulate, parent=parent))
 
 
 @cli.command()

@@ -9,6 +9,7 @@ import resource
 import signal
 import sys
 from collections.abc import Mapping
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.link import MAX_STRANGERS
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
+from epaxos.shell.watchdog import Watchdog
 from epaxos.terminal.pidfd import pidfd_open
 from epaxos.topology import load
 
@@ -56,7 +58,9 @@ def emulated_delays_us(config: Config, name: str, matrix: str) -> Mapping[str, i
     return {peer: found.one_way_us(name, peer) for peer in config.names if peer != name}
 
 
-async def serve(config: Config, name: str, *, data: Path, log: Log, matrix: str | None, parent: int | None) -> None:
+async def serve(
+    watchdog: Watchdog, config: Config, name: str, *, data: Path, log: Log, matrix: str | None, parent: int | None
+) -> None:
     """Run the replica until SIGINT, SIGTERM, or the end of the process `parent`.
 
     Raises ConfigError, StorageError and MachineError, as `open_replica` does.
@@ -69,19 +73,31 @@ async def serve(config: Config, name: str, *, data: Path, log: Log, matrix: str 
             nursery.start_soon(_until_orphaned, parent, log, nursery.cancel_scope)
         while True:
             try:
-                await _live(config, name, data=data, log=log, delays_us=delays_us, clients_max=clients_max)
+                await _live(watchdog, config, name, data=data, log=log, delays_us=delays_us, clients_max=clients_max)
             except StateFetched as error:
+                watchdog.disarm()
                 log.event("state_fetched", str(error))
             gc.unfreeze()
             gc.collect()  # frees the old state before the new one is loaded
 
 
 async def _live(
-    config: Config, name: str, *, data: Path, log: Log, delays_us: Mapping[str, int], clients_max: int
+    watchdog: Watchdog,
+    config: Config,
+    name: str,
+    *,
+    data: Path,
+    log: Log,
+    delays_us: Mapping[str, int],
+    clients_max: int,
 ) -> None:
     """Run the replica until it is cancelled. Raises StateFetched if it has to start again."""
     machine = Kv()
-    async with open_replica(config, name, machine, data=data, delays_us=delays_us, log=log) as replica:
+    async with (
+        open_replica(config, name, machine, data=data, delays_us=delays_us, log=log) as replica,
+        AsyncExitStack() as at_end,
+    ):
+        at_end.callback(watchdog.arm)
         _be_a_replica()
         own = config.replica(name)
         listeners = await listen_on(own.client_listen or own.client, log)

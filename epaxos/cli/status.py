@@ -158,9 +158,9 @@ def _troubles(status: Status) -> Iterator[str]:
     if abs(ahead_us) >= _CLOCK_OFF_US:
         word = "ahead of" if ahead_us > 0 else "behind"
         yield f"its clock is {abs(ahead_us) / 1e6:.1f} s {word} those of most replicas: see to its NTP or chrony"
-    disk = status.get("disk", {})
-    if disk.get("shortage"):  # 0.1.0 does not have it
-        yield f"{'it takes no writes: ' if disk['shortage'] > 1 else ''}{disk['advice']}"
+    for space in (status.get("disk", {}), status.get("memory", {})):
+        if space.get("shortage"):  # earlier releases do not report it
+            yield f"{'it takes no writes: ' if space['shortage'] > 1 else ''}{space['advice']}"
 
 
 def cluster_version(status: Status) -> int:

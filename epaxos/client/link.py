@@ -248,6 +248,8 @@ def failure(reply: hiredis.ReplyError) -> EpaxosError:
         return Rejected("no_quorum", why)
     if code == "MISCONF":
         return Rejected("no_room", why)
+    if code == "OOM" and text.endswith(_NOT_APPLIED):
+        return Rejected("no_memory", why)
     if code == "REJECTED":
         reason, _, detail = why.partition(": ")
         return Rejected(reason, detail) if reason in Rejected.REASONS else Rejected("closed", why)

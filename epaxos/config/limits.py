@@ -274,6 +274,14 @@ class LimitsConfig:
         too_small="a client that pauses finds its session closed, and an unknown outcome stays unknown",
         too_large="sessions of clients that never come back are kept",
     )
+    memory_bytes: int = _limit(
+        0,
+        Range(0, 1 << 46, "bytes"),
+        bounds="the memory of a replica's process; at the limit, writes are refused while reads and deletes go on. "
+        "0 means two thirds of what the cgroup, the rlimits or the machine allow, and no limit for a StateMachine",
+        too_small="writes are refused while much memory is free",
+        too_large="the system ends the replica first, and probably its peers too",
+    )
     map_bytes: int = _limit(
         1 << 36,
         Range(16 * _MIB, 1 << 46, "bytes"),

@@ -197,10 +197,17 @@ class Admission:
 
     # -- in
 
-    def submit(self, now_us: int, submit: Submit, *, writes: Rejected | None = None) -> None:
+    def submit(
+        self,
+        now_us: int,
+        submit: Submit,
+        *,
+        writes: Rejected | None = None,
+        passes: Callable[[bytes], bytes] = read_mask,
+    ) -> None:
         """Queue a run, or reject it. What is rejected is certainly not applied.
 
-        With `writes` only reads and Barriers are queued. That is the outcome of the other commands.
+        With `writes` only Barriers and the commands that `passes` marks are queued. That is the outcome of the others.
         """
         self.stirred = True
         piece = self.piece(now_us, submit)
@@ -214,8 +221,8 @@ class Admission:
         elif writes is None or is_barrier(submit.run):
             self._enqueue(piece)
         else:
-            for part, reads in piece.split(read_mask(submit.run)):
-                if reads:
+            for part, goes in piece.split(passes(submit.run)):
+                if goes:
                     self._enqueue(part)
                 else:
                     part.fail(writes)

@@ -24,7 +24,7 @@ from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Gate, Timers
 from epaxos.engine.key_window import NO_KEYS
 from epaxos.engine.marks import CHECKPOINT_RUN
-from epaxos.engine.room import Shortage, refusal, shortage
+from epaxos.engine.room import MemoryFull, MemoryPressure, Shortage, refusal, shortage
 from epaxos.engine.session_expiry import SessionExpiry
 from epaxos.engine.snapshots import Condition, Snapshots, no_state
 from epaxos.engine.submission import (
@@ -177,6 +177,7 @@ class Engine:
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
         """The outcome of commands that write, while there is no room for them."""
+        self._memory = MemoryPressure(machine.freeing())
         self._clock = ClusterClock(n)
         self.freshness = Freshness(limits.freshness_ms * 1_000)
         self._sweeper = Sweeper(me=me, n=n, secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
@@ -201,6 +202,7 @@ class Engine:
             Clock: self._hear_clock,
             Backlog: self._take_backlog,
             Room: self._take_room,
+            MemoryFull: self._memory.take,
             Version: self._take_version,
         }
         self._perform: dict[type, Callable[[Any], None]] = {
@@ -372,6 +374,8 @@ class Engine:
         elif is_opening(submit.run) and len(self.applier.sessions) >= self.limits.sessions:
             submit.waiter.fail(0, submit.count, Rejected("busy", f"{len(self.applier.sessions)} sessions are open"))
             self._expiry.evict(self._now.mono_us)
+        elif self._memory.refusal and not self._no_room and submit.waiter is not NO_CLIENT:
+            self.admission.submit(self._now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
         else:
             refused = None if submit.waiter is NO_CLIENT else self._no_room
             self.admission.submit(self._now.mono_us, submit, writes=refused)

@@ -2,13 +2,21 @@
 
 Every replica stores the commands of all, so all of them may fill up together. The last part is a reserve for what still
 has to be written: reads, which some protocols log, and the commands of other replicas.
+
+Memory has no such reserve, since a replica cannot skip a decided command. So while any linked replica is at its memory
+limit, all refuse the commands that may need more. Reads, deletes and the entries of sessions go on.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from dataclasses import dataclass
 from enum import IntEnum
 
+from epaxos.command import READ, SESSION_OPEN_OP
 from epaxos.errors import Rejected
+from epaxos.ids import ReplicaId
+from epaxos.packing import decode_run
 from epaxos.storage.interface import Room
 
 
@@ -41,3 +49,31 @@ def advice(room: Room) -> str:
 def refusal(room: Room) -> Rejected:
     """Return the outcome of a command that would write."""
     return Rejected("no_room", f"this replica takes no writes: {advice(room)}")
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryFull:
+    """An input: a replica is at its memory limit, as `advice` explains. Without advice it no longer is."""
+
+    replica: ReplicaId
+    advice: str
+
+
+class MemoryPressure:
+    """The replicas that are at their memory limits, and the commands that go on meanwhile."""
+
+    def __init__(self, freeing: Collection[int]) -> None:
+        self._harmless = {*freeing, *range(SESSION_OPEN_OP, 256)}
+        self._advice: dict[ReplicaId, str] = {}
+        self.refusal: Rejected | None = None
+        """The outcome of the other commands, while some replica is full."""
+
+    def take(self, news: MemoryFull) -> None:
+        """Take note of one replica."""
+        self._advice[news.replica] = news.advice
+        advice = "; ".join(filter(None, self._advice.values()))
+        self.refusal = Rejected("no_memory", advice) if advice else None
+
+    def passes(self, run: bytes) -> bytes:
+        """Return a byte for each command: 1 if it goes on."""
+        return bytes(all(e.flags & READ or e.op in self._harmless for e in command) for command in decode_run(run))

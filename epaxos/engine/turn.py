@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
@@ -23,7 +24,7 @@ from epaxos.protocols.interface import (
 )
 from epaxos.storage.interface import Room, WriteGroup
 
-Input = Submit | Cancel | Receive | Durable | PeerUp | PeerDown | Rtt | Clock | Backlog | Room | Version
+Input = Submit | Cancel | Receive | Durable | PeerUp | PeerDown | Rtt | Clock | Backlog | Room | MemoryFull | Version
 
 
 @dataclass(slots=True)

@@ -182,6 +182,10 @@ class BatchMachine(abc.ABC):
         """Return the operations that need the time of their batch."""
         return ()
 
+    def freeing(self) -> Collection[int]:
+        """Return the operations that go on at the memory limit. Reads always do."""
+        return ()
+
     def telling(self) -> Collection[int]:
         """Return the operations that clients hear of without asking, since they publish a message."""
         return ()

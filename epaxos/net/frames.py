@@ -10,7 +10,8 @@ that the other end has gone. `REACHED` says how far the sender's disk has got, `
 agreed to (`Acquaintance`), and `CLOCK` what its wall clock shows, in microseconds since 1970. Only a peer whose hello
 says the first two of itself is sent them. Frames begin behind the handshake (`handshake.py`).
 
-A peer that knows cluster version 3 is also sent `IN_USE`, the cluster version that the sender uses.
+A peer that knows cluster version 3 is also sent `IN_USE`, the cluster version that the sender uses, and
+`MEMORY_FULL`, which is 1 while the sender is at its memory limit.
 
 If both hellos have a checksum, each frame is followed by its CRC-32 (u32). TCP's own sum has 16 bits, and a proxy
 computes it anew. A flipped bit that it misses would be stored with a sound checksum, and served.
@@ -38,6 +39,7 @@ REACHED: Final = 3
 AGREED: Final = 4
 CLOCK: Final = 5
 IN_USE: Final = 6
+MEMORY_FULL: Final = 7
 LATER_SINCE: Final = 3
 """A release whose newest cluster version is lower breaks the link at a kind above `CLOCK`."""
 
@@ -85,7 +87,7 @@ def control(frame: Frame) -> Control:
     if len(frame.raw) != _CONTROL.size:
         raise ProtocolError(f"a link frame of {len(frame.raw)} bytes, not {_CONTROL.size}")
     found = Control(*_CONTROL.unpack(frame.raw))
-    if found.kind not in (PING, PONG, REACHED, AGREED, CLOCK, IN_USE):
+    if found.kind not in (PING, PONG, REACHED, AGREED, CLOCK, IN_USE, MEMORY_FULL):
         raise ProtocolError(f"link frame of unknown kind {found.kind}")
     return found
 

@@ -17,12 +17,25 @@ from typing import Final, NamedTuple, TypedDict
 
 import trio
 
+from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import Clock
 from epaxos.errors import ProtocolError
 from epaxos.ids import ReplicaId
 from epaxos.messages import decode
 from epaxos.net.endpoint import BROKEN, CLOSED, Carry, Endpoint, carry, reason
-from epaxos.net.frames import CLOCK, PING, PONG, Control, Frame, FrameReader, control, encode_control, with_checksum
+from epaxos.net.frames import (
+    CLOCK,
+    LATER_SINCE,
+    MEMORY_FULL,
+    PING,
+    PONG,
+    Control,
+    Frame,
+    FrameReader,
+    control,
+    encode_control,
+    with_checksum,
+)
 from epaxos.net.greeting import Greeting, Refused, greet
 from epaxos.net.handshake import version
 from epaxos.net.inbox import Inbox
@@ -97,6 +110,9 @@ class _Peer:
         self.up = False
         self.checksums = False
         """True if frames on the link to it have checksums."""
+        self.hears_of_memory = False
+        """True if its release knows `MEMORY_FULL`."""
+        self.is_memory_full = False
         self.listening = 0
         """Connections from it on which its next word is waited for: none while this replica has no time for it."""
         self.words = 0
@@ -157,6 +173,7 @@ class Links:
             if id_ != witness.me.replica
         }
         self._strangers = 0
+        self._is_memory_full = False
         self._complaints: dict[tuple[str, str], tuple[str, int]] = {}
 
     def send(self, peers: Iterable[ReplicaId], frame: bytes) -> None:
@@ -166,6 +183,13 @@ class Links:
         for id_ in peers:
             peer = self._peers[id_]
             peer.outbox.put(now, checked if peer.checksums else frame)
+
+    def tell_memory(self, is_full: bool) -> None:
+        """Tell all peers, now and on each new link, whether this replica is at its memory limit."""
+        self._is_memory_full = is_full
+        for peer in self._peers.values():
+            if peer.up and peer.hears_of_memory:
+                peer.tell(Control(MEMORY_FULL, is_full))
 
     def status(self) -> dict[str, PeerStatus]:
         """By the name of the peer."""
@@ -226,6 +250,8 @@ class Links:
         pulse = _Pulse(peer, partial(self._witness.news, greeting.theirs))
         link = _Calling(self._inbox, peer, pulse)
         peer.up = True
+        peer.hears_of_memory = bool(greeting.theirs.life) and greeting.theirs.newest >= LATER_SINCE
+        self.tell_memory(self._is_memory_full)
         self._log.event("peer_up", peer.name, version=version(self._witness.me, greeting.theirs))
         self._inbox.put(PeerUp(peer=peer.id))
         why = "a newer incarnation took its place"
@@ -264,7 +290,7 @@ class Links:
         link = _Hearing(
             self._inbox,
             peer,
-            partial(self._witness.heard, peer.id),
+            partial(self._heard, peer),
             n=len(self._names),
             frame_bytes=self._limits.frame_bytes,
             delay_us=self._delays_us.get(peer.id, 0),
@@ -278,10 +304,19 @@ class Links:
                 link.close()
                 if peer.hearing is scope:
                     peer.hearing = None
+                    self._heard(peer, Control(MEMORY_FULL, False))  # a replica that is down blocks no write
             if why == CLOSED:
                 why = "closed inside a frame" if link.unfinished else ""
             if why:
                 self._complain("peer_error", peer.name, why)
+
+    def _heard(self, peer: _Peer, news: Control) -> None:
+        if news.kind != MEMORY_FULL:
+            self._witness.heard(peer.id, news)
+        elif bool(news.token) != peer.is_memory_full:
+            peer.is_memory_full = bool(news.token)
+            advice = f"replica {peer.name} is at its memory limit: delete data, or give it more memory"
+            self._inbox.put(MemoryFull(peer.id, advice if news.token else ""))
 
     # ------------------------------------------------------------------------------------------------------- both
 

@@ -180,9 +180,18 @@ class Metrics:
             yield from _family(name, kind, about, [(labels, _scaled(value, scale)) for labels, value in samples])
         for name, kind, about, key, scale in _CHECKPOINTS:
             yield from _family(name, kind, about, [({}, _scaled(status["checkpoints"][key], scale))])
+        for key, about in _MEMORY.items():
+            yield from _family(f"epaxos_memory_{key}", "gauge", about, [({}, status["memory"][key])])
         for name, kind, about, key, scale in _DISK:
             yield from _family(name, kind, about, [({}, _scaled(disk[key], scale))])
 
+
+_MEMORY: Final = {
+    "used_bytes": "memory that counts against the limit",
+    "max_bytes": "the memory limit, or 0 without one",
+    "shortage": "1 if the memory is nearly full, 2 if writes are refused",
+}
+"""Key in the status of the memory -> help."""
 
 _CHECKPOINTS: Final = (
     ("epaxos_checkpoint", "gauge", "number of the last checkpoint that executed here", "executed", 1),

@@ -17,7 +17,7 @@ import trio
 from epaxos import accel
 from epaxos.config import Config
 from epaxos.engine.core import Engine
-from epaxos.engine.room import Shortage, advice, shortage
+from epaxos.engine.room import MemoryFull, Shortage, advice, shortage
 from epaxos.engine.submission import Backlog, Cancel, Submit, Version, Waiter
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StateFetched, StorageError
@@ -39,6 +39,7 @@ from epaxos.observe.metrics import Metrics
 from epaxos.observe.progress import AloudView, Progress
 from epaxos.protocols.interface import Durable, Now, ProtocolConfig
 from epaxos.protocols.registry import build
+from epaxos.shell.memory import MemoryLimit
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
@@ -76,6 +77,8 @@ class Driver:
         self.metrics = Metrics(config.secret, config.observe.keys)
         self.engine = _engine(config, name, machine, mounted, log, rng)
         limits = config.limits
+        can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing())
+        self.memory = MemoryLimit(limits.memory_bytes, log, has_default=can_delete)
         self.loop = Loop()
         self._inbox = Inbox(
             max_messages=limits.inbox_messages,
@@ -205,7 +208,7 @@ class Driver:
         return turn.wake_us
 
     def _look_around(self, inputs: list[Input]) -> None:
-        """Have the engine told first what has changed: the disk's backlog, its room, the version of the cluster."""
+        """Have the engine told first what has changed: the disk's backlog and space, memory, the cluster version."""
         percent = 100 * self.store.backlog_bytes // self.store.backlog_bytes_max
         if percent != self._backlog_percent:
             self._backlog_percent = percent
@@ -213,9 +216,17 @@ class Driver:
         if self.store.room != self._room:
             self._room = self.store.room
             inputs.insert(0, self._room)
+        if self.memory.look():
+            inputs.insert(0, self._memory_news())
         if self.witness.version.number != self._cluster_version:
             self._cluster_version = self.witness.version.number
             inputs.insert(0, Version(self._cluster_version))
+
+    def _memory_news(self) -> MemoryFull:
+        """Tell the peers of a change in memory pressure, and return it for the engine."""
+        is_full = self.memory.shortage is Shortage.FULL
+        self.links.tell_memory(is_full)
+        return MemoryFull(self.engine.me, self.memory.advice if is_full else "")
 
     def _observe(self, turn: Turn) -> None:
         self.metrics.observe(turn)
@@ -245,6 +256,8 @@ class Driver:
                     self.log.event("disk_has_room")
             await trio.sleep(ROOM_EVERY_S)
             self.store.look_for_room()
+            if self.memory.shortage:
+                self.loop.wake()  # a turn measures the memory
 
     async def _watch_disk(self) -> None:
         """Tell the engine what has become durable. Raises StorageError when nothing more will."""

@@ -47,6 +47,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
             "shortage": int(driver.shortage),
             "advice": advice(driver.store.room) if driver.shortage else "",
         },
+        "memory": driver.memory.status(),
         "log": {"dropped": driver.log.dropped},
         "compiled": accel.summary(),
     }

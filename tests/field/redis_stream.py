@@ -486,7 +486,7 @@ class Stream:
                 *((b"client", b"getname"), (b"client", b"setname", b"a b"), (b"client", b"setname", b"me")),
                 *((b"client", b"no-evict", b"on"), (b"client", b"no-evict", b"x"), (b"client", b"nosuch")),
                 *((b"auth", b"x"), (b"auth", b"default", b"x"), (b"auth", b"other", b"x"), (b"unwatch",)),
-                *((b"config", b"get", b"maxmemory"), (b"latency", b"latest"), (b"latency", b"reset")),
+                *((b"config", b"get", b"maxmemory-policy"), (b"latency", b"latest"), (b"latency", b"reset")),
                 *((b"command", b"getkeys", b"mset", b"a", b"1", b"b", b"2"), (b"command", b"getkeys", b"ping")),
                 *((b"command", b"getkeys", b"nosuch", b"a"), (b"command", b"getkeys", b"get")),
             )

@@ -116,7 +116,7 @@ def of_connections(kv: redis.Redis) -> None:
     port = kv.get_connection_kwargs()["port"]
     assert kv.client_info()["laddr"] == f"127.0.0.1:{port}" != kv.client_info()["addr"]
     assert kv.info("replication")["role"] == "master" and kv.info("keyspace")["db0"]["keys"] > 0
-    assert kv.config_get("maxmemory") == {"maxmemory": "0"} and kv.time()[0] > 0
+    assert int(kv.config_get("maxmemory")["maxmemory"]) > 0 and kv.time()[0] > 0
     assert kv.wait(1, 0) == 1 and kv.command_count() > 80
     with pytest.raises(redis.ResponseError, match="unknown command 'GEOADD'"):
         kv.execute_command("GEOADD", "g")

@@ -6,7 +6,7 @@ import os
 import platform
 import resource
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -45,6 +45,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
     usage = resource.getrusage(resource.RUSAGE_SELF)
     peak_bytes = usage.ru_maxrss * _KIB
     resident_bytes = _resident_bytes(peak_bytes)
+    used_bytes = memory_of(status, "used_bytes") or resident_bytes
     keys, traffic = context.server.count_keys(), context.server.traffic
     ends, ended = context.server.count_ends()
     channels = context.server.channels
@@ -73,13 +74,13 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
     yield (
         "Memory",
         [
-            ("used_memory", resident_bytes),
-            ("used_memory_human", _human(resident_bytes)),
+            ("used_memory", used_bytes),
+            ("used_memory_human", _human(used_bytes)),
             ("used_memory_rss", resident_bytes),
             ("used_memory_rss_human", _human(resident_bytes)),
             ("used_memory_peak", peak_bytes),
             ("used_memory_peak_human", _human(peak_bytes)),
-            ("maxmemory", 0),
+            ("maxmemory", memory_of(status, "max_bytes")),
             ("maxmemory_policy", "noeviction"),
         ],
     )
@@ -126,6 +127,12 @@ def _human(size: int) -> str:
     """Return a size as Redis writes it: `512B`, `1.50M`."""
     power = min((max(size, 1).bit_length() - 1) // 10, len(_UNITS) - 1)
     return f"{size / _KIB**power:.2f}{_UNITS[power]}" if power else f"{size}B"
+
+
+def memory_of(status: Mapping[str, object], field: str) -> int:
+    """Return a field of the memory in a replica's status, or 0."""
+    memory = status.get("memory")
+    return int(memory[field]) if isinstance(memory, dict) else 0
 
 
 def _resident_bytes(peak_bytes: int) -> int:

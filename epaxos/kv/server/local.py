@@ -23,7 +23,7 @@ from epaxos.kv.parse.table import TABLE, Spec
 from epaxos.kv.server import subscriptions
 from epaxos.kv.server.blocking import UNBLOCKED
 from epaxos.kv.server.context import Answer, Client, Context, Server
-from epaxos.kv.server.information import REDIS_VERSION, info
+from epaxos.kv.server.information import REDIS_VERSION, info, memory_of
 
 _USER: Final = b"default"
 _WRONG_PASSWORD: Final = replies.error(b"WRONGPASS invalid username-password pair or user is disabled.")
@@ -294,7 +294,7 @@ def _settings(context: Context) -> dict[bytes, bytes]:
         b"appendonly": b"yes",
         b"databases": b"1",
         b"maxclients": b"%d" % context.server.max_clients,
-        b"maxmemory": b"0",
+        b"maxmemory": b"%d" % memory_of(context.server.host.status(), "max_bytes"),
         b"maxmemory-policy": b"noeviction",
         _NOTIFY: b"AKE",
         b"save": b"",

@@ -63,6 +63,7 @@ def status(**changes: Any) -> dict[str, Any]:
             "left_bytes": 4096,
             "shortage": 2,
         },
+        "memory": {"used_bytes": 70, "max_bytes": 100, "shortage": 0},
         "log": {"dropped": 3},
         **changes,
     }

@@ -1,0 +1,111 @@
+"""The memory limit of a replica: the process is measured against it. `engine/room.py` has what follows from that."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from epaxos.engine.room import Shortage
+from epaxos.observe.log import Log
+from epaxos.shell import heap
+
+DEFAULT_SHARE: Final = 2 / 3
+"""The default limit, of the memory that the system allows. The rest is for snapshots, replies and writes in flight."""
+RESIDENT_SHARE: Final = 0.9
+"""With this much of it resident, writes are refused even if much is free for reuse: new values may not fit the gaps."""
+WARNING_SHARE: Final = 0.8
+"""Of the limit."""
+HYSTERESIS: Final = 0.02
+"""A level of pressure ends this share of the limit below where it began, so that it does not flap."""
+MEASURE_EVERY_S: Final = 0.005
+SURVEY_EVERY_S: Final = 0.5
+SURVEY_SHARE: Final = 0.005
+"""The most time that the expensive measurements may take: of freed memory, and of the system's limits."""
+
+
+class MemoryLimit:
+    """The memory pressure of this process. It counts real time, since memory fills in real time."""
+
+    def __init__(self, setting_bytes: int, log: Log, *, has_default: bool) -> None:
+        """`setting_bytes` is `limits.memory_bytes`. If that is 0, there is a limit only with `has_default`."""
+        self.shortage = Shortage.NONE
+        self._setting_bytes = setting_bytes
+        self._is_on = has_default or setting_bytes > 0
+        self._log = log
+        self._freed = heap.FreedMemory()
+        self._freed_bytes = self._resident_bytes = self._allowed_bytes = self._limit_bytes = 0
+        self._source = ""
+        self._measure_s = self._survey_s = 0.0
+
+    def look(self) -> bool:
+        """Measure, unless that was done a moment ago. Return True if `shortage` has changed."""
+        now_s = time.monotonic()
+        if now_s < self._measure_s:
+            return False
+        self._measure_s = now_s + MEASURE_EVERY_S
+        try:
+            sizes = heap.sizes()
+        except OSError:  # there is no /proc, or no descriptor is left
+            return False
+        # Freed memory that went back to the kernel must not be subtracted twice.
+        self._freed_bytes = max(0, self._freed_bytes - max(0, self._resident_bytes - sizes.resident_bytes))
+        self._resident_bytes = sizes.resident_bytes
+        if not self._is_on:
+            return False
+        if sizes.resident_bytes < (WARNING_SHARE - HYSTERESIS) * min(self._limit_bytes, self._allowed_bytes):
+            self._freed_bytes = 0
+            self._freed.forget()
+        elif now_s >= self._survey_s:
+            self._survey(sizes)
+        before, self.shortage = self.shortage, self._level()
+        if self.shortage is before:
+            return False
+        if self.shortage:
+            self._log.event("memory_full" if self.shortage is Shortage.FULL else "memory_low", self.advice)
+        else:
+            self._log.event("memory_ok")
+        return True
+
+    def _survey(self, sizes: heap.Sizes) -> None:
+        began_s = time.thread_time()
+        self._allowed_bytes, self._source = heap.allowed(sizes)
+        self._limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
+        self._freed_bytes = min(sizes.resident_bytes, self._freed.measure(sizes.resident_bytes))
+        self._survey_s = time.monotonic() + max(SURVEY_EVERY_S, (time.thread_time() - began_s) / SURVEY_SHARE)
+
+    @property
+    def _used_bytes(self) -> int:
+        return self._resident_bytes - self._freed_bytes
+
+    @property
+    def _is_at_ceiling(self) -> bool:
+        return self._resident_bytes >= RESIDENT_SHARE * self._allowed_bytes
+
+    def _level(self) -> Shortage:
+        share = self._used_bytes / self._limit_bytes
+        if self._is_at_ceiling or share >= 1 - HYSTERESIS * (self.shortage is Shortage.FULL):
+            return Shortage.FULL
+        return Shortage.LOW if share >= WARNING_SHARE - HYSTERESIS * bool(self.shortage) else Shortage.NONE
+
+    @property
+    def advice(self) -> str:
+        """What is in use, and what to do."""
+        if self._is_at_ceiling:
+            return (
+                f"{self._resident_bytes / 1e6:.0f} MB of memory are resident, and {self._source} allows "
+                f"{self._allowed_bytes / 1e6:.0f} MB: add memory, or delete data and restart the replica"
+            )
+        limit = "limits.memory_bytes" if self._setting_bytes else f"limits.memory_bytes, derived from {self._source}"
+        return (
+            f"{self._used_bytes / 1e6:.0f} of {self._limit_bytes / 1e6:.0f} MB of memory are in use ({limit}): "
+            "delete data, or raise the limit"
+        )
+
+    def status(self) -> dict[str, int | str]:
+        """Return the field `memory` of the status."""
+        return {
+            "used_bytes": self._used_bytes,
+            "max_bytes": self._limit_bytes,
+            "shortage": int(self.shortage),
+            "advice": self.advice if self.shortage else "",
+        }

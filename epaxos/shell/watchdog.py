@@ -1,0 +1,90 @@
+"""The end of a replica's process: it comes even if the disk hangs or the memory is exhausted, and names its cause."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from epaxos.errors import OUT_OF_MEMORY, EpaxosError, MachineError
+
+SHUTDOWN_S: Final = 30.0
+"""How long a shutdown may take. Cutting it short is as safe as `kill -9`."""
+LAST_WORDS_S: Final = 1.0
+"""The time for the thread that writes stderr."""
+RESERVE_BYTES: Final = 4 << 20
+"""Released when a shutdown begins, so that it finds memory."""
+
+
+class Watchdog:
+    """Ends the process if a shutdown hangs. Its thread starts at once: later there may be no memory for one."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._is_armed = False
+        self._reserve = mmap.mmap(-1, RESERVE_BYTES, flags=mmap.MAP_PRIVATE)
+        self._owner = threading.get_ident()
+        threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
+
+    def arm(self) -> None:
+        """Take note that a shutdown begins."""
+        self._reserve.close()
+        self._set(True)
+
+    def disarm(self) -> None:
+        """Take note that the shutdown is over, and the process goes on."""
+        self._set(False)
+        self._reserve = mmap.mmap(-1, RESERVE_BYTES, flags=mmap.MAP_PRIVATE)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Run the replica in this block. If it fails for lack of memory, wherever that was, the error says so."""
+        try:
+            yield
+        except BaseException as error:
+            self._reserve.close()
+            if any(isinstance(each, MemoryError) for each in _causes(error)):
+                raise MachineError(OUT_OF_MEMORY) from None
+            raise
+        finally:
+            self._set(False)
+
+    def _set(self, is_armed: bool) -> None:
+        with self._changed:
+            self._is_armed = is_armed
+            self._changed.notify()
+
+    def _watch(self) -> None:
+        with self._changed:
+            while self._changed.wait_for(lambda: self._is_armed):
+                if not self._changed.wait_for(lambda: not self._is_armed, SHUTDOWN_S):
+                    break
+        try:
+            sys.stderr.write(f"epaxos: {self._diagnosis()}\n")
+            time.sleep(LAST_WORDS_S)
+        finally:
+            os._exit(1)
+
+    def _diagnosis(self) -> str:
+        handled: object = sys._current_exceptions().get(self._owner)
+        causes = list(_causes(handled[1] if isinstance(handled, tuple) else handled))  # a tuple before Python 3.12
+        if any(isinstance(each, MemoryError) for each in causes):
+            return OUT_OF_MEMORY
+        hung = f"the shutdown took more than {SHUTDOWN_S:g} s: check whether the disk hangs"
+        return next((f"{each}; then {hung}" for each in causes if isinstance(each, EpaxosError)), hung)
+
+
+def _causes(error: object) -> Iterator[BaseException]:
+    """Yield an error, those in it and those that led to it, each once."""
+    left, seen = [error], set()
+    while left:
+        each = left.pop()
+        if isinstance(each, BaseException) and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            left += (each.__cause__, each.__context__, *getattr(each, "exceptions", ()))
