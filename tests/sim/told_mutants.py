@@ -452,6 +452,15 @@ _NEW: Final = (
         ),
     ),
     (
+        "raft/a-congested-link-delays-no-heartbeat",
+        Mutant(
+            name="raft-heartbeats-by-the-slowest-link",
+            story="one congested link slows all heartbeats, and the other followers elect a new leader",
+            edits=((_LEADER + "member", "min(filter(None, self.rtt_us), default=0)", "*self.rtt_us"),),
+            protocol="raft",
+        ),
+    ),
+    (
         "raft/a-transfer-is-given-up",
         Mutant(
             name="raft-transfer-for-ever",
