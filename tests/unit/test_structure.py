@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
+from collections import Counter
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -12,9 +14,11 @@ from typing import Final
 import pytest
 
 import epaxos
+from epaxos.protocols.registry import PROTOCOLS
 
 ROOT: Final = Path(epaxos.__file__).parent
 TOP_MAX: Final = 15
+FOLDER_MAX: Final = 25
 
 PURE_ROOMS: Final = ("epaxos.engine", "epaxos.protocols", "epaxos.execution")
 LOADERS: Final = {"epaxos.accel", "epaxos.imports"}
@@ -27,14 +31,16 @@ HARMLESS: Final = {
 
 SHARED_ROOMS: Final = ("engine", "shell", "sessions", "storage", "net", "kv/server", "client")
 SHARED: Final = (ROOT / "replica.py", *(path for room in SHARED_ROOMS for path in sorted((ROOT / room).glob("*.py"))))
-BRANCH: Final = re.compile(r"""\bprotocol\b\s*(?:==|!=|\bin\b|\bnot in\b|\bis\b)\s*["'([{]""")
+NAME: Final = rf"""(?<!b)["'](?:{"|".join(PROTOCOLS)})["']"""
+COMPARED: Final = r" (?:==|!=|in|not in) [([{]?"
+BRANCH: Final = re.compile(rf"""\bprotocol{COMPARED}["']|(?:{COMPARED}|startswith\(|case ){NAME}|{NAME}{COMPARED}""")
 NAMED: Final = re.compile(r"""["']raft["']|epaxos\.protocols\.(?:epaxos|raft)|execution\.(?:graph|total)""")
 
 
 def _modules() -> dict[str, Path]:
-    """Return every module of the package by its name."""
+    """Return every module of the package by its name. `bench` and `topology` are symbolic links."""
     found = {}
-    for path in ROOT.rglob("*.py"):
+    for path in (path for folder, _, _ in os.walk(ROOT, followlinks=True) for path in Path(folder).glob("*.py")):
         parts = ("epaxos", *path.relative_to(ROOT).with_suffix("").parts)
         found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = path
     return found
@@ -85,12 +91,35 @@ def test_the_top_of_the_package_stays_small() -> None:
 
 
 @pytest.mark.parametrize("path", SHARED, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_shared_module_branches_on_no_protocol_and_names_none(path: Path) -> None:
+def test_a_shared_module_names_no_protocol(path: Path) -> None:
     lines = path.read_text(encoding="utf-8").splitlines()
-    assert [line for line in lines if BRANCH.search(line) or NAMED.search(line)] == []
+    assert [line for line in lines if NAMED.search(line)] == []
+
+
+def test_no_module_branches_on_the_name_of_a_protocol() -> None:
+    lines = ((name, line) for name, path in MODULES.items() for line in path.read_text(encoding="utf-8").splitlines())
+    assert [(name, line) for name, line in lines if BRANCH.search(line)] == []
+
+
+def test_only_its_own_folder_and_the_tools_import_a_protocol() -> None:
+    for folder in (f"epaxos.protocols.{name}." for name in PROTOCOLS):
+        users = [name for name, found in imports().items() if any(each.startswith(folder) for each in found)]
+        assert [name for name in users if not name.startswith((folder, "epaxos.testing.", "epaxos.bench."))] == []
+
+
+def test_only_the_front_ends_and_the_tools_import_the_redis_store() -> None:
+    users = {name for name, found in imports().items() if any(each.startswith("epaxos.kv.") for each in found)}
+    assert {name.split(".")[1] for name in users} <= {"kv", "cli", "client", "testing", "bench"}
+
+
+def test_no_folder_has_too_many_modules() -> None:
+    sizes = Counter(path.parent for path in MODULES.values() if path.name != "__init__.py")
+    assert {folder: size for folder, size in sizes.items() if size > FOLDER_MAX} == {}
 
 
 def test_the_tests_would_notice() -> None:
     assert imported("def f():\n    from epaxos import ids\n    import trio.socket") == {"epaxos.ids", "trio.socket"}
-    assert BRANCH.search('        if config.protocol == "x":')
+    assert {"epaxos.bench.harness.cluster", "epaxos.topology.bounds"} <= MODULES.keys()
+    for line in ('c.protocol == "x"', 'p in ("raft", "x")', '"epaxos" != p', 'p.startswith("raft")', 'case "raft":'):
+        assert BRANCH.search(line), line
     assert NAMED.search('build("raft", config)') and NAMED.search("from epaxos.execution.graph import GraphExecutor")
