@@ -125,10 +125,10 @@ def hincrby(call: Call) -> bytes:
 @HASH.command(0x2E, "hincrbyfloat 4 2.6.0 write denyoom fast", since=2, undo=Undo.MEMBERS)
 def hincrbyfloat(call: Call) -> bytes:
     """Increment a field of a hash by a decimal number."""
-    field, increment = call.words[0], parse_decimal(call.words[1])
+    field, increment = call.words[0], parse_decimal(call, call.words[1])
     if increment is None:
         raise refuse(b"value is NaN or Infinity")
-    before = parse_decimal(call.value(Hash).get(field, b"0"), b"hash value is not a float")
+    before = parse_decimal(call, call.value(Hash).get(field, b"0"), b"hash value is not a float")
     text = add_decimals(call, before, increment)
     call.store.need(call.key, Hash)[field] = text
     call.store.touch(call.key)

@@ -294,9 +294,12 @@ def _pop_first(call: Call, count: int) -> tuple[bytes, list[bytes]]:
 
 def _take(call: Call, found: List, *, left: bool, count: int) -> list[bytes]:
     """Take so many elements out at an end, or all."""
+    take = found.popleft if left else found.pop
+    if count == 1:
+        call.budget.send(len(found[0 if left else -1]) + FRAME_BYTES)
+        return [take()]
     call.budget.work(min(count, len(found)) // _SEARCHED_A_STEP)
     call.budget.reply(list(islice(found if left else reversed(found), count)))
-    take = found.popleft if left else found.pop
     return [take() for _ in range(min(count, len(found)))]
 
 

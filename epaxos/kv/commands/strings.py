@@ -13,6 +13,7 @@ from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_OPTIONS, SE
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, format_float, is_infinite, parse_float, parse_i64, round_float
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, refuse
 
+_DECIMAL_STEPS: Final = 4096
 TOO_LONG: Final = b"string exceeds maximum allowed size (proto-max-bulk-len)"
 
 
@@ -167,14 +168,20 @@ def _overwrite(call: Call, value: bytes, offset: int, part: bytes) -> int:
 def incrbyfloat(call: Call) -> bytes:
     """Increment the value of a key by a decimal number."""
     before = call.store.get(call.key, bytes)
-    text = add_decimals(call, parse_decimal(b"0" if before is None else before), parse_decimal(call.words[0]))
+    text = add_decimals(
+        call, parse_decimal(call, b"0" if before is None else before), parse_decimal(call, call.words[0])
+    )
     call.store.put(call.key, text)
     return replies.bulk(text)
 
 
-def parse_decimal(text: bytes, otherwise: bytes = b"value is not a valid float") -> Fraction | None:
+def parse_decimal(call: Call, text: bytes, otherwise: bytes = b"value is not a valid float") -> Fraction | None:
     """Return the number, or None for infinity. Raises Refusal."""
+    # Only parsing shows what a number costs, so the budget must have room for the most expensive one.
+    call.budget.require(_DECIMAL_STEPS)
     value = parse_float(text)
+    bits = _DECIMAL_STEPS * 4 if value is None else value.numerator.bit_length() + value.denominator.bit_length()
+    call.budget.work(min(bits // 4 + len(text), _DECIMAL_STEPS))
     if value is None and not is_infinite(text):
         raise refuse(otherwise)
     return value

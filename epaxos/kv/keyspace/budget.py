@@ -38,8 +38,8 @@ class Budget:
 
     __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "_compiled", "grown", "reply_bytes", "steps")
 
-    def __init__(self) -> None:
-        self.begin_batch(0)
+    def __init__(self, version: int = 0) -> None:
+        self.begin_batch(version)
         self.begin(())
 
     def begin_batch(self, version: int) -> None:
@@ -71,6 +71,11 @@ class Budget:
         if steps > self.steps:
             raise refuse(b"over budget: more than %d steps, not applied. Work in smaller parts" % STEPS)
         self.steps -= steps
+
+    def require(self, steps: int) -> None:
+        """Refuse unless this many steps are left."""
+        self.work(steps)
+        self.steps += steps
 
     def visit(self, words: Collection[bytes], times: int = 1) -> None:
         """Charge for looking up each word `times` times."""

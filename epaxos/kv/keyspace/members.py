@@ -27,17 +27,19 @@ class Members(dict[bytes, V]):
             self._order = items._order.copy() if isinstance(items, Members) and items._order else Order(self)
 
     def __setitem__(self, member: bytes, value: V) -> None:
-        self.update({member: value})
+        if self._order is not None and member not in self:
+            self._order.add(member)
+        dict.__setitem__(self, member, value)
+        if self._order is None and len(self) > SMALL:
+            self._order = Order(self)
 
     def update(self, items: Mapping[bytes, V]) -> None:  # type: ignore[override]  # only this form is used
         """See `dict.update`."""
-        if self._order is not None:
-            for member in items:
-                if member not in self:
-                    self._order.add(member)
-        dict.update(self, items)
-        if self._order is None and len(self) > SMALL:
-            self._order = Order(self)
+        if self._order is None and len(self) + len(items) <= SMALL:
+            dict.update(self, items)
+            return
+        for member, value in items.items():
+            self[member] = value
 
     def __delitem__(self, member: bytes) -> None:
         dict.__delitem__(self, member)

@@ -13,17 +13,19 @@ again when they connect again.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, Protocol as Interface
 
-from epaxos.command import READ, WHOLE, Command, Entry, operations
+from epaxos.command import LAST_VERSION, READ, WHOLE, Command, Entry, operations
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.keyspace.budget import Budget
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD, Channels, Message
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.keyspace.glob import matcher
+from epaxos.kv.keyspace.glob import Glob, matching
+from epaxos.kv.keyspace.refusal import Refusal
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.items import Local, ParseLimits, Refused, Run
 from epaxos.kv.server.context import Answer, Client, Context
@@ -34,6 +36,9 @@ MAX_CHANNELS: Final = 1 << 16
 """The most channels to which one connection subscribes."""
 MAX_PATTERNS: Final = 1024
 """The most patterns to which one connection subscribes. Each costs time at every message."""
+
+MAX_SPAN: Final = 64
+"""The largest `Glob.span` of such a pattern."""
 
 _TOKEN_BYTES: Final = 8
 
@@ -205,6 +210,9 @@ class Subscriptions:
             what = "patterns" if kind == _PATTERNS else "channels"
             detail = f"a connection subscribes to {most} {what} at most"
             return Refused(replies.failure(Rejected("too_large", detail)))
+        if kind == _PATTERNS and any(Glob(name).span > MAX_SPAN for name in fresh):
+            detail = f"a part between two stars that has ? or a class matches {MAX_SPAN} bytes at most"
+            return Refused(replies.failure(Rejected("too_large", detail)))
         if not fresh:
             return Refused(b"".join(self._told(kind + b"subscribe", kind, name) for name in names))
         if refused := too_large(_placing(kind, fresh, bytes(_TOKEN_BYTES)), self._limits):
@@ -269,8 +277,12 @@ def _names(prefix: bytes) -> Answer:
         if len(context.args) > 3:
             text = b"ERR unknown subcommand or wrong number of arguments for '%b'. Try PUBSUB HELP."
             return replies.error(text % context.args[1])
-        matches: Callable[[bytes], bool] = matcher(context.args[2] if len(context.args) == 3 else b"*")
-        return replies.array(map(replies.bulk, filter(matches, context.server.channels.names(prefix))))
+        pattern, budget = context.args[2] if len(context.args) == 3 else b"*", Budget(LAST_VERSION)
+        try:
+            names = budget.reply(matching(budget, pattern, context.server.channels.names(prefix)))
+        except Refusal as refusal:
+            return refusal.reply
+        return replies.array(map(replies.bulk, names))
 
     return answer
 

@@ -87,3 +87,8 @@ def test_batches_below_version_3_keep_their_results(machine: Machine) -> None:
     found = ask(kv, "srandmember s", "zrandmember z -3", "spop s 2", "sscan s 7 count 1", version=2)
     assert found == [b"0", [b"b", b"a", b"b"], [b"0", b"1"], [b"0", words_of(b"%300")[2:]]]
     assert set(ask(kv, *["randomkey"] * 20, version=2)) == set(ask(kv, "scan 0 count 1")[0][1])
+
+
+def test_arithmetic_on_long_numbers_counts_as_work() -> None:
+    assert OVER in check(b"multi\n" + b"incrbyfloat k 1e4000\n" * 4 + b"exec")[-1]
+    assert OVER not in check(b"multi\n" + b"incrbyfloat k 0.1\n" * 16 + b"exec")[-1]
