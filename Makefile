@@ -25,7 +25,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz powercut redis-diff docs clean
+.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -57,6 +57,7 @@ check: $(STAMP) $(PACKAGES)  ## every other test: pure Python, killed replicas, 
 	$(BIN)/python -m pytest -q -m alone $(ARGS)
 	$(BIN)/epaxos sim --seeds 51..1000
 	$(MAKE) test-lowest test-packages fuzz SECONDS=60 ARGS=
+	$(MAKE) fuzz-machine SECONDS=30 ARGS=-seed=1
 
 $(LOWEST)/.installed: pyproject.toml tests/lowest.py
 	@test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
@@ -125,6 +126,15 @@ virtual: $(STAMP)  ## the integration tests in virtual time, each in many orders
 
 fuzz: $(STAMP)  ## nonsense for the Redis front end, drawn anew each time (SECONDS=300)
 	@EPAXOS_FUZZ_SECONDS=$(or $(SECONDS),300) $(BIN)/python -m pytest -q tests/shell/test_fuzz_gateway.py -k whatever $(ARGS)
+
+$(VENV)/.fuzzer: $(STAMP)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check 'atheris>=3.0'
+	@touch $@
+
+fuzz-machine: fuzz-machine-commands fuzz-machine-lua  ## commands and scripts under atheris (SECONDS=900 each; -j2 runs both at once)
+
+fuzz-machine-%: $(VENV)/.fuzzer
+	$(BIN)/python -m tests.fuzz.$* -max_total_time=$(or $(SECONDS),900) -artifact_prefix=build/fuzz/$*- -verbosity=0 -print_final_stats=1 $(ARGS)
 
 powercut: $(STAMP)  ## the power of a machine with five replicas, cut 20 times under load (needs user-mode-linux)
 	@$(BIN)/python -m bench powercut $(ARGS)
