@@ -1,0 +1,105 @@
+"""The shell examples of the manual and of `--help`, and how each is tested.
+
+Every example goes through the real parser. Every example is also run as printed, unless a table here says why not.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from pathlib import Path
+from typing import Final
+
+from epaxos.cli.app import cli
+from epaxos.cli.reference import commands, examples
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+
+SMALLER: Final = {
+    "epaxos demo": "--seconds 1 --matrix mine.toml",
+    r"epaxos sim(?!.* --seed )": "--seeds 1..2 --jobs 1",
+    "epaxos model --scope": "--states-max 200",
+    "epaxos bench catchup": "--away 100 --matrix mine.toml",
+    "epaxos bench (checkpoint|hotkey)": "--seconds 1 --rate 20 --matrix mine.toml",
+    "epaxos bench compare": "--backend virtual --seconds 1 --clients 1 --matrix mine.toml",
+    "epaxos bench failover.* --virtual": "--runs 1 --matrix mine.toml",
+    "epaxos bench failover(?!.* --virtual)": "--backend virtual --rate 2 --seconds 2 --matrix mine.toml",
+    "epaxos bench recovery": "--runs 1 --matrix mine.toml",
+    "epaxos bench throughput": "--clients 1 --seconds 0.3 --replicas 1",
+}
+"""Examples that take from ten seconds to an hour -> options that are appended, and override the printed ones."""
+
+NOT_RUN: Final = {
+    r"make |cp bench\.html|\. \.venv|\S*python -m pytest": "it builds, tests or changes the checkout itself",
+    "apt-get |pip ": "it installs packages",
+    r"python \w+\.py": "the program needs its peers; tests/field/test_examples.py runs them together",
+    "mkdir try": "tests/field/test_tutorial.py types this block into a shell",
+    "epaxos reset-state": "it needs a replica that has diverged, which the tests of divergence set up",
+    "epaxos mutants": "it takes minutes; tests/sim/test_mutants.py runs the quick mutants",
+    "epaxos topology machine": "it boots a kernel; tests/field/test_netem.py runs such a machine",
+    "epaxos bench powercut": "it boots a kernel for each cut; `make powercut` runs it",
+    "epaxos bench (comeback|ending|growth|kill|peers|redis|sessions|soak)": (
+        "it loads real clusters for a long time; tests/field runs the experiment at a smaller size"
+    ),
+}
+"""The beginning of an example -> why it is only parsed here."""
+
+_FENCE: Final = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
+_PLACEHOLDER: Final = re.compile(r"\b(?:NAME|DIR|FILE|COMMAND|PREFIX|SITE|SECONDS|URL|KEY|N)\b|…")
+_COMMANDS: Final = {" ".join(path): command for path, command in commands(cli, ("epaxos",))}
+
+
+def of_page(page: Path) -> Iterator[str]:
+    """Yield the lines of a page's shell blocks, then the complete commands within its sentences."""
+    text = page.read_text(encoding="utf-8")
+    for kind, block in _FENCE.findall(text):
+        if kind in ("sh", "bash", "shell") or (not kind and re.match(r" *(epaxos|python|make|redis-cli) ", block)):
+            yield from _lines(block)
+    for span in re.findall(r"`([^`]+)`", _FENCE.sub("", text)):
+        line = " ".join(span.split())
+        if line.startswith(("epaxos ", "make ")) and line not in _COMMANDS and not _PLACEHOLDER.search(line):
+            yield line
+
+
+def _lines(block: str) -> list[str]:
+    """Return the commands of a block. A block that changes its directory or moves a file is one script."""
+    lines = [re.sub(r"(^|\s+)# .*", "", line).strip() for line in re.sub(r"\\\n *", "", block).splitlines()]
+    return ["\n".join(lines)] if re.search(r"\b(cd|mv) ", block) else list(filter(None, lines))
+
+
+def _all() -> Iterator[str]:
+    for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))):
+        if page.name != "cli.md":  # generated from the help
+            yield from of_page(page)
+    for command in _COMMANDS.values():
+        yield from examples(command)
+
+
+EXAMPLES: Final = list(dict.fromkeys(_all()))
+
+
+def matches(patterns: Iterable[str], example: str) -> bool:
+    return any(re.match(pattern, example) for pattern in patterns)
+
+
+def smaller(example: str) -> str:
+    """Return the example with the options of `SMALLER`."""
+    return " && ".join(
+        " ".join([part, *(options for pattern, options in SMALLER.items() if re.match(pattern, part))])
+        for part in example.split(" && ")
+    )
+
+
+def calls(example: str) -> Iterator[list[str]]:
+    """Yield the arguments of each call of `epaxos` in an example, including calls that another command makes."""
+    lexer = shlex.shlex(re.sub(r" \d?>\S+", "", example).replace("\n", " ; "), posix=True, punctuation_chars=True)
+    lexer.whitespace_split = True
+    for _, group in groupby(lexer, key=lambda word: word in (";", "&", "&&", "|", "||")):
+        words = list(group)
+        for at, word in enumerate(words):
+            if word == "epaxos" and (at == 0 or words[at - 1] in ("--", "do", "sudo")):
+                yield words[at + 1 :]
+            elif word.startswith("epaxos "):
+                yield from calls(word)

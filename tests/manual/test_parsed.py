@@ -1,0 +1,55 @@
+"""Every shell example names commands, options and targets that exist, with values that they accept."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+import click
+import pytest
+
+from epaxos.cli.app import cli
+from epaxos.cli.reference import commands, examples
+from tests.manual.examples import EXAMPLES, NOT_RUN, ROOT, SMALLER, calls, matches
+
+pytestmark = pytest.mark.quick
+
+
+def parse(arguments: list[str]) -> None:
+    """Parse a command line without running it. Raises UsageError."""
+    command: click.Command = cli
+    while isinstance(command, click.Group) and arguments and not arguments[0].startswith("-"):
+        _, below, arguments = command.resolve_command(click.Context(command), arguments)
+        assert below is not None
+        command = below
+    with suppress(click.exceptions.Exit):  # --help and --version
+        command.make_context("epaxos", arguments)
+
+
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_an_example_is_accepted(example: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(click.Path, "convert", lambda self, value, *_: self.coerce_path_result(value))  # no files here
+    for arguments in calls(example):
+        parse(arguments)
+    if target := re.match(r"make ([\w-]+)", example):
+        assert f"\n{target[1]}:" in (ROOT / "Makefile").read_text(encoding="utf-8")
+    assert not re.search("python -m (bench|topology)", example), "an installed package has no such module"
+
+
+@pytest.mark.parametrize(
+    "example",
+    ["epaxos bench nosuch", "true && epaxos demo --seconds x", "epaxos topology machine -- sh -c 'epaxos sim --sed 1'"],
+)
+def test_a_wrong_example_is_noticed(example: str) -> None:
+    with pytest.raises(click.UsageError):
+        for arguments in calls(example):
+            parse(arguments)
+
+
+def test_every_command_has_an_example() -> None:
+    assert [path for path, command in commands(cli, ("epaxos",)) if not examples(command)] == []
+
+
+@pytest.mark.parametrize("pattern", [*SMALLER, *NOT_RUN])
+def test_every_exception_is_still_needed(pattern: str) -> None:
+    assert any(matches([pattern], example) for example in EXAMPLES)
