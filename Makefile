@@ -25,7 +25,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff docs clean
+.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff chart docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -141,6 +141,9 @@ powercut: $(STAMP)  ## the power of a machine with five replicas, cut 20 times u
 
 redis-diff: $(STAMP)  ## 200 000 random commands to Redis and to replicas: every reply equal (needs redis-server and cc)
 	@$(BIN)/python -m tests.field.redis_diff $(ARGS)
+
+chart: $(STAMP)  ## redraw the chart of the README, from a run in virtual time
+	@$(BIN)/epaxos bench compare --backend virtual --conflicts 0 --json | $(BIN)/python docs/reference/latency_chart.py
 
 docs: $(STAMP)  ## regenerate docs/reference/ from the code
 	@$(BIN)/python -m epaxos.cli.reference
