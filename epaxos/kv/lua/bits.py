@@ -17,7 +17,7 @@ _ALL: Final = 0xFFFFFFFF
 
 def _bits(run: Run, name: bytes, arguments: list[Value], at: int) -> int:
     """Return an argument as 32 bits, rounded to the nearest integer."""
-    run.surcharge(3)
+    run.surcharge(5)
     return run.rules.pick(low_bits)(need_number(name, arguments, at))
 
 

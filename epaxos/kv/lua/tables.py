@@ -140,6 +140,7 @@ def foreach(run: Run, arguments: list[Value]) -> list[Value]:
     table, function = need_table(b"foreach", arguments, 0), need(b"foreach", arguments, 1)
     key, *rest = table.next(run, None)
     while key is not None:
+        run.surcharge(4)
         found = values.call(run, function, [key, *rest])
         if found and found[0] is not None:
             return found[:1]
@@ -151,6 +152,7 @@ def foreachi(run: Run, arguments: list[Value]) -> list[Value]:
     """Call a function with every place and element of a list until it returns something."""
     table, function = need_table(b"foreachi", arguments, 0), need(b"foreachi", arguments, 1)
     for at in range(len(table.array)):
+        run.surcharge(4)
         found = values.call(run, function, [at + 1.0, table.get(at + 1.0)])
         if found and found[0] is not None:
             return found[:1]

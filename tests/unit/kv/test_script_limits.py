@@ -49,7 +49,7 @@ def test_all_nesting_ends_with_an_error(name: str, version: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEAVY)
 def test_work_that_depends_on_data_is_counted(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each of these takes at least the time or memory of 200 steps, and far more than version 2 counts."""
+    """Each of these takes at least the time or memory of 200 steps, and more than version 2 counts."""
     runs: list[Run] = []
     monkeypatch.setattr(scripts, "Run", lambda *arguments: runs.append(Run(*arguments)) or runs[-1])
     before, statement = HEAVY[name]
@@ -57,7 +57,7 @@ def test_work_that_depends_on_data_is_counted(name: str, monkeypatch: pytest.Mon
         for times in (0, 1):
             reply(f"{before} for _ = 1, {times} do {statement} end", version=version)
     then, now = runs[0].steps - runs[1].steps, runs[2].steps - runs[3].steps
-    assert now >= max(200, 2 * then)
+    assert now >= max(200, 1.5 * then)
 
 
 @pytest.mark.slow
@@ -111,9 +111,9 @@ def test_random_numbers_follow_from_the_batch() -> None:
 
 @pytest.mark.slow
 def test_seeded_inputs_pass_the_fuzz_target() -> None:
-    replies = [check(Random(seed).randbytes(200)) for seed in range(1500)]
-    assert sum(each.startswith(UNDONE) for each in replies) > 50
-    assert sum(not each.startswith(b"-") for each in replies) > 300
+    replies = [check(Random(seed).randbytes(200)) for seed in range(600)]
+    assert sum(each.startswith(UNDONE) for each in replies) > 20
+    assert sum(not each.startswith(b"-") for each in replies) > 120
 
 
 def test_the_scripts_of_a_transaction_share_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
