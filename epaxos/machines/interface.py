@@ -93,7 +93,7 @@ class DurableStateMachine(StateMachine):
     def close(self) -> None:
         """Close the database.
 
-        Called last: when the replica has ended or could not start, and by the functions that test machines.
+        Called last: when the replica has stopped or could not start, and by the functions that test machines.
         """
 
 

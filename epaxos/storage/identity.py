@@ -157,7 +157,7 @@ def records_objection(identity: Acquaintance, past: Past | None, reached: int) -
     a start writes to them first. Releases that know no lives leave `identity.life` at 0, and may have run in between.
     """
     if past is None:
-        return "were made anew: they lack the record of this replica's last start" if identity.life else ""
+        return "were recreated: they lack the record of this replica's last start" if identity.life else ""
     if past.disk != identity.disk:
         return "belong to another data directory"
     if identity.life and not past.holds(identity, reached):

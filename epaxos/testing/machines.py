@@ -353,8 +353,8 @@ def _accuse(make: Make, past: Sequence[Proposal], one: Proposal, other: Proposal
     here, there = _in_order(make, before, one, other), _in_order(make, before, other, one)
     lines = [
         "two commands that name no common key give something else in the other order",
-        f"  one:   {one}, answered {_short(here[0])} in front of the other and {_short(there[2])} behind it",
-        f"  other: {other}, answered {_short(there[0])} in front of the one and {_short(here[2])} behind it",
+        f"  one:   {one}, answered {_short(here[0])} before the other and {_short(there[2])} after it",
+        f"  other: {other}, answered {_short(there[0])} before the one and {_short(here[2])} after it",
     ]
     if here[1] != there[1]:
         lines.append(_states(here[1], there[1]))

@@ -106,7 +106,7 @@ class Log:
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, which is between `base` and `last`."""
-        assert index >= self.base, f"the log begins behind entry {self.base}, but the request is for {index}"
+        assert index >= self.base, f"the log begins after entry {self.base}, but the request is for {index}"
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def holds(self, index: int, term: int) -> bool:

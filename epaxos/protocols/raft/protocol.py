@@ -127,7 +127,7 @@ class Raft(Protocol):
         state = self.state
         state.executed = event.executed.watermark[0]
         if state.executed < state.log.base:
-            raise damaged(f"{state.executed} entries have executed, and the log begins behind entry {state.log.base}")
+            raise damaged(f"{state.executed} entries have executed, and the log begins after entry {state.log.base}")
         if state.executed > state.log.base:
             state.decided(state.executed)
         state.commit = state.executed

@@ -106,7 +106,7 @@ def test_records_may_be_ahead_of_the_identity_and_not_behind() -> None:
     assert not records_objection(Acquaintance("d", 4, 44, 25), PAST, 40)
     assert "an older copy" in records_objection(Acquaintance("d", 6, 66, 41), PAST, 40)
     assert "another data directory" in records_objection(Acquaintance("e", 6, 66, 35), PAST, 40)
-    assert "made anew" in records_objection(Acquaintance("d", 6, 66, 35), None, 0)
+    assert "recreated" in records_objection(Acquaintance("d", 6, 66, 35), None, 0)
 
 
 # ------------------------------------------------------------------------------------------------ lost, older, foreign
@@ -152,7 +152,7 @@ def cut(path: Path, image: Path) -> None:
         (lose, "are missing"),
         (lose_all, "are missing"),
         (empty, "are empty"),
-        (make_anew, "were made anew"),
+        (make_anew, "were recreated"),
         (age, "are an older copy"),
         (swap, "belong to another data directory"),
         (cut, "was cut short"),

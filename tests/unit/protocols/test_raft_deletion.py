@@ -210,5 +210,5 @@ def test_records_that_do_not_fit_together_are_refused() -> None:
         Replica(Chance(0), 0, disk, 2)
     disk.write(WriteGroup((), (entry_key(7),), 3))
     disk.sync()
-    with pytest.raises(StorageError, match="0 entries have executed, and the log begins behind entry 5"):
+    with pytest.raises(StorageError, match="0 entries have executed, and the log begins after entry 5"):
         Replica(Chance(0), 0, disk, 2)
