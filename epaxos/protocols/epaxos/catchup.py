@@ -78,6 +78,8 @@ class CatchUp:
         self._arrivals = [Arrivals() for _ in range(state.n)]
         self._answer_bytes = 0
         """As `_size_bytes`, for answers only, and 0 before the first."""
+        self.learned_bytes = [0] * state.n
+        """For each lane, the size of the decisions that arrived since `query` last looked."""
         self.is_paused = False
         """True while a snapshot is fetched."""
         self._peers: list[ReplicaId | None] = [None] * state.n
@@ -248,6 +250,7 @@ class CatchUp:
 
     def learned(self, id_: InstanceId, size_bytes: int) -> None:
         """Take note of a new decision with a payload of `size_bytes`."""
+        self.learned_bytes[id_.lane] += size_bytes
         if id_.slot <= self._asked[id_.lane] or not any(self._under_way):  # new commands may be unlike the missed ones
             self._size_bytes = max(size_bytes, self._size_bytes * 7 // 8)
         if id_.slot <= self._asked[id_.lane]:

@@ -26,6 +26,9 @@ ANSWER_AGAIN_US: Final = 1_000_000
 SWEEPS_TO_OPEN_END: Final = 8
 """One sweep in this many asks for slots that were never heard of. A lane whose first gap stays the same is asked about
 ever more rarely, down to this rate, because an undecided instance cannot be told."""
+BUSY_BYTES: Final = 16 << 10
+"""That sweep leaves out a lane from which more than this has arrived since the last. Its own messages show how far it
+goes, and the answers would repeat those in flight."""
 
 
 class Query:
@@ -115,7 +118,9 @@ class Query:
         if not rest:
             by_peer: dict[ReplicaId, list[Lane]] = {}
             for lane in state.others:
-                by_peer.setdefault(self._whom(lane, turns), []).append(lane)
+                if self.catching_up.learned_bytes[lane] <= BUSY_BYTES:
+                    by_peer.setdefault(self._whom(lane, turns), []).append(lane)
+                self.catching_up.learned_bytes[lane] = 0
             for peer, lanes in by_peer.items():
                 self._ask_beyond(peer, lanes, self._settled)
         self._settled = list(state.highest)
