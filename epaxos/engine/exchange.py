@@ -8,7 +8,7 @@ from typing import Final
 import cbor2
 
 from epaxos.engine.checkpoints import Checkpoints
-from epaxos.engine.fetching import Requests, Transfer
+from epaxos.engine.fetching import UNSYNCED_BYTES, Requests, Transfer
 from epaxos.engine.snapshots import Condition, read_heads
 from epaxos.engine.source import Source
 from epaxos.errors import StorageError
@@ -164,7 +164,7 @@ class Exchange:
             self._proceed(transfer, now_us)
 
     def _proceed(self, transfer: Transfer, now_us: int) -> None:
-        self._request(self._fetching.proceed(now_us))
+        self._request(self._fetching.proceed(now_us, self._checkpoints.snapshots.unsynced_bytes))
         if self._report("fetching", f"{transfer.progress} from replica {self._fetching.source}", now_us):
             self._send(self._others, Retain(number=transfer.head.number))
 
@@ -190,9 +190,16 @@ class Exchange:
         self._fetching.stop()
 
     def install(self, now_us: int) -> bool:
-        """Install a snapshot that has arrived whole, and return True: the next incarnation begins with it."""
+        """Install a snapshot that has arrived whole, and return True: the next incarnation begins with it.
+
+        Call it in every turn of a transfer. It resumes one that has waited for the disk.
+        """
         checkpoints, transfer, source = self._checkpoints, self._fetching.transfer, self._fetching.source
-        if transfer is None or not transfer.is_complete or checkpoints.snapshots.condition is Condition.DIVERGED:
+        if transfer is None or not transfer.is_idle or checkpoints.snapshots.condition is Condition.DIVERGED:
+            return False
+        if not transfer.is_complete:
+            if checkpoints.snapshots.unsynced_bytes < UNSYNCED_BYTES:
+                self._proceed(transfer, now_us)
             return False
         memory = transfer.memory()
         if memory is None:

@@ -21,6 +21,8 @@ from epaxos.protocols.window import Arrivals
 PARTS_MIN: Final = 4
 PARTS_MAX: Final = 256
 """The bounds of the window. 15 MB fill a link of 1.2 Gbit/s and 100 ms."""
+UNSYNCED_BYTES: Final = 4 << 20
+"""No part is requested while this much waits for the disk: a faster link would fill the memory."""
 SLACK_US: Final = 50_000
 """Added to the period of the window, for the turns and syncs of both ends."""
 POLL_US: Final = 1_000_000
@@ -105,9 +107,14 @@ class Transfer:
         return Fetch(number=self.head.number, part=part)
 
     @property
+    def is_idle(self) -> bool:
+        """True if no request is in flight."""
+        return not self._in_flight
+
+    @property
     def is_complete(self) -> bool:
         """True if all parts have arrived."""
-        return not self._in_flight and not self._lost and self._next >= self._offer.parts
+        return self.is_idle and not self._lost and self._next >= self._offer.parts
 
     @property
     def progress(self) -> str:
@@ -171,12 +178,13 @@ class Fetching:
         self._rival_us = min(self._rival_us, now_us)
         return now_us - self._rival_us >= min(max(PATIENCE_US, self.heard_us - self.transfer.began_us), LOYALTY_US_MAX)
 
-    def proceed(self, now_us: int) -> Requests:
-        """Return the next requests, after the offer or a new part."""
+    def proceed(self, now_us: int, unsynced_bytes: int) -> Requests:
+        """Return the next requests, after the offer, a new part or a wait for the disk."""
         assert self.transfer is not None and self.source is not None, "no transfer"
         self.heard_us, self._rival_us = now_us, NEVER
-        self.wake_us = NEVER if self.transfer.is_complete else now_us + self._patience_us()
-        return [(self.source, each) for each in self.transfer.requests(now_us)]
+        requests = self.transfer.requests(now_us) if unsynced_bytes < UNSYNCED_BYTES else []
+        self.wake_us = NEVER if self.transfer.is_idle else now_us + self._patience_us()
+        return [(self.source, each) for each in requests]
 
     def stop(self) -> None:
         """End the fetch."""

@@ -203,7 +203,7 @@ class Snapshots:
 
     @property
     def unsynced_bytes(self) -> int:
-        """The size of the parts that were read and are not durable."""
+        """The size of the parts that were read or fetched, and are not durable."""
         return self._unwritten_bytes + sum(size_bytes for _, size_bytes in self._unsynced)
 
     def begin(
@@ -225,7 +225,6 @@ class Snapshots:
         for piece_bytes, part in writing.cut:
             if part is not None:
                 self._records.update(self.put(writing.head.number, writing.head.parts, part))
-                self._unwritten_bytes += len(part)
                 writing.count(part)
             read_bytes += piece_bytes
             if read_bytes >= size_bytes:
@@ -239,6 +238,7 @@ class Snapshots:
         """Return the record of a part. It replaces one of an abandoned snapshot of the same checkpoint."""
         key = part_key(number, part)
         self._outdated.pop(key, None)
+        self._unwritten_bytes += len(data)
         return {key: data}
 
     def abandon(self) -> bool:

@@ -10,6 +10,7 @@ import trio
 
 from bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from bench.load.resp import RespConnection
+from epaxos import cli
 from tests.conftest import WITHIN_S
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]
@@ -43,3 +44,24 @@ async def test_a_replica_that_was_away_for_long_goes_on_with_the_state_of_anothe
             assert all(status["checkpoints"]["kept"] > 5 for status in statuses)
     events = [json.loads(line)["event"] for line in (tmp_path / "IR.log").read_text().splitlines()]
     assert events.count("state_fetched") == 1
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+async def test_reset_state_has_a_replica_fetch_a_snapshot_and_replay_its_own_log(tmp_path: Path, protocol: str) -> None:
+    limits = {"checkpoint_bytes": 1 << 18}
+    spec = ClusterSpec(names=("CA", "VA", "IR"), directory=tmp_path, protocol=protocol, limits=limits)
+    data = str(tmp_path / "IR")
+    with trio.fail_after(WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            while not (await cluster.status("IR"))["checkpoints"]["kept_everywhere"]:
+                await write(cluster, 10, b"one")
+            assert cli.run(["reset-state", data, "--force"]) == 1, "the directory is in use"
+            await cluster.stop("IR")
+            assert cli.run(["reset-state", data]) == 2, "it has not diverged"
+            assert cli.run(["reset-state", data, "--force"]) == 0
+            assert cli.run(["inspect", data, "--verify"]) == 0
+            await cluster.launch("IR")
+            await cluster.wait_until(lambda _, status: status["ready"], "ready", within_s=WITHIN_S)
+            assert await cluster.ask("IR", "GET", "last") == b"one"
+    assert "state_fetched" in (tmp_path / "IR.log").read_text()

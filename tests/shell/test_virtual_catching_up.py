@@ -15,7 +15,7 @@ from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.shell.virtual import linked
 
-pytestmark = [pytest.mark.trio, pytest.mark.parametrize("protocol", ["epaxos", "raft"])]
+pytestmark = [pytest.mark.trio, pytest.mark.slow, pytest.mark.parametrize("protocol", ["epaxos", "raft"])]
 
 MB = 1_000_000
 
@@ -93,5 +93,4 @@ async def test_the_log_crosses_a_slow_link_once(
     async with open_cluster(configured(cluster_text(3), protocol), Padded) as cluster:
         await miss(cluster, sizes, MB // 2)
         took_s, sent_bytes = await come_back(cluster, 5)
-        print(took_s, sent_bytes, cluster.machines["CA"].size_bytes)
-        assert took_s < 2 * sum(sizes) / (MB // 2) and sent_bytes < 1.5 * cluster.machines["CA"].size_bytes
+        assert took_s < 2 * sum(sizes) / (MB // 2) and sent_bytes < 1.25 * cluster.machines["CA"].size_bytes

@@ -13,10 +13,11 @@ from epaxos.engine.leases import LEASE_US
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.snapshots import HEADS, PARTS_END, reset_records
 from epaxos.errors import MachineError, Rejected
-from epaxos.ids import BatchNumber
+from epaxos.ids import BatchNumber, InstanceId
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import encode_run
-from epaxos.protocols.interface import Receive
+from epaxos.protocols.epaxos.state import Recovery, Stage
+from epaxos.protocols.interface import Delete, Now, Receive
 from epaxos.storage.interface import Room
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
 
@@ -155,6 +156,20 @@ def test_a_flipped_bit_in_head_state_or_protocol_memory_is_never_installed(proto
     assert balance(cluster, 2) == SOUND
 
 
+def test_a_fetch_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in "fetching", "exchange":
+        monkeypatch.setattr(f"epaxos.engine.{module}.UNSYNCED_BYTES", 100_000)
+    cluster = left_behind("epaxos", keys=20)
+    cluster.restart(2)
+    cluster.hold_disk.add(2)
+    run(cluster, 5)
+    assert 100_000 < status(cluster, 2)["fetched_bytes"] < 500_000
+    cluster.hold_disk.clear()
+    cluster.sync(2)
+    run(cluster, 1)
+    assert balance(cluster, 2) == SOUND
+
+
 def half_fetched(protocol: str) -> ByHand:
     cluster = left_behind(protocol, keys=20)
     cluster.restart(2)
@@ -258,9 +273,28 @@ def test_a_diverged_replica_stays_down_until_its_state_is_reset(protocol: str, l
     run(cluster, 10)
     assert balance(cluster, 2) == SOUND
     checkpoint(cluster, 2)
-    assert "states_differ" not in cluster.events(2) and status(cluster, 2) == status(cluster, 0) | {
-        "kept_everywhere": 0
-    }
+    assert "states_differ" not in cluster.events(2) and status(cluster, 2)["kept"] == status(cluster, 0)["executed"]
+
+
+def test_a_recovery_drops_a_competitor_whose_record_is_compacted() -> None:
+    protocol = begun().sites[1].protocol
+    old, waiting, undecided = InstanceId(0, 1, 0), InstanceId(0, 1, 2), InstanceId(0, 2, 0)
+    recovery = Recovery(4, 0, stage=Stage.COMPETITORS, against={old: False, undecided: False})
+    protocol.state.touch(waiting).recovery = recovery
+    protocol.recovery.competing[waiting] = None
+    recovery.batch = protocol.recall(old)[0]
+    protocol.step(Now(0, 0), Delete(floor=(1, 0, 0)))
+    assert list(recovery.against) == [undecided]
+
+
+def test_a_cursor_beyond_64_bits_survives_compaction_and_a_restart() -> None:
+    cluster = begun()
+    cluster.sites[0].engine.applier.groups = 1 << 33
+    checkpoint(cluster)
+    cluster.crash(0)
+    engine = cluster.restart(0).engine
+    (entry,) = engine.entries(engine.checkpoints.marks[-1].cursor, 10)
+    assert entry.cursor > 1 << 64 and entry.keys == (b"after",)
 
 
 def test_hashes_of_different_snapshot_versions_are_not_compared() -> None:
