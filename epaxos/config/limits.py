@@ -308,7 +308,8 @@ class LimitsConfig:
     snapshot_step_bytes: int = _limit(
         16 << 10,
         Range(4 << 10, 64 * _MIB, "bytes"),
-        bounds="how much of a snapshot is written at a time, between two turns of the replica",
+        bounds="how much of a snapshot is written every 4 ms while commands run; 16 times as much in each turn of an "
+        "idle replica, and always twice as much as the log grows",
         too_small="snapshots take long, and the log is not compacted until a majority has one",
         too_large="every command waits for several milliseconds while a snapshot is written",
     )

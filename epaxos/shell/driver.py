@@ -65,6 +65,7 @@ class Driver:
         delays_us: Mapping[ReplicaId, int],
         log: Log,
         rng: random.Random,
+        ignore_snapshot: bool = False,
     ) -> None:
         self.name = name
         self.config = config
@@ -75,7 +76,7 @@ class Driver:
         self._network = network
         self.log = log
         self.metrics = Metrics(config.secret, config.observe.keys)
-        self.engine = _engine(config, name, machine, mounted, log, rng)
+        self.engine = _engine(config, name, machine, mounted, log, rng, ignore_snapshot=ignore_snapshot)
         limits = config.limits
         can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing())
         self.memory = MemoryLimit(limits.memory_bytes, log, has_default=can_delete)
@@ -293,6 +294,8 @@ def _engine(
     mounted: Mounted,
     log: Log,
     rng: random.Random,
+    *,
+    ignore_snapshot: bool,
 ) -> Engine:
     me = config.id_of(name)
     limits = config.limits
@@ -315,4 +318,5 @@ def _engine(
         log=mounted.store,
         limits=limits.engine(),
         secret=config.secret,
+        ignore_snapshot=ignore_snapshot,
     )

@@ -59,6 +59,7 @@ async def open_incarnation(
             delays_us=delays,
             log=log,
             rng=rng or random.Random(),
+            ignore_snapshot=ignore_snapshot,
         )
         async with driver.running():
             yield driver

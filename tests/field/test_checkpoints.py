@@ -62,6 +62,6 @@ async def test_reset_state_has_a_replica_fetch_a_snapshot_and_replay_its_own_log
             assert cli.run(["reset-state", data, "--force"]) == 0
             assert cli.run(["inspect", data, "--verify"]) == 0
             await cluster.launch("IR")
-            await cluster.wait_until(lambda _, status: status["ready"], "ready", within_s=WITHIN_S)
+            await cluster.wait_until("IR", lambda _, status: status["ready"], what="ready", within_s=WITHIN_S)
             assert await cluster.ask("IR", "GET", "last") == b"one"
     assert "state_fetched" in (tmp_path / "IR.log").read_text()

@@ -21,6 +21,8 @@ from epaxos.protocols.interface import Delete, Now, Receive
 from epaxos.storage.interface import Room
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
 
+pytestmark = pytest.mark.slow
+
 PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 SOUND = [b"$5\r\nsound\r\n"]
 
