@@ -1,4 +1,4 @@
-"""The disk space and memory that a replica may take: the formulas under "Sizing" in `docs/how-to/operate.md`."""
+"""The disk space and memory that a replica may take, as `docs/how-to/soak.md` states them."""
 
 from __future__ import annotations
 

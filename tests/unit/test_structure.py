@@ -112,6 +112,11 @@ def test_only_the_front_ends_and_the_tools_import_the_redis_store() -> None:
     assert {name.split(".")[1] for name in users} <= {"kv", "cli", "client", "testing", "bench"}
 
 
+def test_no_other_folder_imports_the_command_line() -> None:
+    users = {name for name, found in imports().items() if any(f"{each}.".startswith("epaxos.cli.") for each in found)}
+    assert {name.split(".")[1] for name in users} == {"cli", "__main__"}
+
+
 def test_no_folder_has_too_many_modules() -> None:
     sizes = Counter(path.parent for path in MODULES.values() if path.name != "__init__.py")
     assert {folder: size for folder, size in sizes.items() if size > FOLDER_MAX} == {}
