@@ -204,3 +204,15 @@ async def test_subscribing_has_no_place_in_a_transaction_or_a_session() -> None:
         lines = (await client.receive_some()).splitlines()
         assert lines[1] == b"-ERR Command not allowed inside a transaction"
         assert lines[2].startswith(b"-EXECABORT") and lines[3].endswith(b"has no place in a session")
+
+
+async def test_a_pattern_that_is_costly_to_match_is_refused() -> None:
+    name, pattern = b"a" * 60_000, b"*%bb*" % (b"?" * 30_000)
+    async with connected(FakeReplica()) as client:
+        await greeted(client)
+        await client.send_all(request(b"SUBSCRIBE", name))
+        await expect(client, told(b"subscribe", name, 1, push=True))
+        await client.send_all(request(b"PUBSUB", b"CHANNELS", pattern))
+        assert (await client.receive_some()).startswith(b"-ERR over budget")
+        await client.send_all(request(b"PSUBSCRIBE", pattern))
+        assert (await client.receive_some()).startswith(b"-REJECTED too_large: a part between two stars")
