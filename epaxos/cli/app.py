@@ -273,7 +273,7 @@ def watch(prefix: str, at: str | None, config_path: str, overrides: Sequence[str
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
 @click.option("--ttl", type=LIFETIME, default=10.0, show_default=True, help="The lock's TTL, in seconds.")
-@click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="How long to wait for the lock.")
+@click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="How long to wait; 0 tries once.")
 @click.option("--near", metavar="NAME", help="Prefer this replica.")
 @config_option
 @set_option
@@ -292,6 +292,8 @@ def lock(
 
     The lock has one holder at a time, across all sites. It is renewed while the command runs. If it is lost, the
     command is stopped. The environment variable EPAXOS_TOKEN holds a fencing token, which grows with every holder.
+
+    Signals go to the command's process group. The lock is released when the whole group has exited.
 
     Example: epaxos lock --wait 0 nightly -- ./backup.sh --full
     """
@@ -328,7 +330,7 @@ def status(
 ) -> int:
     """Show one row for each replica: executed commands, lag, latencies, disk.
 
-    Exit 0 if a replica that was asked answers and has a quorum, so that it can serve clients; otherwise 1.
+    Exit 0 if a replica that was asked is ready to serve commands; otherwise 1.
 
     Example: epaxos status --config cluster.toml --watch
     """

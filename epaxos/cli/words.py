@@ -37,7 +37,7 @@ def _command(name: str, words: str, about: str, example: str, *, begin: tuple[st
 
     @click.command(name, help=f"{about}\n\nExample: {example}", context_settings={"ignore_unknown_options": True})
     @click.argument("arguments", nargs=-1, required=True, metavar=words)
-    @click.option("--at", metavar="NAME", help="Ask this replica. Without it, the first that answers.")
+    @click.option("--at", metavar="NAME", help="Ask this replica. Without it, the first that is ready.")
     @click.option(
         "--timeout", type=NOT_NEGATIVE, default=15.0, show_default=True, help="Seconds to wait for the reply."
     )
