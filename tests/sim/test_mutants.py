@@ -68,7 +68,7 @@ def test_a_mutant_that_dies_in_a_walk_is_told_by_its_way(capsys: pytest.CaptureF
 
 def test_a_mutant_that_nothing_happens_under_has_no_story(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["mutants", "raft-never-sent-again", "--tell"]) == 0
-    assert "there is no scenario file of it: convergence" in capsys.readouterr().out
+    assert "there is no scenario file of it: catch_up" in capsys.readouterr().out
 
 
 def test_one_mutant_is_told_of_at_a_time(capsys: pytest.CaptureFixture[str]) -> None:

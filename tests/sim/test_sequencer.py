@@ -13,6 +13,7 @@ from epaxos.messages import Message
 from epaxos.protocols.interface import NOTHING, Decide, Effect, LogView, Protocol, ProtocolConfig, Random, Send
 from epaxos.protocols.registry import Factory
 from epaxos.testing.sim.seeds import run_seed
+from epaxos.testing.sim.silence import SILENCES
 from tests.sim.sequencer import Poll, Sequencer
 
 SEEDS = range(20)
@@ -27,7 +28,8 @@ def factory(kind: type[Sequencer]) -> Factory:
 
 @pytest.mark.parametrize("n", [1, 3, 5])
 def test_the_sequencer_keeps_every_promise(n: int) -> None:
-    results = [run_seed(seed, protocol=factory(Sequencer), n=n) for seed in SEEDS]
+    """Its leader is fixed, so it cannot serve while that replica is silent."""
+    results = [run_seed(seed, protocol=factory(Sequencer), n=n, without=SILENCES) for seed in SEEDS]
     assert [result.violations for result in results] == [()] * len(SEEDS)
     assert all(result.counts for result in results)
     assert sum(result.lives for result in results) > 1.5 * n * len(SEEDS), "too few crashes to mean anything"
@@ -89,7 +91,7 @@ class Broken(Sequencer):
     [
         (Hasty, {"agreement", "equal_order", "answers"}),
         (Repetitive, {"at_most_once"}),
-        (Silent, {"convergence"}),
+        (Silent, {"catch_up"}),
         (Askew, {"agreement"}),
         (Broken, {"exception"}),
     ],

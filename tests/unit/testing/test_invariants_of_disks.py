@@ -272,3 +272,7 @@ def test_an_answer_of_an_earlier_life_that_never_left_may_lack_what_came_later(t
     three.restart(1)
     ask(three)
     answer(three, NONE, life=2)
+
+
+def test_a_vote_that_reaches_no_peer_is_not_judged() -> None:
+    Three(RAFT).watch.sends(Life(0, 1), (), Vote(term=1, granted=True, pre=False))

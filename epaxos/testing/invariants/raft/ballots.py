@@ -61,5 +61,5 @@ class DurableVotes(DurableWords):
     def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, Vote) and message.granted and not message.pre and (replicas := self.record.replicas()):
             term, vote = load_term(replicas[life.replica].disk)
-            if term <= message.term and (term, vote) != (message.term, *peers):
+            if peers and term <= message.term and (term, vote) != (message.term, *peers):
                 raise self.no(f"{life} sends {message}, and its disk does not hold that vote")
