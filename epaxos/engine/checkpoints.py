@@ -307,7 +307,7 @@ class Checkpoints:
     def _leased(self, leases: Leases, now_us: int) -> list[int]:
         """Return the leased checkpoints that the disk can afford."""
         leases.expire(now_us)
-        if shortage(self.room, self._limits.reserve_bytes) is Shortage.FULL:
+        if shortage(self.room, 2 * self._limits.reserve_bytes) is Shortage.FULL:  # before writes are refused
             return []
         most_bytes = self._limits.away_bytes + max(LEASED_BYTES, 2 * self._snapshot_bytes())
         positions = {0: 0} | {mark.number: mark.logged_bytes for mark in self.marks}

@@ -143,7 +143,7 @@ class Exchange:
             (head,) = read_heads(offer.data)
             is_useful = head.number == offer.number and checkpoints.can_use(head)
         except (cbor2.CBORDecodeError, StorageError, ValueError, TypeError, IndexError):
-            self._report("fetch_failed", f"replica {peer} sent an unreadable snapshot head", now_us)
+            self._report("fetch_failed", "an unreadable snapshot head", now_us, peer)
             return
         if not (is_useful and fetching.accepts(peer, head, now_us)):
             return
@@ -165,19 +165,19 @@ class Exchange:
 
     def _proceed(self, transfer: Transfer, now_us: int) -> None:
         self._request(self._fetching.proceed(now_us, self._checkpoints.snapshots.unsynced_bytes))
-        if self._report("fetching", f"{transfer.progress} from replica {self._fetching.source}", now_us):
+        if self._report("fetching", transfer.progress, now_us, self._fetching.source):
             self._send(self._others, Retain(number=transfer.head.number))
 
     def _request(self, requests: Requests) -> None:
         for peer, message in requests:
             self._send((peer,), message)
 
-    def _report(self, event: str, detail: str, now_us: int) -> bool:
+    def _report(self, event: str, detail: str, now_us: int, peer: ReplicaId | None = None) -> bool:
         """Log an event and return True, unless it was logged within `REPORT_US`."""
         if event in self._said_us and now_us - self._said_us[event] < REPORT_US:
             return False
         self._said_us[event] = now_us
-        self._note(Note(event=event, detail=detail, is_urgent=True))
+        self._note(Note(event=event, detail=detail, peer=peer, is_urgent=True))
         return True
 
     def _drop_transfer(self) -> None:
@@ -203,7 +203,7 @@ class Exchange:
             return False
         memory = transfer.memory()
         if memory is None:
-            self._report("fetch_failed", f"the snapshot from replica {source} fails its checksum", now_us)
+            self._report("fetch_failed", "a wrong checksum in the snapshot", now_us, source)
         if memory is None or not checkpoints.can_use(transfer.head):
             self._give_up()
             self.seek(now_us)

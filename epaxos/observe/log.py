@@ -72,7 +72,8 @@ class Log:
         """Write a note if it is urgent or tracing is on."""
         if self._trace or note.is_urgent:
             id_ = "" if note.id is None else instance_name(note.id, self._names)
-            self.event(note.event, " ".join(filter(None, (id_, note.detail))))
+            peer = "" if note.peer is None or not self._names else f"from {self._names[note.peer]}"
+            self.event(note.event, " ".join(filter(None, (id_, note.detail, peer))))
 
 
 def _json_line(name: str, wall_s: Callable[[], float], event: str, text: str, fields: Mapping[str, object]) -> str:

@@ -355,6 +355,8 @@ class Note:
     id: InstanceId | None = None
     detail: str = ""
     batch: Batch | None = None
+    peer: ReplicaId | None = None
+    """The event log adds "from" and the name of this replica."""
     is_urgent: bool = False
     """True if people should read it, whether they trace or not."""
 

@@ -83,7 +83,7 @@ async def test_a_fetch_fills_the_link(cluster_text: ClusterText, protocol: str, 
         took_s, sent_bytes = await come_back(cluster, 25)
         assert isinstance(cluster.failures.pop("IR"), epaxos.StateFetched)
         assert took_s < 2 * 100 / 25 and sent_bytes < 110 * MB
-        assert "of 100.0 MB" in cluster.events("IR", "fetching")[0]["text"]
+        assert "of 100.0 MB from " in cluster.events("IR", "fetching")[0]["text"]
 
 
 @pytest.mark.parametrize("sizes", [[500_000] * 16, [*[100] * 20, *[100_000] * 20] * 4], ids=["large", "mixed"])

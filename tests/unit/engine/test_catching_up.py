@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
 from epaxos.command import Batch
+from epaxos.engine.core import Engine
 from epaxos.engine.keepers import Keepers
 from epaxos.engine.leases import LEASE_US
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.snapshots import HEADS, PARTS_END, reset_records
-from epaxos.errors import MachineError, Rejected
+from epaxos.errors import MachineError, Rejected, StorageError
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import encode_run
@@ -276,6 +278,23 @@ def test_a_diverged_replica_stays_down_until_its_state_is_reset(protocol: str, l
     assert balance(cluster, 2) == SOUND
     checkpoint(cluster, 2)
     assert "states_differ" not in cluster.events(2) and status(cluster, 2)["kept"] == status(cluster, 0)["executed"]
+
+
+@PROTOCOLS
+def test_a_snapshot_can_be_ignored_while_the_log_is_whole(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole, compacted = begun(protocol, log_bytes=1 << 20), left_behind(protocol)
+    damage(whole, 2)
+    checkpoint(whole)
+    compacted.crash(0)
+    with monkeypatch.context() as patched:
+        patched.setattr("epaxos.testing.byhand.Engine", partial(Engine, ignore_snapshot=True))
+        whole.restart(2)
+        with pytest.raises(StorageError, match="is compacted"):
+            compacted.restart(0)
+    assert balance(whole, 2) == SOUND
+    whole.crash(2)
+    whole.restart(2)
+    assert balance(whole, 2) == SOUND
 
 
 def test_a_recovery_drops_a_competitor_whose_record_is_compacted() -> None:
