@@ -269,6 +269,7 @@ def format_(run: Run, arguments: list[Value]) -> list[Value]:
 def _format_one(run: Run, arguments: list[Value], at: int, option: Option) -> bytes:
     kind = option.kind
     if kind and kind in b"diuoxXeEfgG":
+        run.surcharge(values.CONVERSION_STEPS)
         return run.rules.pick(format_number)(option, need_number(b"format", arguments, at))
     if kind == b"c":
         return option.fill(need_int(b"format", arguments, at) & 0xFF).partition(b"\0")[0]

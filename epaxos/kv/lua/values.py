@@ -15,8 +15,8 @@ Function = Callable[[Run, list[Value]], list[Value]]
 POWER_STEPS: Final = 400
 """The work of `^`, and of other functions with many digits."""
 
-CONVERSION_STEPS: Final = 4
-"""The work of reading a number from a string."""
+CONVERSION_STEPS: Final = 16
+"""The work of converting the longest numbers from or to strings."""
 
 MAX_CHAIN: Final = 100
 """How many metatables one access may go through."""

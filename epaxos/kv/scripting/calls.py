@@ -32,11 +32,11 @@ _LIMITS: Final = {
 }
 """The limits of commands. They are those of the format, since replicas may be configured differently."""
 
-BUDGET_A_STEP: Final = 2
-"""The steps of a command's budget that one step of a script counts."""
 _CALL_STEPS: Final = 20
 """The work of a command beside what depends on sizes."""
-_WORD_STEPS: Final = 4
+_ELEMENT_STEPS: Final = 2
+"""The steps of a script for one of a command's budget, which is about an element."""
+_WORD_STEPS: Final = 6
 """The work of converting and packing an argument."""
 _KEYS_A_STEP: Final = 4
 """How many keys a command on the whole state looks at in the time of a step."""
@@ -88,7 +88,7 @@ class Host:
             if not flags & READ and not self.may_write:
                 return fault(b"ERR Write commands are not allowed from read-only scripts.")
             if flags & WHOLE:
-                steps += self._enter_all(command[0].op, flags, is_fast=is_fast)
+                steps += self._enter_all(run, command[0].op, flags, is_fast=is_fast)
                 continue
             if self._keys is None:
                 self._end(key)
@@ -100,7 +100,7 @@ class Host:
             elif value is not None and not is_fast:
                 steps += size_of(value) // COPIED_A_STEP
             if not flags & READ:
-                steps += self._journal.keep(key, command[0].op, payload) // COPIED_A_STEP
+                steps += self._journal.keep(run, key, command[0].op, payload) // COPIED_A_STEP
         run.work(steps)
         if command[0].op == _PUBLISH:
             self._messages.append(command)
@@ -114,7 +114,7 @@ class Host:
             budget.grow(packed_bytes(command))
         outer, grown = (budget.steps, budget.reply_bytes), budget.grown
         if run.rules.surcharges:
-            budget.steps, budget.reply_bytes = run.steps * BUDGET_A_STEP, run.bytes
+            budget.steps, budget.reply_bytes = run.steps // _ELEMENT_STEPS, run.bytes
         else:  # the budget overestimates replies, and must refuse only those that `from_reply` would
             budget.reply_bytes = 2 * BYTES
         lent = budget.steps
@@ -123,17 +123,17 @@ class Host:
             used = lent - budget.steps
         finally:
             budget.steps, budget.reply_bytes = outer
-        run.surcharge(used // BUDGET_A_STEP, budget.grown - grown)
+        run.surcharge(used * _ELEMENT_STEPS, budget.grown - grown)
         if reply.startswith(OVER):
             raise Exhausted("one of its commands takes too many steps or too much memory")
         return reply
 
-    def _enter_all(self, op: int, flags: int, *, is_fast: bool) -> int:
+    def _enter_all(self, run: Run, op: int, flags: int, *, is_fast: bool) -> int:
         """Let a command touch the whole state. Return its steps."""
         if self._keys is not None:
             raise Strayed
         looked = 0 if is_fast or op == _SCAN else len(self._store.values)
-        return looked // _KEYS_A_STEP + (0 if flags & READ else self._journal.keep_all() // COPIED_A_STEP)
+        return looked // _KEYS_A_STEP + (0 if flags & READ else self._journal.keep_all(run) // COPIED_A_STEP)
 
     def _end(self, key: bytes) -> None:
         """Remove a key whose end has passed. Those of a footprint are removed before the batch."""
@@ -170,7 +170,7 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
         if word is None:
             return fault(b"ERR Lua redis lib command arguments must be strings or integers")
         words.append(word)
-    run.surcharge(_CALL_STEPS, sum(map(len, words)))
+    run.surcharge(2 * _CALL_STEPS, sum(map(len, words)))
     name = words[0].lower()
     spec = TABLE.get(name)
     if spec is None or (spec.op and OPERATIONS[spec.op].since > host.version):

@@ -12,13 +12,19 @@ from typing import Final, NamedTuple
 
 from epaxos.kv.commands.operations import unpack_words
 from epaxos.kv.commands.registry import OPERATIONS, Undo
+from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Container, Hash, List, Mark, Set, Store, Value
 from epaxos.kv.keyspace.stream import Stream
+from epaxos.kv.lua.run import Run
 
 COPIED_A_STEP: Final = 16
 """How many elements are copied in the time of a step of a script."""
+_ELEMENT_BYTES: Final = 32
+"""The memory of a copied element, whose strings are shared."""
+_KEY_STEPS: Final = 3
+"""The work and the memory of keeping a key."""
 
 _OF_THE_LEFT: Final = (Undo.PUSH_LEFT, Undo.POP_LEFT)
 _OF_AN_END: Final = (*_OF_THE_LEFT, Undo.PUSH_RIGHT, Undo.POP_RIGHT)
@@ -102,7 +108,7 @@ class Journal:
         self._rest: dict[bytes, tuple[int | None, Mark | None]] = {}
         """The end and the marks of each key before its first change."""
 
-    def keep(self, key: bytes, op: int, payload: bytes) -> int:
+    def keep(self, run: Run, key: bytes, op: int, payload: bytes) -> int:
         """Take note that a command is about to change `key`. Return how many elements were copied."""
         if key in self._whole:
             return 0
@@ -126,11 +132,14 @@ class Journal:
             self._steps.append(_End(key, undo in _OF_THE_LEFT, len(value), last))
             return len(last)
         self._keep_whole(key, value)
-        self._store.renew(key, value)
+        if op != Op.DEL:  # which leaves the value as it is
+            run.surcharge(0, _ELEMENT_BYTES * size_of(value))
+            self._store.renew(key, value)
         return size_of(value)
 
-    def keep_all(self) -> int:
+    def keep_all(self, run: Run) -> int:
         """Take note that all keys are about to go. Return how many there are."""
+        run.surcharge(_KEY_STEPS * len(self._store.values))
         for key, value in self._store.values.items():
             if key not in self._whole:
                 self._keep_rest(key)

@@ -18,8 +18,8 @@ from epaxos.kv.commands.operations import ANY, TYPED, Call, Misfit
 from epaxos.kv.commands.registry import operation
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
-from epaxos.kv.keyspace.refusal import Refusal
-from epaxos.kv.keyspace.store import Store, refuse
+from epaxos.kv.keyspace.refusal import Refusal, refuse
+from epaxos.kv.keyspace.store import Store
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.lua.library import constants
 from epaxos.kv.lua.run import CURRENT, PROCESS, Exhausted, LuaError, Run
@@ -27,7 +27,7 @@ from epaxos.kv.lua.script import Script, Scripts
 from epaxos.kv.lua.values import Table, first
 from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.scripting import calls as script_calls, stored, version2
-from epaxos.kv.scripting.calls import BUDGET_A_STEP, Host, Strayed, sha1
+from epaxos.kv.scripting.calls import Host, Strayed, sha1
 from epaxos.kv.scripting.values import Replier, error_text
 
 MAX_SOURCE_BYTES: Final = 1 << 16
@@ -94,9 +94,9 @@ def _evaluate(call: Call, source: bytes) -> bytes:
     host.may_write = host.may_write and not script.only_reads
     globals_ = {b"KEYS": Table(words[2 : 2 + count]), b"ARGV": Table(words[2 + count :])}
     run = Run(globals_, host, _scripts(store.version).rules)
-    run.steps = steps = min(run.steps, store.budget.steps // BUDGET_A_STEP)
+    run.steps = steps = min(run.steps, store.budget.steps)
     reply = PROCESS.contain(run, lambda: _run(call, script, source, run))
-    store.budget.work(min((steps - run.steps) * BUDGET_A_STEP, store.budget.steps))
+    store.budget.work(min(steps - run.steps, store.budget.steps))
     return reply
 
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.kv.keyspace.store import Script, Store, refuse
+from epaxos.kv.keyspace.refusal import refuse
+from epaxos.kv.keyspace.store import Script, Store
 
 CACHE_SINCE: Final = 3
 """The first cluster version with the cache."""

@@ -12,6 +12,7 @@ from epaxos.command import Batch
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.keyspace.store import List
 from epaxos.kv.lua.run import STEPS, Run
 from epaxos.kv.lua.script import Scripts
 from epaxos.kv.machine import PyKv
@@ -113,13 +114,21 @@ def test_random_numbers_follow_from_the_batch() -> None:
 def test_seeded_inputs_pass_the_fuzz_target() -> None:
     replies = [check(Random(seed).randbytes(200)) for seed in range(600)]
     assert sum(each.startswith(UNDONE) for each in replies) > 20
-    assert sum(not each.startswith(b"-") for each in replies) > 120
+    assert sum(not each.startswith(b"-") for each in replies) > 60
 
 
 def test_the_scripts_of_a_transaction_share_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epaxos.kv.keyspace.budget.STEPS", 100_000)
+    monkeypatch.setattr("epaxos.kv.keyspace.budget.STEPS", 50_000)
     script = evaluated("redis.call('incr', KEYS[1]) for _ = 1, 10000 do end", b"n")
     together = encode_run(bytes(16), [exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [script] * 5)])
     kv = PyKv()
     (found,) = kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), together, time_ms=1, version=3), [1])
     assert found.count(b"-ERR") == 3 and kv.get(b"n") == b"2"
+
+
+def test_a_copy_for_undoing_is_counted_and_del_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    kv = PyKv()
+    kv.store.put(b"l", List([b"a"] * 1000))
+    monkeypatch.setattr("epaxos.kv.lua.run.BYTES", 10_000)
+    for call, expected in ((b"'lrem', 'l', 1, 'a'", UNDONE), (b"'llen', 'l'", b":1000"), (b"'del', 'l'", b":1\r\n")):
+        assert kv.apply_batch(batch_of((b"return redis.call(%b)" % call, b"0")), [1])[0].startswith(expected)
