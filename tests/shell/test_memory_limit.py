@@ -1,4 +1,4 @@
-"""The memory limit on made-up measurements: where it comes from, and when each level begins and ends."""
+"""The memory limit on made-up measurements: its source, its levels, and its effect on peers."""
 
 from __future__ import annotations
 
@@ -6,9 +6,17 @@ import io
 from pathlib import Path
 
 import pytest
+import trio
+from trio.testing import MockClock
 
+import epaxos
+from epaxos.config import Config
+from epaxos.engine.room import Shortage
 from epaxos.observe.log import Log
 from epaxos.shell import heap, memory
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.conftest import ClusterText
+from tests.shell.virtual import History, linked
 
 
 @pytest.mark.parametrize(
@@ -53,3 +61,26 @@ def test_levels_of_pressure(
         monkeypatch.setattr(heap, "sizes", lambda resident=resident: heap.Sizes(resident, 0, 0))
         limit.look()
         assert limit.shortage == level, resident
+
+
+@pytest.mark.trio
+async def test_a_full_replica_blocks_writes_at_its_peers_for_as_long_as_it_is_up(
+    autojump_clock: MockClock, cluster_text: ClusterText, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory, "MEASURE_EVERY_S", 0)
+    config = Config.parse(cluster_text(3), overrides=[f"limits.memory_bytes={1 << 45}"])
+    async with open_cluster(config, History) as cluster:
+        await cluster.start("VA", "IR")
+        monkeypatch.setattr(cluster.replicas["IR"]._driver.memory, "_level", lambda: Shortage.FULL)
+        await trio.sleep(2)
+        await cluster.start("CA")  # it hears of it on a new link
+        await linked(cluster)
+        await trio.sleep(2)
+        for replica in cluster.replicas.values():
+            with pytest.raises(epaxos.Rejected, match=r"^no_memory"):
+                await replica.propose(b"refused", writes=[b"k"])
+            await replica.barrier()
+        async with cluster.replicas["CA"].session() as session:
+            await cluster.stop("IR")
+            await trio.sleep(2)
+            assert await session.propose(b"taken", writes=[b"k"]) == b"1"
