@@ -80,6 +80,8 @@ class ClusterVersion:
 
     def finish_upgrade(self) -> str:
         """Have the cluster rise to the newest version. Return what must be done before; empty if it will rise."""
+        if self.number == self.newest:
+            return ""
         behind = {peer: self._known_there.get(peer) for peer in self._peers if self._agreed(peer) < self.newest}
         old = [peer for peer, known in behind.items() if known is not None and known < self.newest]
         absent = [peer for peer, known in behind.items() if known is None]

@@ -130,6 +130,7 @@ async def test_a_replica_adopts_the_version_that_a_peer_uses(
     await cluster.stop()
     await cluster.start("VA")
     assert versions(cluster) == [NEWEST_VERSION], "it is durable"
+    assert cluster.replicas["VA"].finish_upgrade() == ""
     cluster.disks["IR"] = old_copy
     await releases.start("IR", newest=1)
     await trio.sleep(RISEN_S)
