@@ -149,15 +149,18 @@ class TypesUsers(StoreUsers):
         return [line.replace("@", prefix) for line in _lines("commands-2.txt")]
 
     async def everything(self, at: int) -> dict[str, Any]:
-        """Every key, with its expiry time, type and value; consumer groups; the loaded script."""
+        """Every key, with its expiry time, type and value, and the consumer groups."""
         values = await super().everything(at)
         times = await self._at_once(at, [f"PEXPIRETIME {key.encode('unicode_escape').decode()}" for key in values])
         found = {key: [time_ms, *value] for (key, value), time_ms in zip(values.items(), times, strict=True)}
         for key in (key for key, (kind, _) in values.items() if kind == "stream"):
             found[f"groups of {key}"] = await self.say(at, f"XINFO GROUPS {key} ; XPENDING {key} g")
-        source = next(line for line in self.later_lines("") if line.startswith("SCRIPT LOAD")).split("`")[1]
-        found["scripts"] = await self.say(at, f"SCRIPT EXISTS {hashlib.sha1(source.encode()).hexdigest()}")
         return found
+
+    async def has_script(self, at: int) -> bool:
+        """True if a replica has the loaded script. The release's `serve_clients` did not look for it by default."""
+        source = next(line for line in self.later_lines("") if line.startswith("SCRIPT LOAD")).split("`")[1]
+        return await self.say(at, f"SCRIPT EXISTS {hashlib.sha1(source.encode()).hexdigest()}") == [[1]]
 
 
 READERS: Final = {

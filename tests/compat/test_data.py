@@ -56,6 +56,7 @@ async def test_directories_of_a_release_open_whole(written: Written) -> None:
     async with program.users(folder, protocol, machine) as (asked, _):
         for at in range(len(program.NAMES)):
             await asked.say(at, asked.more("later"))
+            assert machine != "types" or await asked.has_script(at)
     seen = await program.read(folder, protocol, machine, known)
     assert seen["values"].pop("later")[-1] == "x" * len(program.NAMES)
     assert seen == known["seen"], "what this version wrote, it opens as well"
