@@ -82,7 +82,7 @@ class _Watcher(AsyncIterator[Change]):
 
     async def __anext__(self) -> Change:
         while True:
-            if self._stream is None:
+            while self._stream is None:
                 await self._connect()
             word = self._reader.gets()
             if word is False:
