@@ -102,7 +102,7 @@ def _can_be_opened(path: Path) -> bool:
 
 def _refusal(path: Path, objection: str) -> StorageError:
     return StorageError(
-        f"{path}: the records {objection}. A replica that lost its votes would lose acknowledged writes. Put back "
+        f"{path}: the records {objection}. A replica that lost its votes would lose acknowledged writes. Restore "
         f"the records that it had when it stopped; without them, {LOST}"
     )
 

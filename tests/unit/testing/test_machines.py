@@ -189,7 +189,7 @@ def test_naming_too_few_keys_is_found_and_shown_with_as_little_as_it_takes() -> 
         check_machine(Bank, naming(forget_the_receiver))
     text = str(raised.value)
     assert raised.value.check == "footprint"
-    assert "move " in text and "in front of the other" in text and "Name every key" in text
+    assert "move " in text and "before the other" in text and "Name every key" in text
     after = text.splitlines()[-2]
     assert after.count("b'") <= 2, f"at most a command or two are needed to see it: {after}"
 
