@@ -19,9 +19,11 @@ from tests.unit.test_structure import MODULES, imports
 
 PAGE: Final = (Path(__file__).parents[2] / "docs" / "reference" / "stops.md").read_text(encoding="utf-8")
 CELLS: Final = re.findall(r"^\| `(.+?)` \|", PAGE, re.MULTILINE)
-QUOTES: Final = {quote for cell in CELLS for quote in cell.split("`, `")}
+QUOTES: Final = {quote.strip("` ") for cell in CELLS for quote in cell.split("`, `")}
 
 unparse: Final = cache(ast.unparse)
+
+INPUT_FILES: Final = ("epaxos.config", "epaxos.topology")
 
 GAP: Final = "…"
 """Stands for what only a run knows."""
@@ -104,12 +106,12 @@ def text_function(called: ast.expr, module: ModuleType) -> FunctionType | None:
 def texts_of_errors() -> Iterator[str]:
     """Yield the texts of all errors that can end a replica.
 
-    Those of `cluster.toml` itself are left out: each names the line, and what is allowed there.
+    Those of `cluster.toml` and of a matrix are left out: each names the place, and what is allowed there.
     """
     for name in reached("epaxos.cli.replica"):
         module = importlib.import_module(name)
         for each in nodes(module):
-            if isinstance(each, ast.Call) and isinstance(each.func, ast.Name) and not name.startswith("epaxos.config"):
+            if isinstance(each, ast.Call) and isinstance(each.func, ast.Name) and not name.startswith(INPUT_FILES):
                 kind = getattr(module, each.func.id, None)
                 if isinstance(kind, type) and issubclass(kind, ConfigError | MachineError | StorageError):
                     yield from texts(each.args[0], module)
