@@ -47,7 +47,7 @@ class Readiness:
         if self._disk_stall_s >= DISK_STALL_S:
             return f"its disk has completed no write for {self._disk_stall_s} s"
         if not self.has_quorum:
-            return "no quorum: it serves only stale reads until it has links to a majority"
+            return "no quorum: it serves no command but stale reads until it connects to more peers"
         if self._engine.checkpoints.needs_snapshot:
             transfer = self._engine.checkpoints.fetching.transfer
             return "it is fetching a snapshot" + ("" if transfer is None else f": {transfer.progress}")
