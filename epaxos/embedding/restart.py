@@ -66,7 +66,8 @@ class RestartingReplica(Replica):
     def status(self) -> dict[str, Any]:
         """As `Replica.status`."""
         if self._attached is None or self._attached.is_closed:
-            return {**self._last_status, "quorum": False, "ready": False}
+            why_not = "it has shut down" if self._has_ended else "it is loading a snapshot"
+            return {**self._last_status, "quorum": False, "ready": False, "not_ready_reason": why_not}
         return super().status()
 
 

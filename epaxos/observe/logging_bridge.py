@@ -14,7 +14,20 @@ from epaxos.observe.outlet import GRACE_S
 
 RECORDS_MAX: Final = 4096
 """The most records that wait for the handlers. Further ones are dropped and counted."""
-ROUTINE: Final = frozenset({"serving", "stopped", "replaying", "peer_up", "state_fetched", "disk_has_room"})
+ROUTINE: Final = frozenset(
+    {
+        "serving",
+        "stopped",
+        "reading",
+        "replaying",
+        "ready",
+        "peer_up",
+        "fetching",
+        "state_fetched",
+        "disk_has_room",
+        "memory_ok",
+    }
+)
 """The events of level INFO. All others are warnings."""
 
 
