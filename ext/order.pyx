@@ -2,6 +2,7 @@
 """The compiled version of `epaxos/kv/keyspace/order.py`.
 
 A new name is appended to its block, and a block is sorted when it is read. So writes touch little memory.
+The memory of blocks is a stack of slots without holes, so that of removed names goes back to the system.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
@@ -9,6 +10,7 @@ from cpython.ref cimport Py_XDECREF, Py_XINCREF, PyObject
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcpy, memmove
+from posix.mman cimport MAP_ANONYMOUS, MAP_FAILED, MAP_PRIVATE, PROT_READ, PROT_WRITE, mmap, munmap
 
 from blake2b cimport blake2b_8
 
@@ -17,6 +19,7 @@ cdef extern from *:
 
 cdef enum:
     BLOCK = 128
+    SLAB = 256  # this many slots come from `malloc`; further ones are mapped, this many at a time
 
 
 cdef struct Item:
@@ -24,10 +27,16 @@ cdef struct Item:
     PyObject *name
 
 
+cdef struct Slot:
+    Item items[BLOCK]
+    uint64_t low  # of its block
+    Slot *below
+
+
 cdef struct Block:
     uint64_t low  # it has the places from here up to the next block's
     Py_ssize_t count
-    Item *items
+    Item *items  # also the address of its slot
 
 
 cdef inline uint64_t place_of(bytes name) noexcept:
@@ -53,6 +62,7 @@ cdef class Order:
     """See `PyOrder`."""
 
     cdef Block *blocks
+    cdef Slot *top
     cdef Py_ssize_t count
 
     def __cinit__(self, names=()):
@@ -65,7 +75,8 @@ cdef class Order:
         for at in range(self.count):
             for i in range(self.blocks[at].count):
                 Py_XDECREF(self.blocks[at].items[i].name)
-            free(self.blocks[at].items)
+        while self.count:
+            self.release()
         free(self.blocks)
 
     cdef int insert(self, Py_ssize_t at, uint64_t low) except -1:
@@ -74,13 +85,31 @@ cdef class Order:
         if blocks == NULL:
             raise MemoryError
         self.blocks = blocks
-        cdef Item *items = <Item *>malloc(BLOCK * sizeof(Item))
-        if items == NULL:
+        cdef Slot *slot
+        if self.count < SLAB:
+            slot = <Slot *>malloc(sizeof(Slot))
+        elif self.count % SLAB:
+            slot = self.top + 1
+        else:
+            slot = <Slot *>mmap(NULL, SLAB * sizeof(Slot), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)
+        if slot == NULL or <void *>slot == MAP_FAILED:
             raise MemoryError
+        slot.low, slot.below = low, self.top
+        self.top = slot
         memmove(blocks + at + 1, blocks + at, (self.count - at) * sizeof(Block))
-        blocks[at] = Block(low, 0, items)
+        blocks[at] = Block(low, 0, <Item *>slot)
         self.count += 1
         return 0
+
+    cdef void release(self) noexcept:
+        """Free the top slot, and count one block less."""
+        cdef Slot *slot = self.top
+        self.top = slot.below
+        self.count -= 1
+        if self.count < SLAB:
+            free(slot)
+        elif self.count % SLAB == 0:
+            munmap(slot, SLAB * sizeof(Slot))
 
     cdef inline Py_ssize_t find(self, uint64_t place) noexcept:
         """Return the number of the block for a place."""
@@ -115,8 +144,10 @@ cdef class Order:
         if pair[0].count + pair[1].count <= BLOCK // 2:
             memcpy(pair[0].items + pair[0].count, pair[1].items, pair[1].count * sizeof(Item))
             pair[0].count += pair[1].count
-            free(pair[1].items)
-            self.count -= 1
+            memmove(pair[1].items, self.top, BLOCK * sizeof(Item))  # the top slot fills the hole
+            (<Slot *>pair[1].items).low = self.top.low
+            self.blocks[self.find(self.top.low)].items = pair[1].items
+            self.release()
             memmove(pair + 1, pair + 2, (self.count - at - 1) * sizeof(Block))
 
     def add(self, bytes name not None):

@@ -113,3 +113,13 @@ def test_a_value_that_has_shrunk_is_cheap_to_walk() -> None:
     for at in range(4998):
         del members[b"%d" % at]
     assert list(members) == [b"4998", b"4999"] and members.__sizeof__() < 4096
+
+
+@pytest.mark.thorough
+def test_a_large_order_keeps_its_names_while_it_shrinks() -> None:
+    found = order.Order(b"%d" % at for at in range(60_000))
+    names, copy = found.page(0, 60_000)[0], found.copy()
+    for at in range(5_000, 60_000):
+        found.remove(b"%d" % at)
+    assert found.page(0, 60_000)[0] == [name for name in names if int(name) < 5_000]
+    assert copy.page(0, 60_000)[0] == names and len(set(names)) == 60_000
