@@ -32,7 +32,8 @@ def test_an_example_is_accepted(example: str, monkeypatch: pytest.MonkeyPatch) -
     for arguments in calls(example):
         parse(arguments)
     if target := re.match(r"make ([\w-]+)", example):
-        assert f"\n{target[1]}:" in (ROOT / "Makefile").read_text(encoding="utf-8")
+        rules = re.findall(r"(?m)^([\w% -]+):(?!=)", (ROOT / "Makefile").read_text(encoding="utf-8"))
+        assert any(re.fullmatch(name.replace("%", ".+"), target[1]) for rule in rules for name in rule.split())
     assert not re.search("python -m (bench|topology)", example), "an installed package has no such module"
 
 
