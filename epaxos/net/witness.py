@@ -88,6 +88,8 @@ class Witness:
         for peer in self._heard.missing:
             self._introduced.arrive(peer)
         await self._introduced.complete()
+        if self._outdated:
+            await trio.sleep_forever()  # `run` ends the replica; until then it must not even serve stale reads
 
     # -------------------------------------------------------------------------------------------------------- its links
 

@@ -204,8 +204,12 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 (tmp_path / "CA").rename(tmp_path / "latest")
                 (tmp_path / "copy").rename(tmp_path / "CA")
                 await cluster.launch("CA")
-                for name in ("CA", "VA"):
-                    await cluster.wait_until(name, refuses, within_s=WITHIN_S, what="say why CA is refused")
+                if release.schema == 1:
+                    for name in ("CA", "VA"):
+                        await cluster.wait_until(name, refuses, within_s=WITHIN_S, what="say why CA is refused")
+                else:  # it has the rollback check
+                    with pytest.raises(ClusterError, match="the data is an older copy"):
+                        await cluster.wait_until("CA", serves, within_s=WITHIN_S, what="serve clients")
                 await cluster.stop("CA")
                 shutil.rmtree(tmp_path / "CA")
                 (tmp_path / "latest").rename(tmp_path / "CA")

@@ -191,11 +191,12 @@ async def test_wiped_replicas_found_no_cluster_while_a_survivor_objects(
     lost = dict(cluster.disks)
     async with trio.open_nursery() as nursery:
         for name in wiped:
-            cluster.disks[name] = VirtualDisk()
+            cluster.disks[name] = VirtualDisk(sync_us=100_000)
             nursery.start_soon(refused, cluster, name)
     for name in wiped:
         assert "knows this replica by another disk" in cluster.disks[name].unusable
         assert not any(map(cluster.disks[name].known, cluster.config.names)), "it has accepted no link"
+        assert len(cluster.events(name, "serving")) == 1, "only on its first disk"
     cluster.disks.update(lost)
     await cluster.start(*wiped)
     await linked(cluster)
