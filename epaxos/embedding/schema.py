@@ -149,7 +149,7 @@ class Schema:
         self.methods = {name: Method(name, each, access, self.codec) for name, each, access in marked}
 
 
-_schema: Final[Callable[[type[Replicated]], Schema]] = functools.cache(Schema)
+_schema: Final[Callable[..., Schema]] = functools.cache(Schema)
 
 
 def schema_of(cls: type[Replicated]) -> Schema:

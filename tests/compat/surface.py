@@ -132,6 +132,8 @@ def _still(subject: str, fact: str, today: set[str]) -> bool:
     """True if a fact that is not listed today holds all the same: a range grew, or less must be given."""
     if re.fullmatch(r"may be \d+", fact):
         return accepts(subject.removeprefix("cluster.toml "), fact.removeprefix("may be "))
+    if re.fullmatch(r"takes \w+=", fact):  # an argument that every caller gave has got a default
+        return any(each.startswith(fact) for each in today)
     needed = next((each.removeprefix("needs ") for each in today if each.startswith("needs ")), None)
     return fact.startswith("needs ") and needed is not None and _words(needed) <= _words(fact)
 
