@@ -42,8 +42,6 @@ def written(request: pytest.FixtureRequest, tmp_path: Path) -> Written:
     name = request.param.name.removesuffix(".tar.xz")
     known = json.loads((HERE / "data" / f"{name}.json").read_text(encoding="utf-8"))
     _, protocol, machine = name.split("-")
-    if machine == "types":  # the release stored the script, but its server saw none without `loaded_script`
-        known["seen"]["values"]["scripts"] = [[1]]
     return Written(tmp_path, protocol, machine, known)
 
 

@@ -62,7 +62,7 @@ LIGHT: Final = {
     "long match": ("local s = ('a'):rep(6e7)", "s:find('a*')"),
     "calls": ("", "redis.call('hincrby', 'h', 'f', 1)"),
     "library depth": ("", "tostring(setmetatable({}, {__tostring = tostring}))"),
-    "large read": (_LIST + " redis.call('set', 1, ('a'):rep(9e5))", "redis.call('mget', unpack(t))"),
+    "large read": (_LIST + " redis.call('set', 1, ('a'):rep(9e5))", "redis.call('mget', unpack(t, 1, 1000))"),
     "deep reply": ("local t = ('a'):rep(3e7) for _ = 1, 120 do t = {t} end", "return t"),
     "wide reply": ("local t = {ok = ('a'):rep(1e6)} for _ = 1, 60 do t = {t, t} end", "return t"),
 }
