@@ -12,6 +12,7 @@ import pytest
 from epaxos import cbor
 from epaxos.cli import run
 from epaxos.engine.checkpoints import Checkpoints
+from epaxos.errors import StorageError
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import verdict
 from epaxos.protocols.epaxos.forget import Forgetting
@@ -93,8 +94,12 @@ def test_a_walk_finds_a_snapshot_that_names_what_runs_behind_it(monkeypatch: pyt
 
 def test_a_walk_finds_a_state_that_comes_without_the_decisions_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Forgetting, "memory", lambda self, floor, executed: cbor.dumps([]))
-    found = Walker(3, seed=1, temper="aged").run(0, 100)
-    assert found.violation is not None and "agreement" in str(found.violation)
+    try:
+        found = Walker(3, seed=1, temper="aged").run(100, 300)
+    except StorageError as error:  # the replica may miss the decision before an invariant does
+        assert "its record is not in the log" in str(error)
+    else:
+        assert found.violation is not None and "agreement" in str(found.violation)
 
 
 @pytest.mark.parametrize("number", [30_082, 53_498], ids=["of-another", "of-its-own"])

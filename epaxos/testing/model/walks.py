@@ -238,7 +238,7 @@ class Walk:
         return [i for i, site in enumerate(self.sites) if site.saves and i not in self.silent and self._waits(site)]
 
     def _waits(self, site: ExecutingSite) -> bool:
-        return self.slow_disk or site.checkpoints.snapshots.has_work
+        return self.slow_disk or site.checkpoints.snapshots.is_writing
 
     def _something(self) -> bool:
         """Make a submission, a timer, a recovery or a crash. Returns False if none is left."""
