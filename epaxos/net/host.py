@@ -67,6 +67,7 @@ class _Host:
                 if isinstance(end, outcome.Error):
                     self._loop, self._failure = None, end
                     self._ended.set()
+                del end  # as in `drive`
             elif self._calls:
                 self._answer()
             else:
@@ -98,9 +99,11 @@ class _Host:
             try:
                 await self._ended.wait()
             finally:
-                self._loop = None
-        if self._failure is not None:
-            self._failure.unwrap()
+                # The turn and the traceback of a failure hold the replica's state, and the next one loads its own.
+                failure, self._failure = self._failure, None
+                self._loop, self._turn = None, lambda: None
+        if failure is not None:
+            failure.unwrap()
 
     def _call_from_thread(self, call: Callable[[], object]) -> None:
         self._calls.append(call)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
-from contextlib import closing
+import weakref
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -40,6 +42,23 @@ def test_a_loop_and_the_tasks_of_trio_go_on_beside_each_other():
 
     host.run(main)
     assert turns
+
+
+def test_the_host_keeps_nothing_of_a_loop_that_has_failed():
+    class State:
+        def turn(self):
+            raise KeyError
+
+    async def main():
+        state = State()
+        reference = weakref.ref(state)
+        with closing(Loop()) as loop, suppress(KeyError):
+            await loop.run(state.turn)
+        del state, loop
+        gc.collect()
+        assert reference() is None
+
+    host.run(main)
 
 
 def test_a_turn_is_called_when_it_is_due_although_nothing_happens():
