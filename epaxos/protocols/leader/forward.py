@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from epaxos.command import Batch
 from epaxos.errors import Rejected
@@ -22,6 +23,9 @@ from epaxos.protocols.interface import NOTHING, ClearTimer, Credit, SetTimer, Se
 from epaxos.protocols.leader.leadership import Leadership
 from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import Forward
+
+DOUBLINGS_MAX: Final = 2
+"""The most doublings of the wait between copies. Small: copies feed congestion. Large: a loss costs more."""
 
 
 @dataclass(slots=True)
@@ -34,6 +38,8 @@ class Own:
     """When it was last appended or forwarded, or None if it never was."""
     term: int = 0
     """The term in which that was."""
+    doublings: int = 0
+    """How often it was sent again in that term, up to `DOUBLINGS_MAX`."""
 
 
 class Forwarding:
@@ -77,6 +83,8 @@ class Forwarding:
                 self.deadline(name)
                 return
             state.effects.append(ClearTimer(timer=("deadline", name)))
+        is_repeated = own.sent_us is not None and own.term == state.term
+        own.doublings = min(own.doublings + 1, DOUBLINGS_MAX) if is_repeated else 0
         own.sent_us, own.term = state.now.mono_us, state.term
         del self.open[name]
         self.open[name] = own
@@ -119,10 +127,10 @@ class Forwarding:
             self._again(lambda own: True)
 
     def tick(self) -> None:
-        """Send batches again that are undecided for an election timeout, and those that no leader has accepted yet."""
+        """Send batches that no leader has accepted, and those undecided for an election timeout, with back-off."""
         if self.open:
-            overdue_us = self.state.now.mono_us - self.state.election_us()
-            self._again(lambda own: own.sent_us is None or own.sent_us <= overdue_us)
+            now_us, wait_us = self.state.now.mono_us, self.state.election_us()
+            self._again(lambda own: own.sent_us is None or own.sent_us + (wait_us << own.doublings) <= now_us)
 
     def _again(self, wanted: Callable[[Own], bool]) -> None:
         for own in [own for own in self.open.values() if wanted(own)]:
@@ -159,5 +167,5 @@ class Forwarding:
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        sent = [(name, own.deadline_us, own.sent_us, own.term) for name, own in self.open.items()]
+        sent = [(name, own.deadline_us, own.sent_us, own.term, own.doublings) for name, own in self.open.items()]
         return (sent, sorted(self._running), self._renewed)

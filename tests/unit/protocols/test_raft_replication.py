@@ -169,3 +169,15 @@ def test_the_window_shrinks_while_entries_queue_and_grows_again_on_a_route_that_
         window.acknowledged(index, now_us)
         sizes.append(index - first)
     assert sizes[0] == sizes[-1] > 250 and min(sizes) <= 4
+
+
+def test_a_batch_is_forwarded_again_with_back_off() -> None:
+    cluster = led()
+    cluster.submit(1, append("k", "x"))
+    follower, copies = raft(cluster, 1), []
+    for _ in range(11):
+        state = follower.state
+        state.now = state.now._replace(mono_us=state.now.mono_us + state.election_us())
+        follower.forward.tick()
+        copies.append(follower.forward.forwarded)
+    assert copies == [2, 2, 3, 3, 3, 3, 4, 4, 4, 4, 5]
