@@ -61,3 +61,8 @@ def test_a_state_that_is_sent_never_or_many_times_is_noticed(
     monkeypatch.setattr(Stage, "send", repeat)
     found = next(each for result in seeds_with_only(faults.LARGE_STATE, "epaxos") for each in result.violations)
     assert found.startswith("catch_up: ") and words in found
+
+
+def test_no_fetched_state_is_lost_after_the_faults_have_ended() -> None:
+    result = run_seed(81, protocol="raft", n=5)
+    assert {faults.LOST_WRITES, faults.LARGE_STATE} <= set(result.faults) and result.violations == ()

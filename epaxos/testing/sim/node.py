@@ -132,6 +132,8 @@ class Node:
         self._paused_until = 0
         self._syncing = False
         self._is_hung = False
+        self._restarts_cleanly = False
+        """True while it installs a snapshot after the faults have ended. That restart loses no write."""
         self.lag_us = 0
         """The additional time of each sync."""
         self._full = ""
@@ -211,7 +213,9 @@ class Node:
     def crash(self, *, forgets: bool) -> None:
         """Crash. Unsynced writes may be lost, or are lost for certain with `forgets`."""
         unsynced = len(self.disk.unsynced)
-        keep = 0 if forgets else between(self._disk_rng, 0, unsynced) if self._world.loses_writes else unsynced
+        loses = self._world.loses_writes and not self._restarts_cleanly
+        self._restarts_cleanly = False
+        keep = 0 if forgets else between(self._disk_rng, 0, unsynced) if loses else unsynced
         self.disk = self.disk.crash(keep)
         self.up = False
         self._syncing = self._is_hung = False
@@ -305,6 +309,7 @@ class Node:
                 if isinstance(item, Submit):
                     item.waiter.fail(0, item.count, Rejected("closed", "the replica begins anew"))
             self.engine.shut()
+            self._restarts_cleanly = self._world.now_us >= self._swarm.fault_us
             self._world.kill(self, 0)
         if self.up and turn.peers_wait != (self._unread is not None):
             unread, self._unread = self._unread or [], [] if turn.peers_wait else None
