@@ -70,6 +70,8 @@ class SoakResult:
     peak_bytes: dict[str, int] = field(default_factory=dict)
     """`disk` and `memory` -> the most that one replica took."""
     bound_bytes: dict[str, int] = field(default_factory=dict)
+    lag_s: float = 0.0
+    """The longest delay of this process, which runs the links and the clients."""
     wrong: list[str] = field(default_factory=list)
     kept: str | None = None
     """The directory with the logs and the data of a run that failed."""
@@ -273,7 +275,9 @@ class _Soak:
                 if stall_s > self._options.stall_s:
                     raise CheckFailed(f"availability: the client at {site} got no answer for {stall_s:.1f} s")
             self._progress(f"{self._elapsed_s:.0f} s, {self._summary()}")
-            await trio.sleep(POLL_S)
+            due_s = trio.current_time() + POLL_S
+            await trio.sleep_until(due_s)
+            result.lag_s = max(result.lag_s, trio.current_time() - due_s)
 
     def _bound(self, name: str, site: str, used_bytes: int, bound_bytes: int) -> None:
         self._result.peak_bytes[name] = max(used_bytes, self._result.peak_bytes.get(name, 0))
