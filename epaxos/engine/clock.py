@@ -29,9 +29,14 @@ class ClusterClock:
         self._own_us: int | None = None
         """The own offset at the last look."""
 
-    def hear(self, peer: ReplicaId, offset_us: int) -> None:
-        """Take note that the peer's wall clock is `offset_us` ahead of the monotonic clock here."""
-        self._offsets_us[peer] = offset_us
+    def hear(self, peer: ReplicaId, offset_us: int, age_us_max: int = 0) -> None:
+        """Take a reading of the peer's wall clock, as in `submission.Clock`.
+
+        A reading that has waited on a stalled link looks like a slow clock, and would shorten TTLs. So the known
+        offset, at first the own one, changes only as far as no possible age of the reading explains it.
+        """
+        known_us = self._offsets_us.get(peer, offset_us if self._own_us is None else self._own_us)
+        self._offsets_us[peer] = min(max(known_us, offset_us), offset_us + age_us_max)
 
     def look(self, now: Now) -> None:
         """Take note of the own clocks. Called before anything else in each turn."""

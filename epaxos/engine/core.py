@@ -314,7 +314,7 @@ class Engine:
         self._no_room = refusal(item) if is_full else None
 
     def _hear_clock(self, item: Clock) -> None:
-        self._clock.hear(item.peer, item.offset_us)
+        self._clock.hear(item.peer, item.offset_us, item.age_us_max)
         self.admission.stirred = True
 
     def _take_version(self, item: Version) -> None:

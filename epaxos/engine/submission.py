@@ -86,6 +86,8 @@ class Clock:
 
     peer: ReplicaId
     offset_us: int
+    age_us_max: int = 0
+    """The reading may be this old, and the true offset higher by as much."""
 
 
 class Limits(NamedTuple):

@@ -46,6 +46,7 @@ from epaxos.observe.log import Log
 from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
 
 PING_EVERY_US: Final = 500_000
+"""The pause between a pong and the next ping. Never shorten it: peers bound the age of a clock reading by it."""
 SILENCE_US: Final = 15_000_000
 """A link on which the other end owes something for so long is taken for broken."""
 QUIET_MIN_US: Final = 2_000_000
@@ -275,14 +276,15 @@ class Links:
                 self._complain("peer_refused", "strangers", f"{MAX_STRANGERS} connections have not sent their hello")
                 return
             self._strangers += 1
+            accepted_us = now_us()
             try:
                 greeting = await self._greet(stream, _address(stream), None)
             finally:
                 self._strangers -= 1
             if greeting is not None:
-                await self._hear(self._peers[greeting.theirs.replica], stream, greeting)
+                await self._hear(self._peers[greeting.theirs.replica], stream, greeting, accepted_us)
 
-    async def _hear(self, peer: _Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
+    async def _hear(self, peer: _Peer, stream: trio.abc.Stream, greeting: Greeting, accepted_us: int) -> None:
         await self._witness.introduced()
         if peer.hearing is not None:
             peer.hearing.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
@@ -291,6 +293,7 @@ class Links:
             self._inbox,
             peer,
             partial(self._heard, peer),
+            accepted_us=accepted_us,
             n=len(self._names),
             frame_bytes=self._limits.frame_bytes,
             delay_us=self._delays_us.get(peer.id, 0),
@@ -400,6 +403,7 @@ class _Hearing(Endpoint):
         peer: _Peer,
         tell: Callable[[Control], None],
         *,
+        accepted_us: int,
         n: int,
         frame_bytes: int,
         delay_us: int,
@@ -409,6 +413,8 @@ class _Hearing(Endpoint):
         self._inbox = inbox
         self._peer = peer
         self._tell = tell
+        self._next_ping_us = accepted_us
+        """The earliest time at which the peer sends its next ping, and reads its clock for that."""
         self._n = n
         self._reader = FrameReader(frame_bytes, checksums=checksums)
         self._checksums = checksums
@@ -438,11 +444,12 @@ class _Hearing(Endpoint):
         if found.kind == PONG:
             raise ProtocolError("a pong without a ping")
         if found.kind == PING:
+            self._next_ping_us = now_us() + PING_EVERY_US
             pong = encode_control(PONG, found.token)
             self._pongs.put(now_us(), with_checksum(pong) if self._checksums else pong)
         elif found.kind == CLOCK:
-            sent_us = now_us() - (self._peer.rtt_us or 0) // 2
-            self._inbox.put(Clock(self._peer.id, found.token - sent_us))
+            now = now_us()
+            self._inbox.put(Clock(self._peer.id, found.token - now, max(0, now - self._next_ping_us)))
         else:
             self._tell(found)
 

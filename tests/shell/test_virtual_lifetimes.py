@@ -59,3 +59,14 @@ async def test_lifetimes_go_on_while_replicas_are_stopped(autojump_clock: MockCl
     await trio.sleep(1)  # for a ping, which tells the clocks
     assert await ask(cluster, "IR", "mget k later") == b"*2\r\n" + NIL + b"$1\r\nv\r\n"
     assert await ask(cluster, "IR", "ttl later") in (b":479\r\n", b":478\r\n")
+
+
+async def test_pings_that_were_stalled_do_not_shorten_a_ttl(autojump_clock: MockClock, cluster: Cluster) -> None:
+    await trio.sleep(1.2)
+    for peer in ("VA", "IR"):
+        cluster.network.wire(peer, "CA").stall()
+    await trio.sleep(1.8)
+    cluster.network.heal()
+    await trio.sleep(0.05)
+    assert await ask(cluster, "CA", "set lock mine nx px 1000") == b"+OK\r\n"
+    assert await ask(cluster, "VA", "set lock theirs nx px 1000") == NIL

@@ -74,3 +74,12 @@ def test_what_a_peer_says_last_counts() -> None:
     clock.hear(1, 7_000_000)
     assert clock.time_ms(Now(0, 9_000_000), 0) == 7_000
     assert clock.time_ms(Now(1_000_000, 10_000_000), 0) == 8_000
+
+
+def test_a_reading_of_uncertain_age_moves_an_offset_no_further_than_it_must() -> None:
+    clock, now = ClusterClock(3), Now(0, 1_000)
+    clock.look(now)
+    for offset_us, age_us_max, ahead_us in [(200, 900, 0), (500, 100, 400), (0, 5_000, 400), (700, 5_000, 300)]:
+        for peer in (1, 2):
+            clock.hear(peer, offset_us, age_us_max)
+        assert clock.ahead_us(now) == ahead_us
