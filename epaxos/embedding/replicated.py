@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping, MutableSequence, MutableSet
+from functools import cached_property
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar, overload
+
+from epaxos.embedding.values import builtin_base
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,7 +43,17 @@ class Replicated:
         super().__init_subclass__(**options)
         if any(vars(base).get("__slots__") for base in cls.__mro__):
             raise TypeError(f"{cls.__name__} has __slots__, whose values a snapshot would lack")
+        if base := builtin_base(cls):
+            raise TypeError(f"{cls.__name__} is a {base.__name__}, whose items a snapshot would lack: use an attribute")
         for name, value in vars(cls).items():
+            is_constant = name.isupper() or name.endswith("__")
+            if isinstance(value, MutableMapping | MutableSequence | MutableSet) and not is_constant:
+                raise TypeError(
+                    f"{cls.__name__}.{name} belongs to the class, so a snapshot would lack it: assign it in "
+                    "`__init__`, or name it in capitals if it is a constant"
+                )
+            if isinstance(value, cached_property):
+                raise TypeError(f"{cls.__name__}.{name} would change the state when it is read: use `property`")
             if access_of(getattr(value, "fget", None) or getattr(value, "__func__", None)):
                 raise TypeError(f"{cls.__name__}.{name} is a {type(value).__name__}: only plain methods are replicated")
 

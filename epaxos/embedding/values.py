@@ -1,8 +1,8 @@
 """Python values as canonical CBOR: the arguments, results and state of a replicated object.
 
 A value comes back with exactly its type, or is refused: a replica that has loaded a snapshot must behave like one that
-has not. Types that CBOR lacks have tag 27, `[name, item, …]`. Decoding imports nothing and calls no `__init__` of a
-dataclass.
+has not. Types that CBOR lacks have tag 27, `[name, item, …]`. Decoding imports nothing and calls no constructor of a
+dataclass or named tuple.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ DEPTH_MAX: Final = 64
 """The deepest nesting of a value."""
 SCALARS: Final = frozenset({str, bytes, int, bool, float, type(None)})
 _TAG: Final = 27
+_UNUSED: Final = "?"
+"""Ends the name of a field that has its default. A release that lacks the field may drop it."""
 
 
 class UnknownType(LookupError):
@@ -80,30 +82,60 @@ def _form_of(kind: Any) -> _Form:
     if issubclass(kind, enum.Enum):
         return _Form(lambda value: (value.value,), lambda items: kind(items[0]))
     if issubclass(kind, tuple):
-        return _Form(iter, lambda items: kind(*items))
+        return _Form(iter, lambda items: _named_tuple(kind, items))
     fields = {field.name: field for field in dataclasses.fields(kind)}
+    defaults = {name: _simple_default(field) for name, field in fields.items()}
+    base = builtin_base(kind)
+
+    def labelled(name: str, item: Any) -> tuple[str, Any]:
+        return name + _UNUSED if type(item) is type(defaults[name]) and item == defaults[name] else name, item
 
     def items(value: Any) -> Iterable[Any]:
+        if base:
+            raise TypeError(f"{kind.__name__} derives from {base.__name__}, whose content would be lost")
         if extra := getattr(value, "__dict__", {}).keys() - fields.keys() - {"__orig_class__"}:
             raise TypeError(f"{kind.__name__}.{min(extra)} is no field of the dataclass, and would be lost")
-        return [each for name in fields for each in (name, getattr(value, name))]
+        return [each for name in fields for each in labelled(name, getattr(value, name))]
 
     def build(items: list[Any]) -> Any:
         value, given = object.__new__(kind), dict(zip(items[::2], items[1::2], strict=True))
         for name, field in fields.items():
-            object.__setattr__(value, name, given.pop(name) if name in given else _default(kind, field))
-        if given:
-            raise UnknownType(f"{kind.__name__} has no field {min(given)!r} in this release of the program")
+            label = name if name in given else name + _UNUSED
+            object.__setattr__(value, name, given.pop(label) if label in given else _default(kind, field))
+        for label in given:
+            if not label.endswith(_UNUSED):
+                raise UnknownType(f"{kind.__name__} has no field {label!r} in this release of the program")
         return value
 
     return _Form(items, build, is_mutable=not kind.__dataclass_params__.frozen)
 
 
+def builtin_base(kind: type) -> type | None:
+    """Return a base class, such as dict, that keeps content outside of the attributes."""
+    return next((base for base in kind.__mro__[1:-1] if base.__module__ == "builtins" or base is deque), None)
+
+
+def _named_tuple(kind: Any, items: list[Any]) -> Any:
+    items += [kind._field_defaults[name] for name in kind._fields[len(items) :] if name in kind._field_defaults]
+    if len(items) != len(kind._fields):
+        raise UnknownType(f"{kind.__name__} has other fields in this release of the program")
+    return tuple.__new__(kind, items)
+
+
+def _simple_default(field: dataclasses.Field[Any]) -> Any:
+    """Return the default if comparing with it gives the same at every replica, or else MISSING."""
+    factory: Any = field.default_factory
+    if factory in (list, dict, set):
+        return factory()
+    is_simple = type(field.default) in SCALARS or isinstance(field.default, enum.Enum)
+    return field.default if is_simple else dataclasses.MISSING
+
+
 def _default(kind: type, field: dataclasses.Field[Any]) -> Any:
-    if field.default_factory is not dataclasses.MISSING:
+    if isinstance(field.default_factory, type):  # a function, such as uuid4, may give each replica another value
         return field.default_factory()
     if field.default is dataclasses.MISSING:
-        raise UnknownType(f"stored values lack {kind.__name__}.{field.name}: give the field a default")
+        raise UnknownType(f"stored values lack {kind.__name__}.{field.name}: give the field a constant default")
     return field.default
 
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
+from functools import cached_property
 from typing import NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import cbor2
 import pytest
@@ -172,6 +173,45 @@ def test_a_new_field_gets_its_default_and_is_never_dropped():
     assert Codec([new]).loads(Codec([old]).dumps(old(1))) == new(1, [])
     with pytest.raises(UnknownType, match="no field 'b'"):
         Codec([old]).loads(Codec([new]).dumps(new(1, [2])))
+
+
+@pytest.mark.parametrize("default", [{"default": 0}, {"default": Colour.RED}, {"default_factory": dict}])
+def test_an_older_release_ignores_a_new_field_until_it_is_used(default):
+    old, new = make_dataclass("Row", ["a"]), make_dataclass("Row", ["a", ("b", object, field(**default))])
+    codec = Codec([new, Colour])
+    assert Codec([old, Colour]).loads(codec.dumps(new(1))) == old(1)
+    assert codec.loads(codec.dumps(new(1))) == new(1)
+    with pytest.raises(UnknownType, match="no field 'b'"):
+        Codec([old]).loads(codec.dumps(new(1, False)))
+
+
+def test_a_new_field_gets_no_default_that_differs_between_replicas():
+    old, new = make_dataclass("Row", []), make_dataclass("Row", [("id", UUID, field(default_factory=uuid4))])
+    with pytest.raises(UnknownType, match="constant default"):
+        Codec([new]).loads(Codec([old]).dumps(old()))
+
+
+def test_a_record_that_is_encoded_can_be_decoded():
+    class Parsed(Point):
+        def __new__(cls, text):
+            return super().__new__(cls, *map(int, text.split()))
+
+    listed = make_dataclass("Listed", [], bases=(list,))
+    codec = Codec([Parsed, listed])
+    assert repr(codec.loads(codec.dumps(Parsed("1 2")))) == "Parsed(x=1, y=2)"
+    with pytest.raises(TypeError, match="derives from list"):
+        codec.dumps(listed())
+
+
+def test_state_that_a_snapshot_would_get_wrong_fails_when_the_class_is_defined():
+    for bases, body, text in [
+        ((), {"balances": {}}, "assign it in `__init__`"),
+        ((dict,), {}, "use an attribute"),
+        ((), {"total": cached_property(len)}, "when it is read"),
+    ]:
+        with pytest.raises(TypeError, match=text):
+            type("Bad", (Box, *bases), body)
+    type("Good", (Box,), {"RATES": {}, "limit": 3, "__annotations__": {}})
 
 
 class Flawed(Box):
