@@ -171,8 +171,8 @@ class Replica:
         cursor is valid at one replica, a checkpoint at all. Raises ValueError for an impossible cursor, and
         LogTruncated if later entries have been compacted (`limits.log_bytes`).
         """
-        if not 0 <= after < 1 << 95:
-            raise ValueError(f"a cursor is that of an entry, or 0 for all of them, not {after}")
+        if not isinstance(after, int) or not 0 <= after < 1 << 95:
+            raise ValueError(f"a cursor is that of an entry, or 0 for all of them, not {after!r}")
         return LogReader(self._running, after, checkpoint)
 
     async def snapshot(self) -> Snapshot:

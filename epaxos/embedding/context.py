@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import trio
 
@@ -35,6 +35,11 @@ class Opening(Generic[Blocking, Awaited]):
         self._for_threads = for_threads
         self._blocking = ExitStack()
         self._awaited = AsyncExitStack()
+
+    if not TYPE_CHECKING:  # or type checkers would allow every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(f"{name!r} needs a running replica: use the handle that `with … as handle` gives")
 
     def __enter__(self) -> Blocking:
         return self._blocking.enter_context(self._under_threads())

@@ -5,13 +5,13 @@ Both use the same classes. They differ in `run`, which returns either the result
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol as Interface, Self, TypeVar, cast
+
+import trio
 
 from epaxos.engine.executed import LogEntry
 from epaxos.errors import Rejected, Unknown
@@ -81,6 +81,11 @@ class SyncReplica:
     def status(self) -> dict[str, Any]:
         """As `Replica.status`."""
         return _in_thread(self._bridge, self._replica.status)
+
+    @property
+    def cluster_version(self) -> int:
+        """As `Replica.cluster_version`."""
+        return _in_thread(self._bridge, lambda: self._replica.cluster_version)
 
     def finish_upgrade(self) -> str:
         """As `Replica.finish_upgrade`."""
@@ -156,8 +161,8 @@ class _Entries:
         self._reader = reader
         self._bridge = bridge
         self._ready: deque[LogEntry] = deque()
-        self._coming: Future[list[LogEntry]] | None = None
-        """The next entries. They are not lost if the consumer stops waiting for them."""
+        """Filled in the replica's thread, so that a consumer that stops waiting loses nothing."""
+        self._filling = trio.Lock()
 
     def __iter__(self) -> Self:
         return self
@@ -167,25 +172,25 @@ class _Entries:
 
     def __next__(self) -> LogEntry:
         if not self._ready:
-            with suppress(Rejected, Unknown):  # the replica has ended
-                self._ready.extend(self._asked().result())
-        return self._next(StopIteration)
+            with self._unless_ended():
+                self._bridge.block(self._fill)
+        if not self._ready:
+            raise StopIteration
+        return self._ready.popleft()
 
     async def __anext__(self) -> LogEntry:
         if not self._ready:
-            coming = asyncio.wrap_future(self._asked())
-            coming.add_done_callback(lambda _: coming.exception())  # or asyncio logs it, if the consumer is cancelled
-            await asyncio.wait([coming])
-            with suppress(Rejected, Unknown):
-                self._ready.extend(coming.result())
-        return self._next(StopAsyncIteration)
-
-    def _asked(self) -> Future[list[LogEntry]]:
-        self._coming = self._coming or self._bridge.call(self._reader.take)
-        return self._coming
-
-    def _next(self, end: type[Exception]) -> LogEntry:
-        self._coming = None
+            with self._unless_ended():
+                await self._bridge.wait(self._fill)
         if not self._ready:
-            raise end
+            raise StopAsyncIteration
         return self._ready.popleft()
+
+    def _unless_ended(self) -> AbstractContextManager[None]:
+        """The log ends with its replica. In a forked child it has not ended, but is out of reach."""
+        return nullcontext() if self._bridge.is_forked else suppress(Rejected, Unknown)
+
+    async def _fill(self) -> None:
+        async with self._filling:
+            if not self._ready:
+                self._ready.extend(await self._reader.take())

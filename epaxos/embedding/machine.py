@@ -47,7 +47,9 @@ class ObjectMachine(StateMachine):
         self.save()
 
     def apply(self, command: bytes) -> bytes:
-        return array_of([self._call(call) for call in cbor2.loads(command)])
+        if not (calls := _calls_in(command)):
+            raise Refused("this replica runs a replicated object: call its methods instead of proposing bytes")
+        return array_of([self._call(call) for call in calls])
 
     def _call(self, call: list[Any]) -> bytes:
         method, args, kwargs = _decode(self._schema, call)
@@ -78,6 +80,17 @@ class ObjectMachine(StateMachine):
         """Attributes that the snapshot lacks keep the value that `__init__` gives them."""
         self.state = self._schema.cls()
         vars(self.state).update(map(self._schema.codec.loads, chunks))
+
+
+def _calls_in(command: bytes) -> list[list[Any]]:
+    """Return the calls, or none for other bytes that a program has proposed."""
+    try:
+        calls = cbor2.loads(command)
+    except cbor2.CBORDecodeError as error:
+        if isinstance(error.__cause__, HOST_ERRORS):
+            raise
+        return []
+    return calls if type(calls) is list and all(type(call) is list and len(call) > 1 for call in calls) else []
 
 
 def _decode(schema: Schema, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
@@ -133,7 +146,7 @@ class Call(NamedTuple):
 def calls_of(cls: type[Replicated], entry: LogEntry) -> list[Call]:
     """Return the calls in an entry of the log of a replicated object, in order."""
     calls = []
-    for number, call in enumerate(cbor2.loads(entry.payload)):
+    for number, call in enumerate(_calls_in(entry.payload)):
         method, args, kwargs = _decode(schema_of(cls), call)
         bound = method.bind(args, kwargs)
         bound.apply_defaults()

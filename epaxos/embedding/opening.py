@@ -12,6 +12,7 @@ from epaxos.config import Config
 from epaxos.embedding.admin import serve_admin
 from epaxos.embedding.context import Opening
 from epaxos.embedding.foreign import SyncReplica, asyncio_replica
+from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.restart import restarting
 from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import BatchMachine, StateMachine
@@ -74,6 +75,7 @@ def open_replica(
     async def opening() -> AsyncIterator[Replica]:
         async with AsyncExitStack() as stack:
             stack.enter_context(closing_database(machine))
+            _check(name, machine, data)
             cluster = Config.of(config)
             events = log if isinstance(log, Log) else stack.enter_context(closing(_event_log(cluster, name, log)))
             ignoring = iter([ignore_snapshot])
@@ -113,6 +115,15 @@ def open_replica(
         for_asyncio=lambda bridge: asyncio_replica(bridge.opened.result(), bridge),
         for_threads=lambda bridge: SyncReplica(bridge.opened.result(), bridge),
     )
+
+
+def _check(name: object, machine: object, data: object) -> None:
+    if not isinstance(name, str):
+        raise TypeError(f"name is that of a replica in the cluster's file, not {name!r}")
+    if not hasattr(data, "open") and not isinstance(data, str):
+        raise TypeError(f"data is the path of the replica's directory, not {data!r}")
+    if issubclass(machine if isinstance(machine, type) else type(machine), Replicated):
+        raise TypeError("a class that derives from epaxos.Replicated is opened by `epaxos.replicate`")
 
 
 def _event_log(config: Config, name: str, logger: logging.Logger | None) -> Log:

@@ -62,7 +62,7 @@ def replicate(
     raises Rejected if it had no effect, or Unknown. The other arguments and errors are those of `open_replica`.
     """
     schema = schema_of(cls)
-    if not timeout_s > 0:
+    if not (isinstance(timeout_s, int | float) and timeout_s > 0):
         raise ValueError(f"timeout_s is a number of seconds above 0, not {timeout_s!r}")
 
     @asynccontextmanager

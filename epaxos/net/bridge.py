@@ -58,12 +58,12 @@ class Bridge(Generic[R]):
 
     def join(self) -> None:
         """Return when the thread has ended. A forked child has none."""
-        if not self._forked and self._thread.ident is not None:
+        if not self.is_forked and self._thread.ident is not None:
             self._thread.join()
 
     def soon(self, what: Callable[..., object], *args: Any) -> bool:
         """Call `what(*args)` in the thread. Return False if this process has none."""
-        if self._token is None or self._forked:
+        if self._token is None or self.is_forked:
             return False
         try:
             self._token.run_sync_soon(what, *args)
@@ -101,7 +101,7 @@ class Bridge(Generic[R]):
         return future
 
     def _refusal(self) -> Rejected:
-        if self._forked:
+        if self.is_forked:
             why = "was opened in the process that this one was forked from: open another one here"
         elif self.failure is not None:
             why = f"has stopped: {self.failure}"
@@ -110,7 +110,8 @@ class Bridge(Generic[R]):
         return Rejected("closed", f"the {self._noun} {why}")
 
     @property
-    def _forked(self) -> bool:
+    def is_forked(self) -> bool:
+        """True in a child of the process that has the thread."""
         return self._process not in (0, os.getpid())
 
     # -- in the thread

@@ -55,7 +55,7 @@ class LogReader:
     """An iterator rather than a generator: a loop over it may be left without anything to close."""
 
     def __init__(self, running: Running, after: int, checkpoint: int | None) -> None:
-        if checkpoint is not None and (after or checkpoint < 0):
+        if checkpoint is not None and (after or not isinstance(checkpoint, int) or checkpoint < 0):
             raise ValueError("give either a cursor or the number of a checkpoint, which is 0 or more")
         self._running = running
         self._checkpoint = checkpoint or 0

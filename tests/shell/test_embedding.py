@@ -1,6 +1,7 @@
 """A replica in a thread, as programs with threads or asyncio use it."""
 
 import asyncio
+import gc
 import logging
 import os
 import socket
@@ -8,6 +9,7 @@ import subprocess
 import sys
 import threading
 import warnings
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -116,6 +118,8 @@ def test_misuse_is_an_error_and_no_hang(site, monkeypatch):
             child = os.fork()
         if not child:
             try:
+                with pytest.raises(epaxos.Rejected):
+                    next(epaxos.replica_of(lists).log())
                 lists.get("a")
             finally:
                 os._exit("forked" not in str(sys.exception()))
@@ -125,6 +129,55 @@ def test_misuse_is_an_error_and_no_hang(site, monkeypatch):
     monkeypatch.setattr("platform.system", lambda: "Darwin")
     with pytest.raises(epaxos.ConfigError, match="needs Linux, not Darwin"), epaxos.replicate(Lists, **site):
         pass
+
+
+def test_a_wrong_argument_is_named(site):
+    for name in ("name", "data", "timeout_s"):
+        with (
+            pytest.raises((TypeError, ValueError), match=f"^{name} is"),
+            epaxos.replicate(Lists, **site | {name: None}),
+        ):
+            pass
+    with pytest.raises(TypeError, match=r"epaxos\.replicate"), epaxos.open_replica(**site, machine=Lists):
+        pass
+    with pytest.raises(AttributeError, match="needs a running replica"):
+        epaxos.replicate(Lists, **site).get("a")
+    with epaxos.open_replica(**site) as replica:
+        assert replica.cluster_version >= 1
+        for position in ({"after": None}, {"after": 1.0}, {"checkpoint": "1"}):
+            with pytest.raises(ValueError, match="a cursor"):
+                replica.log(**position)
+
+
+def test_bytes_that_are_no_calls_stop_no_replicated_object(site):
+    with epaxos.replicate(Lists, **site) as lists:
+        replica = epaxos.replica_of(lists)
+        for payload in (b"hello", b"", b"1", b"\x81\x80"):
+            with pytest.raises(epaxos.Refused, match="call its methods"):
+                replica.append(payload)
+        assert epaxos.calls_of(Lists, next(replica.log())) == []
+        assert lists.push("a", 0) == 1
+
+
+def test_a_consumer_that_stops_waiting_loses_nothing_and_leaves_nothing(site):
+    async def main():
+        async with asyncio.timeout(WITHIN_S), epaxos.open_replica(**site) as replica:
+            kept, dropped = replica.log(), replica.log()
+            reader = weakref.ref(dropped._reader)
+            for entries in (dropped, kept):
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(anext(entries), 0.01)
+            del dropped
+            while reader() is not None:
+                await replica.barrier()
+                gc.collect()
+            for payload in (b"one", b"two"):
+                waiting = asyncio.ensure_future(anext(kept))
+                await replica.append(payload)
+                is_cancelled = waiting.cancel()
+                assert (await (anext(kept) if is_cancelled else waiting)).payload == payload
+
+    asyncio.run(main())
 
 
 def test_a_start_can_be_cancelled(site):
