@@ -210,7 +210,7 @@ async def test_peers_tell_their_clocks(
         nursery.start_soon(node.links.run)
     clocks = await ca.until(Clock, 3)
     assert {clock.peer for clock in clocks} == {VA}
-    assert clocks[-1].offset_us == pytest.approx(10**15, abs=2_000)
+    assert clocks[-1].offset_us + clocks[-1].age_us_max // 2 == pytest.approx(10**15, abs=2_000)
 
 
 async def test_a_full_queue_drops_the_newest_and_counts(
@@ -573,7 +573,7 @@ async def test_a_peer_that_calls_again_replaces_its_link(autojump_clock: MockClo
         (b"\x05\x00\x00\x00\x03\x00\xff\xff\xff", "not CBOR"),
         (b"\x08\x00\x00\x00\x06\x00" + cbor.dumps([Nack.code, [0, 1, 1]]), "Nack has 2 fields, not 1"),
         (encode_control(PONG, 1), "a pong without a ping"),
-        (encode_control(7, 1), "link frame of unknown kind 7"),
+        (encode_control(99, 1), "link frame of unknown kind 99"),
     ],
     ids=["oversize", "garbage", "bad message", "pong", "unknown"],
 )

@@ -65,8 +65,8 @@ async def test_pings_that_were_stalled_do_not_shorten_a_ttl(autojump_clock: Mock
     await trio.sleep(1.2)
     for peer in ("VA", "IR"):
         cluster.network.wire(peer, "CA").stall()
-    await trio.sleep(1.8)
+    await trio.sleep(1.5)
     cluster.network.heal()
     await trio.sleep(0.05)
-    assert await ask(cluster, "CA", "set lock mine nx px 1000") == b"+OK\r\n"
-    assert await ask(cluster, "VA", "set lock theirs nx px 1000") == NIL
+    assert await ask(cluster, "CA", "set lock mine nx px 300") == b"+OK\r\n"
+    assert await ask(cluster, "VA", "set lock theirs nx px 300") == NIL
