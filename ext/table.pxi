@@ -400,13 +400,6 @@ cdef class Table:
                 yield <object>self.cells[at].key
             at += 1
 
-    def __reversed__(self):
-        cdef uint32_t at = self.used
-        while at:
-            at -= 1
-            if at < self.used and self.cells[at].key != NULL:  # holes may have been closed meanwhile
-                yield <object>self.cells[at].key
-
     def items(self):
         """See `dict.items`."""
         cdef uint32_t at = 0

@@ -44,7 +44,6 @@ def test_it_does_what_a_dictionary_does(make: Make, keys: int) -> None:
             assert len(table) == len(twin)
         else:
             assert list(table.items()) == list(twin.items())
-            assert list(reversed(table)) == list(reversed(twin))
             if draw > 0.9997:
                 table.clear()
                 twin.clear()
@@ -119,7 +118,6 @@ def test_it_is_whole_at_every_step_of_its_growth(make: Callable[[], Tables], see
                 wanted = [*twin.items(), *twin_ends.items()]
                 walk = chain(values.freeze(), ends.freeze())
         assert list(values.items()) == list(twin.items())
-        assert list(reversed(values)) == list(reversed(twin))
         assert dict(ends.items()) == twin_ends
         assert set(ends.due(10**6, 0, 1, made)) == set(twin_ends)
     assert walked > 5
@@ -201,11 +199,11 @@ def test_a_value_that_looks_at_the_table_as_it_goes_finds_it_whole(make: Make) -
 def test_a_table_that_shrinks_while_it_is_walked_ends_the_walk(make: Make) -> None:
     table = make()
     table.update({b"%d" % number: b"value" for number in range(100_000)})
-    walks = [iter(table), reversed(table), table.items()]
+    walks = [iter(table), table.items()]
     for walk in walks:
         next(walk)
     table.clear()
-    assert [list(walk) for walk in walks] == [[], [], []]
+    assert [list(walk) for walk in walks] == [[], []]
 
 
 @machines
