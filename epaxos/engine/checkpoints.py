@@ -74,7 +74,7 @@ class Checkpoints:
         self._protocol = protocol
         self._keepers = Keepers(me, n)
         self._note = note
-        self._snapshot_version = snapshot_version
+        self.snapshot_version = snapshot_version
         self.snapshots = snapshots
         self.pace = Pace(limits.snapshot_step_bytes)
         self.fetching = Fetching()
@@ -216,7 +216,7 @@ class Checkpoints:
         except Exception as error:  # noqa: BLE001  # from the code of the user; the log stays until it is corrected
             self._fail(f"the state machine cannot be saved: {error!r}")
             return False
-        version = self._snapshot_version if self.version >= PACKED_SINCE else None
+        version = self.snapshot_version if self.version >= PACKED_SINCE else None
         self.snapshots.begin(frozen, self._applier.commands, executed, self.marks, version)
         self.pace.begin(self._applier.logged_bytes)
         return True
@@ -274,6 +274,10 @@ class Checkpoints:
             self.snapshots.declare(Condition.DIVERGED)
             self.failure = _diverged(f"{differ} others after the same {kept.number} checkpoints")
         return differ
+
+    def left_behind(self) -> list[ReplicaId]:
+        """Return the peers that may lack commands which are compacted here."""
+        return [peer for peer, number in enumerate(self._keepers.numbers) if number < self.deleted]
 
     def confirmed(self) -> Head | None:
         """Return the newest snapshot that may replace the log, here and at a peer (`Keepers.common`)."""
@@ -345,7 +349,7 @@ class Checkpoints:
             return []
         least = min(self._frontiers, default=self.number + 1)
         peers = [peer for peer, number in enumerate(keepers.numbers) if number >= least and peer != self._me]
-        return sorted(peers, key=lambda peer: keepers.versions[peer] != self._snapshot_version)
+        return sorted(peers, key=lambda peer: keepers.versions[peer] != self.snapshot_version)
 
     def can_use(self, head: Head) -> bool:
         """True if a peer's snapshot is ahead of this replica, or replaces a discarded state.

@@ -114,7 +114,7 @@ class Engine:
         """
         snapshots = Snapshots(log, limits.snapshot_step_bytes)
         snapshot_version = getattr(machine, "snapshot_version", 0)  # a compiled machine inherits nothing
-        if ignore_snapshot:
+        if ignore_snapshot and (database is None or not database.committed()):  # a replay corrects no database
             snapshots.declare(Condition.SOUND)
         if snapshots.condition is Condition.RESET:
             if database is not None and database.committed():
@@ -286,6 +286,7 @@ class Engine:
             self.freshness.wake_us,
             self.checkpoints.fetching.wake_us,
             self.checkpoints.pace.wake_us,
+            self.exchange.remind_us,
         )
         out.wake_us = None if wake_us == NEVER else wake_us
         return out
@@ -319,10 +320,10 @@ class Engine:
 
     def _take_version(self, item: Version) -> None:
         self._rise(item.number)
-        self.exchange.tell()
+        self.exchange.tell(self._now.mono_us)
 
     def _peer_up(self, item: PeerUp) -> None:
-        self.exchange.tell(item.peer)
+        self.exchange.tell(self._now.mono_us, item.peer)
         self._step(item)
 
     def _step(self, event: Event) -> None:
@@ -551,6 +552,8 @@ class Engine:
                 self.exchange.tidy(now_us)
         if checkpoints.fetching.wake_us <= now_us:
             self.exchange.seek(now_us)
+        if self.exchange.remind_us <= now_us:
+            self.exchange.remind(now_us)
         if checkpoints.snapshots.has_work or checkpoints.pace.wake_us != NEVER:
             is_active, is_backlogged = bool(out.groups or out.executions), self._backlog_percent >= CLIENTS_WAIT_PERCENT
             self._gate.records.update(checkpoints.write(now_us, is_active=is_active, is_backlogged=is_backlogged))

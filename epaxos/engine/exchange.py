@@ -14,7 +14,7 @@ from epaxos.engine.source import Source
 from epaxos.errors import StorageError
 from epaxos.ids import ReplicaId
 from epaxos.messages import Fetch, Kept, KeptAs, Message, Part, Preparing, Retain
-from epaxos.protocols.interface import Delete, Event, Fetches, Forget, Note
+from epaxos.protocols.interface import NEVER, Delete, Event, Fetches, Forget, Note
 
 ITS_MESSAGES: Final = frozenset((Kept, KeptAs, Fetch, Part, Preparing, Retain))
 """The messages that no protocol gets."""
@@ -22,6 +22,8 @@ TIDY_US: Final = 1_000_000
 """How often compaction is considered while commands execute."""
 REPORT_US: Final = 5_000_000
 """How often a replica that catches up logs its progress and renews its leases."""
+REMIND_US: Final = 5_000_000
+"""How often the snapshot is announced again to peers that may need it."""
 
 
 class Exchange:
@@ -50,6 +52,8 @@ class Exchange:
         self._save = save
         self.tidy_us = 0
         """The next turn that executes commands after this time calls `tidy`."""
+        self.remind_us = NEVER
+        """When to call `remind`."""
         self._current_us: int | None = None
         """When this replica last had every checkpoint of its peers, or told them that it lags."""
         self._said_us: dict[str, int] = {}
@@ -84,10 +88,18 @@ class Exchange:
         self._send(self._others, own)
         self._keeps(self._me, own, now_us)
 
-    def tell(self, peer: ReplicaId | None = None) -> None:
+    def tell(self, now_us: int, peer: ReplicaId | None = None) -> None:
         """Tell a peer, or all of them, which snapshot this replica holds."""
         if self._checkpoints.own is not None:
             self._send(self._others if peer is None else (peer,), self._checkpoints.own)
+            if self._checkpoints.deleted:
+                self.remind_us = min(self.remind_us, now_us + REMIND_US)
+
+    def remind(self, now_us: int) -> None:
+        """Announce the snapshot again to peers that may need it. A full queue drops messages on a link that is up."""
+        self.remind_us = NEVER
+        for peer in self._checkpoints.left_behind():
+            self.tell(now_us, peer)
 
     def _keeps(self, replica: ReplicaId, kept: Kept, now_us: int) -> None:
         """Record a snapshot on the disk of `replica`, and act on it."""
@@ -102,8 +114,8 @@ class Exchange:
         """Compact the log as it grows and as leases end. Ask peers to retain theirs while this replica lags."""
         self.tidy_us = now_us + TIDY_US
         self._compact(now_us)
-        if self._current_us is None or not self._checkpoints.lags:
-            self._current_us = now_us
+        if self._current_us is None or not self._checkpoints.lags or self._fetching.transfer is not None:
+            self._current_us = now_us  # a transfer has its own lease, which an older checkpoint must not replace
         elif now_us - self._current_us >= REPORT_US:
             self._current_us = now_us
             self._send(self._others, Retain(number=self._checkpoints.number))
@@ -113,7 +125,7 @@ class Exchange:
             self._note(Note(event="forget" if isinstance(event, Forget) else "delete", detail=f"up to {event.floor}"))
             self._step(event)
             if isinstance(event, Delete):
-                self.tell()
+                self.tell(now_us)
 
     # -- fetching
 
@@ -122,7 +134,7 @@ class Exchange:
         checkpoints, fetching = self._checkpoints, self._fetching
         peers = checkpoints.sources()
         if not peers or (fetching.transfer is not None and not checkpoints.can_use(fetching.transfer.head)):
-            self._give_up()
+            self._give_up(now_us)
         if peers and (fetching.source is None or fetching.wake_us <= now_us):
             self._request(fetching.ask(now_us, peers))
             if fetching.is_stalled(now_us):
@@ -141,13 +153,15 @@ class Exchange:
         checkpoints, fetching = self._checkpoints, self._fetching
         try:
             (head,) = read_heads(offer.data)
-            is_useful = head.number == offer.number and checkpoints.can_use(head)
+            is_useful = head.number == offer.number and head.parts < offer.parts and checkpoints.can_use(head)
         except (cbor2.CBORDecodeError, StorageError, ValueError, TypeError, IndexError):
             self._report("fetch_failed", "an unreadable snapshot head", now_us, peer)
             return
+        if head.version > checkpoints.snapshot_version and not fetching.is_stalled(now_us):
+            return  # a last resort: its additions may make this state differ from others of the own version
         if not (is_useful and fetching.accepts(peer, head, now_us)):
             return
-        self._drop_transfer()
+        self._drop_transfer(now_us)
         checkpoints.snapshots.abandon()
         if head.size_bytes > checkpoints.free_bytes:
             self._report("fetch_failed", f"the snapshot needs {head.size_bytes / 1e6:.0f} MB of free space", now_us)
@@ -180,13 +194,14 @@ class Exchange:
         self._note(Note(event=event, detail=detail, peer=peer, is_urgent=True))
         return True
 
-    def _drop_transfer(self) -> None:
+    def _drop_transfer(self, now_us: int) -> None:
         if self._fetching.transfer is not None:
-            head, self._fetching.transfer = self._fetching.transfer.head, None
+            head = self._fetching.transfer.head
+            self._fetching.retry(now_us)
             self._checkpoints.snapshots.outdate(head.number, head.parts)
 
-    def _give_up(self) -> None:
-        self._drop_transfer()
+    def _give_up(self, now_us: int) -> None:
+        self._drop_transfer(now_us)
         self._fetching.stop()
 
     def install(self, now_us: int) -> bool:
@@ -205,7 +220,7 @@ class Exchange:
         if memory is None:
             self._report("fetch_failed", "a wrong checksum in the snapshot", now_us, source)
         if memory is None or not checkpoints.can_use(transfer.head):
-            self._give_up()
+            self._drop_transfer(now_us)
             self.seek(now_us)
             return False
         event, records = checkpoints.install(transfer.head, memory)

@@ -186,6 +186,10 @@ class Fetching:
         self.wake_us = NEVER if self.transfer.is_idle else now_us + self._patience_us()
         return [(self.source, each) for each in requests]
 
+    def retry(self, now_us: int) -> None:
+        """End the transfer, and ask for another offer after a pause: the same fault may recur."""
+        self.transfer, self.wake_us = None, now_us + POLL_US
+
     def stop(self) -> None:
         """End the fetch."""
         self.source, self.transfer, self.wake_us = None, None, NEVER

@@ -12,14 +12,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from epaxos.command import READ, Command, Entry, Payload
+from epaxos.command import READ, Batch, Command, Entry, Payload
 from epaxos.engine import submission
 from epaxos.engine.core import Engine
+from epaxos.engine.snapshots import reset_records
 from epaxos.engine.submission import Cancel, Limits, StaleRead, Submit, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor, Group
-from epaxos.ids import InstanceId, ReplicaId
+from epaxos.ids import BatchNumber, InstanceId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import PyKv
 from epaxos.machines.interface import BatchMachine
@@ -151,12 +152,17 @@ class ByHand:
         """The inputs that sites with held turns have not taken."""
         self.unread: list[list[Receive]] = [[] for _ in range(n)]
         """The messages that have arrived at sites which read none at present."""
+        self.snapshot_versions = [0] * n
+        """The `snapshot_version` of each site's machine, from its next start on."""
+        self.ignores_snapshot = [False] * n
+        """Whether each site starts with `ignore_snapshot`."""
         self.sites = [self._site(i, MemoryDisk(), 1) for i in range(n)]
         for i in range(n):
             self.turn(i, Version(NEWEST_VERSION))
 
     def _site(self, i: ReplicaId, disk: MemoryDisk, incarnation: int) -> Site:
         machine = PyKv()
+        machine.snapshot_version = self.snapshot_versions[i]
         config = ProtocolConfig(
             me=i,
             n=self.n,
@@ -184,6 +190,7 @@ class ByHand:
             log=disk,
             limits=self.limits,
             secret=SECRET,
+            ignore_snapshot=self.ignores_snapshot[i],
         )
         return Site(engine, disk, machine, incarnation, groups=groups)
 
@@ -395,6 +402,17 @@ class ByHand:
                 self.turn(i, PeerUp(peer=peer))
                 self.turn(peer, PeerUp(peer=i))
         return self.sites[i]
+
+    def damage(self, i: ReplicaId, command: Command) -> None:
+        """Apply a command to the machine of site `i` alone, as damaged memory would."""
+        self.sites[i].machine.apply_batch(Batch.of(BatchNumber(i, 0, 0), encode_run(SECRET, [command])), ())
+
+    def reset_state(self, i: ReplicaId) -> None:
+        """Do what `epaxos reset-state` does, to a site that is down."""
+        disk = self.sites[i].disk
+        disk.write(reset_records(disk))
+        disk.sync()
+        self.crash(i)
 
     def measure(self, i: ReplicaId, *rtts_us: int) -> None:
         """Let site `i` measure these round trips to replicas 0, 1, …. Its own entry is ignored."""

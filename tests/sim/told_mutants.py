@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants import MUTANTS, Mutant
+from tests.sim.told_engine_mutants import ENGINE
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
 _LEADER: Final = "epaxos.protocols.leader."
@@ -475,4 +476,5 @@ _REGISTRY: Final = {mutant.name: mutant for mutant in MUTANTS}
 TOLD: Final[tuple[tuple[str, Mutant], ...]] = (
     *((name, _REGISTRY[mutant]) for name, mutant in _KNOWN),
     *_NEW,
+    *ENGINE,
 )

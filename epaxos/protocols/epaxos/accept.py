@@ -50,7 +50,7 @@ def _with_floor(state: State, dep: Vector, lane: Lane) -> Vector:
 def on_commit(state: State, message: Commit) -> Instance | None:
     """Return the instance that a Commit decides, or None if there is nothing to adopt. The ballot does not matter.
 
-    A Commit without its payload, which is not known here either, is a peer's mistake. The next query brings both.
+    A Commit without its payload decides nothing if the PreAccept was lost. The next query brings both.
     """
     if message.id in state.decided:
         check_agreement(state.decision(message.id), message)

@@ -115,7 +115,7 @@ class ExecutingSite(Site):
             return self._left()
         said = super().take(event)
         if isinstance(event, Resend):
-            self._exchange.tell()
+            self._exchange.tell(NOW.mono_us)
             if self.fetches:
                 self._exchange.seek(self.checkpoints.fetching.wake_us)
         return said + self._left()

@@ -99,6 +99,13 @@ class Words:
             raise ScenarioError(f"{LETTERS[found]} is down")
         return found
 
+    def down(self) -> ReplicaId:
+        """Return one replica that is not running."""
+        found = self.replica()
+        if self._told.cluster.sites[found].up:
+            raise ScenarioError(f"{LETTERS[found]} is up")
+        return found
+
     def links(self) -> list[tuple[ReplicaId, ReplicaId]]:
         """Return the links for FROM->TO, each letters with commas or `*`."""
         word = self.take("a link, such as A->B,C")

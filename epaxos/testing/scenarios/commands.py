@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from epaxos.command import READ, Command
 from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import Backlog, Clock, Limits
 from epaxos.errors import Rejected
 from epaxos.ids import ReplicaId
@@ -22,7 +23,7 @@ from epaxos.quorums import MAX_REPLICAS
 from epaxos.sessions.stamps import Ended, Stamp, end_run, open_run, stamped
 from epaxos.testing.byhand import FOREVER_US, RETRY_US, SECRET, Flight
 from epaxos.testing.events import DiskRoom
-from epaxos.testing.scenarios import agreement
+from epaxos.testing.scenarios import agreement, snapshots
 from epaxos.testing.scenarios.arguments import ScenarioError, Words, duration_us, fitting, number, run_of, under_way
 from epaxos.testing.scenarios.names import LETTERS
 from epaxos.testing.scenarios.narrator import NOTHING, Narrator
@@ -224,6 +225,13 @@ def _room(told: Narrator, words: Words) -> Iterator[str]:
     yield from told.event(lambda: told.cluster.turn(site, left.measured()))
 
 
+def _memory(told: Narrator, words: Words) -> Iterator[str]:
+    is_free, links = words.flag("free"), words.links()
+    for site, peer in links:
+        news = MemoryFull(peer, "" if is_free else f"{LETTERS[peer]} is at its memory limit")
+        yield from told.event(partial(told.cluster.turn, site, news))
+
+
 def _crash(told: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
     unsynced = len(told.cluster.sites[site].disk.unsynced)
@@ -233,10 +241,12 @@ def _crash(told: Narrator, words: Words) -> Iterator[str]:
 
 
 def _restart(told: Narrator, words: Words) -> Iterator[str]:
-    site, alone = words.replica(), words.flag("alone")
-    if told.cluster.sites[site].up:
-        raise ScenarioError(f"{LETTERS[site]} is up")
+    site, alone = words.down(), words.flag("alone")
+    told.cluster.ignores_snapshot[site] = words.flag("ignore_snapshot")
+    versions = told.cluster.snapshot_versions
+    versions[site] = _option(words, "snapshot_version", 0, 1 << 30, versions[site])
     yield from told.event(lambda: told.cluster.restart(site, alone=alone))
+    told.cluster.ignores_snapshot[site] = False
 
 
 def _link_down(told: Narrator, words: Words) -> Iterator[str]:
@@ -259,8 +269,9 @@ def _rtt(told: Narrator, words: Words) -> Iterator[str]:
 
 def _clock(told: Narrator, words: Words) -> Iterator[str]:
     behind, links, us = words.flag("behind"), words.links(), duration_us(words.take("a duration, such as 200ms"))
+    age_us = duration_us(words.options["age"]) if "age" in words.options else 0
     for site, peer in links:
-        yield from told.event(partial(told.cluster.turn, site, Clock(peer, -us if behind else us)))
+        yield from told.event(partial(told.cluster.turn, site, Clock(peer, -us if behind else us, age_us)))
 
 
 def _name(told: Narrator, words: Words) -> Iterator[str]:
@@ -430,6 +441,16 @@ VERBS: Final[dict[str, Verb]] = {
         _backlog,
     ),
     "room": Verb(Usage("room SITE MEGABYTES", "the disk of SITE has that much free space"), _room),
+    "memory": Verb(
+        Usage("memory FROM->TO [free]", "FROM learns that TO is at its memory limit, or no longer"), _memory
+    ),
+    "damage": Verb(
+        Usage("damage SITE COMMAND", "the state of SITE alone changes, as by that command"), snapshots.damage
+    ),
+    "garble": Verb(
+        Usage("garble FROM->TO Part [WORD]...", "a bit flips in these parts of a snapshot"), snapshots.garble
+    ),
+    "reset-state": Verb(Usage("reset-state SITE", "`epaxos reset-state` runs while SITE is down"), snapshots.reset),
     "crash": Verb(
         Usage(
             "crash SITE [keep=N]",
@@ -440,7 +461,12 @@ VERBS: Final[dict[str, Verb]] = {
         _crash,
     ),
     "restart": Verb(
-        Usage("restart SITE [alone]", "SITE starts again from its disk; its links come up, unless it is `alone`"),
+        Usage(
+            "restart SITE [alone] [ignore_snapshot] [snapshot_version=N]",
+            "SITE starts again from its disk; its links come up, unless it is `alone`; the other words are as in the"
+            " Python API",
+            ("snapshot_version",),
+        ),
         _restart,
     ),
     "link-down": Verb(Usage("link-down FROM->TO", "FROM loses its link to TO, and suspects it"), _link_down),
@@ -448,15 +474,17 @@ VERBS: Final[dict[str, Verb]] = {
     "rtt": Verb(Usage("rtt FROM->TO TIME", "FROM measures this round trip to TO"), _rtt),
     "clock": Verb(
         Usage(
-            "clock FROM->TO TIME [behind]",
+            "clock FROM->TO TIME [behind] [age=TIME]",
             "FROM learns that the clock of TO is that far ahead of its own, or behind it; batches have a time once"
-            " their replica knows the clocks of a majority",
+            " their replica knows the clocks of a majority; the reading may be as old as `age`",
+            ("age",),
         ),
         _clock,
     ),
     "name": Verb(Usage("name ID NAME", "give a name to an id that has none"), _name),
     "state": Verb(Usage("state [NAME]...", "the state of every replica, or the rows of these names"), _state),
     "disk": Verb(Usage("disk SITE", "the durable records of SITE"), _disk),
+    "snapshots": Verb(Usage("snapshots", "the checkpoints and snapshots of every running replica"), snapshots.show),
     "flights": Verb(Usage("flights", "the messages in flight"), _flights),
     "timers": Verb(Usage("timers SITE", "the timers that are set there"), _timers),
     "log": Verb(Usage("log SITE", "the execution order at SITE, by strongly connected component"), _log),

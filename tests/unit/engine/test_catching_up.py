@@ -8,20 +8,20 @@ from functools import partial
 
 import pytest
 
-from epaxos.command import Batch
 from epaxos.engine.core import Engine
 from epaxos.engine.keepers import Keepers
 from epaxos.engine.leases import LEASE_US
 from epaxos.engine.marks import CHECKPOINT_RUN
-from epaxos.engine.snapshots import HEADS, PARTS_END, reset_records
+from epaxos.engine.snapshots import HEADS, PARTS_END
 from epaxos.errors import MachineError, Rejected, StorageError
-from epaxos.ids import BatchNumber, InstanceId
+from epaxos.ids import InstanceId
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.state import Recovery, Stage
 from epaxos.protocols.interface import Delete, Now, Receive
 from epaxos.storage.interface import Room
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
+from tests.unit.engine.test_databases import Kept as Committed
 
 pytestmark = pytest.mark.slow
 
@@ -81,8 +81,7 @@ def balance(cluster: ByHand, i: int) -> list[bytes]:
 
 
 def damage(cluster: ByHand, i: int) -> None:
-    batch = Batch.of(BatchNumber(0, 0, 0), encode_run(SECRET, [set_("balance", "wrong")]))
-    cluster.sites[i].machine.apply_batch(batch, ())
+    cluster.damage(i, set_("balance", "wrong"))
 
 
 # ------------------------------------------------------------------------------------------------------------- writing
@@ -266,10 +265,7 @@ def test_a_diverged_replica_stays_down_until_its_state_is_reset(protocol: str, l
     with pytest.raises(MachineError, match="reset-state"):
         cluster.restart(2)
     cluster.crash(1)  # so the votes of the diverged replica are needed
-    disk = cluster.sites[2].disk
-    disk.write(reset_records(disk))
-    disk.sync()
-    cluster.crash(2)
+    cluster.reset_state(2)
     cluster.restart(2)
     early = cluster.submit(2, get("balance"))
     cluster.read_here(2, encode_run(SECRET, [get("balance")]), early)
@@ -281,20 +277,33 @@ def test_a_diverged_replica_stays_down_until_its_state_is_reset(protocol: str, l
 
 
 @PROTOCOLS
-def test_a_snapshot_can_be_ignored_while_the_log_is_whole(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_can_be_ignored_while_the_log_is_whole(protocol: str) -> None:
     whole, compacted = begun(protocol, log_bytes=1 << 20), left_behind(protocol)
     damage(whole, 2)
     checkpoint(whole)
     compacted.crash(0)
-    with monkeypatch.context() as patched:
-        patched.setattr("epaxos.testing.byhand.Engine", partial(Engine, ignore_snapshot=True))
-        whole.restart(2)
-        with pytest.raises(StorageError, match="is compacted"):
-            compacted.restart(0)
+    whole.ignores_snapshot[2] = compacted.ignores_snapshot[0] = True
+    whole.restart(2)
+    with pytest.raises(StorageError, match="is compacted"):
+        compacted.restart(0)
+    whole.ignores_snapshot[2] = False
     assert balance(whole, 2) == SOUND
     whole.crash(2)
     whole.restart(2)
     assert balance(whole, 2) == SOUND
+
+
+def test_ignoring_the_snapshot_does_not_clear_a_diverged_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = begun(log_bytes=1 << 20)
+    damage(cluster, 2)
+    checkpoint(cluster)
+    monkeypatch.setattr("epaxos.testing.byhand.Engine", partial(Engine, database=Committed(1)))
+    cluster.ignores_snapshot[2] = True
+    with pytest.raises(MachineError, match="reset-state"):
+        cluster.restart(2)
+    cluster.reset_state(2)
+    with pytest.raises(StorageError, match="empty database"):
+        cluster.restart(2)
 
 
 def test_a_recovery_drops_a_competitor_whose_record_is_compacted() -> None:

@@ -1,0 +1,46 @@
+"""The commands of scenario files that damage, discard and show snapshots. `commands.py` lists them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from epaxos.messages import Part
+from epaxos.testing.scenarios.arguments import ScenarioError, Words, under_way
+from epaxos.testing.scenarios.names import LETTERS
+from epaxos.testing.scenarios.narrator import Narrator
+
+
+def damage(told: Narrator, words: Words) -> Iterator[str]:
+    """Change the state of one replica."""
+    told.cluster.damage(words.up(), words.command())
+    return iter(())
+
+
+def garble(told: Narrator, words: Words) -> Iterator[str]:
+    """Flip the last bit of parts in flight."""
+    flights = under_way(told, words)
+    for flight in flights:
+        part = flight.message
+        if not isinstance(part, Part):
+            raise ScenarioError("only a Part can be garbled")
+        flight.message = replace(part, data=part.data[:-1] + bytes([part.data[-1] ^ 1]))
+    return told.messages(flights, "garbled: ")
+
+
+def reset(told: Narrator, words: Words) -> Iterator[str]:
+    """Discard the state of a replica that is down."""
+    told.cluster.reset_state(words.down())
+    return iter(())
+
+
+def show(told: Narrator, words: Words) -> Iterator[str]:
+    """Yield a line for each running replica. Each fetched snapshot begins an incarnation."""
+    for i, site in enumerate(told.cluster.sites):
+        if site.up:
+            checkpoints = site.engine.checkpoints
+            held = " ".join(str(head.number) for head in checkpoints.snapshots.heads)
+            yield (
+                f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}} compacted={checkpoints.deleted}"
+                f" incarnation={site.incarnation}{' fetching' * checkpoints.needs_snapshot}"
+            )

@@ -1,0 +1,196 @@
+"""Bugs in snapshots, their transfer, memory limits and clocks, each with the scenario file that detects it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.testing.mutants import Mutant
+
+_ROWS: Final = (
+    (
+        "a-lost-announcement",
+        "announced-once",
+        "a lost announcement of a snapshot is not repeated",
+        ("epaxos.engine.exchange", "in self._checkpoints.left_behind():", "in ():"),
+    ),
+    (
+        "a-garbled-snapshot",
+        "installed-unchecked",
+        "a snapshot is installed whatever its checksum",
+        ("epaxos.engine.fetching", "memory if is_sound else None", "memory"),
+    ),
+    (
+        "a-garbled-snapshot",
+        "fetched-again-at-once",
+        "a failed transfer is repeated without a pause",
+        ("epaxos.engine.fetching", "None, now_us + POLL_US", "None, now_us"),
+    ),
+    (
+        "a-fetch-resumes",
+        "no-probe",
+        "a stalled transfer repeats no request",
+        ("epaxos.engine.fetching", "found.append((self.source, self.transfer.probe(now_us)))", "pass"),
+    ),
+    (
+        "a-fetch-resumes",
+        "log-and-snapshot",
+        "missed decisions are requested during a fetch",
+        ("epaxos.engine.exchange", "Fetches(is_active=is_active)", "Fetches(is_active=False)"),
+    ),
+    (
+        "a-source-dies",
+        "loyal-for-ever",
+        "no offer replaces a transfer",
+        ("epaxos.engine.fetching", "min(self._rival_us, now_us)", "now_us"),
+    ),
+    (
+        "a-leased-snapshot",
+        "no-snapshot-lease",
+        "a source drops the snapshot that it is sending",
+        ("epaxos.engine.source", "checkpoints.sent.grant(peer, head.number, now_us)", "pass"),
+    ),
+    (
+        "a-leased-snapshot",
+        "no-log-lease",
+        "only the source retains the log after a snapshot",
+        ("epaxos.engine.exchange", "self._checkpoints.retained.grant(peer, message.number, now_us)", "pass"),
+    ),
+    (
+        "a-lease-never-falls",
+        "an-older-lease",
+        "a replica that fetches asks for the log from its own position",
+        ("epaxos.engine.exchange", " or self._fetching.transfer is not None:", ":"),
+    ),
+    ("a-lease-ends", "leased-for-ever", "a lease never expires", ("epaxos.engine.leases", " if lease[1] > now_us", "")),
+    (
+        "a-lease-ends",
+        "leased-on-a-full-disk",
+        "a lease holds until writes are refused",
+        ("epaxos.engine.checkpoints", "2 * self._limits.reserve_bytes", "0"),
+    ),
+    (
+        "a-disputed-snapshot",
+        "a-copy-breaks-the-tie",
+        "a disputed snapshot replaces the log",
+        ("epaxos.engine.keepers", "if self._is_disputed() else", "if False else"),
+    ),
+    (
+        "diverged-until-reset",
+        "divergence-forgotten",
+        "a restart serves a state that was outvoted",
+        ("epaxos.engine.checkpoints", "self.snapshots.declare(Condition.DIVERGED)", "pass"),
+    ),
+    (
+        "diverged-until-reset",
+        "served-without-a-state",
+        "a replica takes requests after its state was reset",
+        ("epaxos.engine.core", "has_state:\n            request", "has_state and False:\n            request"),
+    ),
+    (
+        "diverged-until-reset",
+        "only-a-later-snapshot",
+        "a discarded state is not replaced by one of the same checkpoint",
+        ("epaxos.engine.checkpoints", " or head.number in self._frontiers", ""),
+    ),
+    (
+        "an-ignored-snapshot",
+        "loaded-though-ignored",
+        "ignore_snapshot loads the snapshot",
+        ("epaxos.engine.checkpoints", "while self.snapshots.heads:", "while False:"),
+    ),
+    (
+        "an-ignored-snapshot",
+        "ignored-without-a-log",
+        "a snapshot is ignored after compaction",
+        ("epaxos.engine.checkpoints", "if self._applier.executed.gone.groups:", "if False:"),
+    ),
+    (
+        "another-snapshot-version",
+        "formats-compared",
+        "hashes of all snapshot versions are compared",
+        ("epaxos.engine.keepers", " if each[0] == own[0]", ""),
+    ),
+    (
+        "a-dropped-unconfirmed-snapshot",
+        "skipping-in-turn",
+        "an unconfirmed snapshot is never replaced",
+        ("epaxos.engine.checkpoints", "self.number % 2 == 0", "False"),
+    ),
+    (
+        "a-new-snapshot-for-a-fetch",
+        "an-old-snapshot",
+        "a snapshot is sent however long the log after it is",
+        ("epaxos.engine.source", "not message.number and self._withholds(head, now_us)", "False"),
+    ),
+    (
+        "no-new-snapshot-without-a-majority",
+        "withheld-for-ever",
+        "a source waits for a new snapshot without a deadline",
+        ("epaxos.engine.source", "if now_us >= self._until_us:", "if False:"),
+    ),
+    (
+        "a-snapshot-leaves-the-reserve",
+        "a-snapshot-in-the-reserve",
+        "a snapshot is written to a full disk",
+        ("epaxos.engine.checkpoints", " and snapshots.abandon():", " and False:"),
+    ),
+    (
+        "a-snapshot-outruns-the-log",
+        "paced-by-the-clock",
+        "a snapshot advances with time only",
+        ("epaxos.engine.pace", "LEAD: Final = 2", "LEAD: Final = 0"),
+    ),
+    (
+        "a-commit-without-its-batch",
+        "decided-without-a-batch",
+        "a Commit is adopted although its batch is unknown",
+        ("epaxos.protocols.epaxos.accept", "if payload is None:", "if False:"),
+    ),
+    (
+        "a-commit-without-its-batch",
+        "every-batch-twice",
+        "a Commit repeats a batch of any size",
+        ("epaxos.protocols.epaxos.lead", "> REPEATED_BYTES_MAX", "< 0"),
+    ),
+    (
+        "a-peer-at-its-memory-limit",
+        "writes-without-memory",
+        "writes are taken at the memory limit",
+        ("epaxos.engine.core", "elif self._memory.refusal and", "elif False and"),
+    ),
+    (
+        "a-peer-at-its-memory-limit",
+        "no-way-to-free-memory",
+        "deletes are rejected at the memory limit",
+        ("epaxos.engine.room", "{*freeing, ", "{"),
+    ),
+    (
+        "a-peer-at-its-memory-limit",
+        "one-frees-all",
+        "one replica with free memory ends the refusal for all",
+        ("epaxos.engine.room", "self._advice[news.replica]", "self._advice[0]"),
+    ),
+    (
+        "a-late-clock-reading",
+        "late-means-slow",
+        "the age of a clock reading is ignored",
+        ("epaxos.engine.clock", "offset_us + age_us_max)", "offset_us)"),
+    ),
+    (
+        "a-newer-format-comes-last",
+        "any-format-at-once",
+        "the first offer is taken, whatever its snapshot version",
+        ("epaxos.engine.exchange", " and not fetching.is_stalled(now_us):", " and False:"),
+    ),
+    (
+        "a-newer-format-comes-last",
+        "never-a-newer-format",
+        "a snapshot of a newer format is always declined",
+        ("epaxos.engine.exchange", " and not fetching.is_stalled(now_us):", ":"),
+    ),
+)
+"""(file, name, story, edit)"""
+
+ENGINE: Final = tuple(
+    (f"epaxos/{file}", Mutant(name=name, story=story, edits=(edit,))) for file, name, story, edit in _ROWS
+)
