@@ -38,6 +38,8 @@ class Own:
     """When it was last appended or forwarded, or None if it never was."""
     term: int = 0
     """The term in which that was."""
+    first_us: int = 0
+    """When it was first sent in that term."""
     doublings: int = 0
     """How often it was sent again in that term, up to `DOUBLINGS_MAX`."""
 
@@ -57,6 +59,8 @@ class Forwarding:
         """The indices of own batches that are decided and have not executed."""
         self._renewed = 0
         """The last term in which batches of earlier terms were sent again."""
+        self._latest = 0, 0
+        """Of the own batch that was decided last: (when it was first sent, when it was decided)."""
 
     def start(self) -> None:
         """Grant the whole window. No client waits for batches of earlier lives."""
@@ -85,6 +89,7 @@ class Forwarding:
             state.effects.append(ClearTimer(timer=("deadline", name)))
         is_repeated = own.sent_us is not None and own.term == state.term
         own.doublings = min(own.doublings + 1, DOUBLINGS_MAX) if is_repeated else 0
+        own.first_us = own.first_us if is_repeated else state.now.mono_us
         own.sent_us, own.term = state.now.mono_us, state.term
         del self.open[name]
         self.open[name] = own
@@ -130,7 +135,15 @@ class Forwarding:
         """Send batches that no leader has accepted, and those undecided for an election timeout, with back-off."""
         if self.open:
             now_us, wait_us = self.state.now.mono_us, self.state.election_us()
-            self._again(lambda own: own.sent_us is None or own.sent_us + (wait_us << own.doublings) <= now_us)
+            self._again(lambda own: self._due_us(own, wait_us) <= now_us)
+
+    def _due_us(self, own: Own, wait_us: int) -> int:
+        """Links keep order. While earlier batches are being decided, this one is queued behind them, not lost."""
+        if own.sent_us is None:
+            return 0
+        first_us, decided_us = self._latest
+        since_us = max(own.sent_us, decided_us) if first_us <= own.sent_us else own.sent_us
+        return since_us + (wait_us << own.doublings)
 
     def _again(self, wanted: Callable[[Own], bool]) -> None:
         for own in [own for own in self.open.values() if wanted(own)]:
@@ -143,6 +156,7 @@ class Forwarding:
         own = self.open.pop(batch.name, None)
         if own is None:
             return
+        self._latest = own.first_us, self.state.now.mono_us
         self._running.add(index)
         self.commits += 1
         self.state.note("commit", index=index, batch=batch)
@@ -167,5 +181,8 @@ class Forwarding:
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        sent = [(name, own.deadline_us, own.sent_us, own.term, own.doublings) for name, own in self.open.items()]
-        return (sent, sorted(self._running), self._renewed)
+        sent = [
+            (name, own.deadline_us, own.sent_us, own.term, own.first_us, own.doublings)
+            for name, own in self.open.items()
+        ]
+        return (sent, sorted(self._running), self._renewed, self._latest)

@@ -181,3 +181,13 @@ def test_a_batch_is_forwarded_again_with_back_off() -> None:
         follower.forward.tick()
         copies.append(follower.forward.forwarded)
     assert copies == [2, 2, 3, 3, 3, 3, 4, 4, 4, 4, 5]
+
+
+def test_a_lost_batch_is_forwarded_again_while_later_ones_are_decided() -> None:
+    cluster = led()
+    lost = cluster.submit(1, append("k", "x"))
+    cluster.drop(source=1)
+    for stream in range(2, 22):
+        cluster.heal(100_000)
+        cluster.submit(1, append("j", "y"), stream=stream)
+    assert lost.replies
