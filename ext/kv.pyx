@@ -257,6 +257,14 @@ cdef class Kv:
         """See `PyKv.freeing`."""
         return self.pure.freeing()
 
+    def is_harmless(self, entry):
+        """See `PyKv.is_harmless`."""
+        return self.pure.is_harmless(entry)
+
+    def growth(self, run):
+        """See `PyKv.growth`."""
+        return self.pure.growth(run)
+
     def has_ends(self):
         """See `PyKv.has_ends`."""
         return self.values.ending > 0

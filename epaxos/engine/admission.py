@@ -1,6 +1,6 @@
 """Admission and batching: which waiting commands form a batch, and when.
 
-This is pure and the same for every protocol. Five rules shape a batch:
+This is pure and the same for every protocol. Six rules shape a batch:
 
 - A batch closes when fewer than `batch_inflight` own batches are undecided, or when its oldest command has waited
   `batch_age_us`. So a lone command never waits, and under load commands gather while a turn lasts.
@@ -10,6 +10,7 @@ This is pure and the same for every protocol. Five rules shape a batch:
   executed here (see `key_window`).
 - Conflicting commands of one stream take effect in their order. A command waits while an earlier conflicting one of its
   stream is in an undecided batch, since that batch may be given up and proposed again later.
+- Large commands wait while the unexecuted ones may need `growth_max` bytes: the memory limit cannot refuse those.
 - A message tells others of all that its stream did before. So it waits until every earlier command of its stream has
   executed, or shares a batch with it. Decided is not enough: an undecided command that conflicts with the earlier one
   may still come to stand before it and behind what a receiver of the message does.
@@ -48,6 +49,8 @@ READS: Final = 3
 STAYS: Final = -1
 PARKED: Final = -2
 """As STAYS, until the window of its key has room."""
+LARGE_BYTES: Final = 1 << 14
+"""A run that needs less memory never waits for `growth_max`."""
 
 
 BARRIER_RUN: Final = barrier_run()
@@ -63,7 +66,7 @@ def _firm(pieces: list[Piece]) -> list[bytes]:
 class Piece:
     """Consecutive commands of one submitted run: `first … first+count-1`, waiting or in a batch."""
 
-    __slots__ = ("waiter", "stream", "run", "first", "count", "submitted_us", "deadline_us", "order", "batch")
+    __slots__ = ("waiter", "stream", "run", "first", "count", "submitted_us", "deadline_us", "order", "batch", "growth")
 
     def __init__(
         self,
@@ -86,12 +89,16 @@ class Piece:
         self.order = order
         """The number of its submission. Pieces of one run share it."""
         self.batch: BatchNumber | None = None
+        self.growth = 0
+        """The memory that it may need, if it is large."""
 
     def cut(self, first: int, count: int) -> Piece:
         """Return commands first … first+count-1 of this piece as a piece of the same run."""
         assert self.waiter is not None
         run, first = cut_run(self.run, first, count), self.first + first
-        return Piece(self.waiter, self.stream, run, first, count, self.submitted_us, self.deadline_us, self.order)
+        part = Piece(self.waiter, self.stream, run, first, count, self.submitted_us, self.deadline_us, self.order)
+        part.growth = self.growth * count // self.count
+        return part
 
     def split(self, kinds: bytes) -> Iterator[tuple[Piece, int]]:
         """Yield the parts of one kind each, with their kinds. `kinds` has a byte for each command."""
@@ -159,6 +166,12 @@ class Admission:
         self.wake_us = NEVER
         """When the next command is old enough to go or reaches its deadline, if nothing else happens."""
         self.credit = 0
+        self.growth: Callable[[bytes], int] = lambda run: 0
+        """See `BatchMachine.growth`."""
+        self.growth_max = 0
+        """The bound on `_growing`, or 0 without a memory limit."""
+        self._growing = 0
+        """The memory that the large pieces of unanswered batches may need."""
         self.timed: Collection[int] = ()
         """The operations that need a batch with a time. They wait while there is none."""
         self.telling = b""
@@ -221,11 +234,22 @@ class Admission:
         elif writes is None or is_barrier(submit.run):
             self._enqueue(piece)
         else:
-            for part, goes in piece.split(passes(submit.run)):
-                if goes:
-                    self._enqueue(part)
-                else:
-                    part.fail(writes)
+            self._sift(piece, writes, passes)
+
+    def _sift(self, piece: Piece, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+        for part, goes in piece.split(passes(piece.run)):
+            if goes:
+                self._enqueue(part)
+            else:
+                part.fail(refusal)
+
+    def refuse_large(self, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+        """Reject the commands of large waiting pieces, except those that `passes` marks."""
+        for piece in (*self._queue, *self._parked):
+            if piece.growth and piece.waiter is not None and not all(passes(piece.run)):
+                self._sift(piece, refusal, passes)
+                piece.waiter = None
+                self.stirred = self._freed = True  # the queue is sorted then
 
     def piece(self, now_us: int, submit: Submit) -> Piece:
         """Return a submission as one piece, with the next place among all submissions."""
@@ -237,7 +261,9 @@ class Admission:
     def _enqueue(self, piece: Piece) -> None:
         """Queue commands, and reject those that some member may not know."""
         version = max(self.newer.get(op, 0) for op in set(operations(piece.run))) if self.newer else 0
-        if not version:
+        growth = len(piece.run) + self.growth(piece.run) if self.growth_max else 0
+        piece.growth = growth if growth >= LARGE_BYTES else 0
+        if not version and (piece.growth <= self.growth_max // 4 or piece.count == 1):
             self._queue.append(piece)
             self._enter(piece)
         elif piece.count > 1:
@@ -353,7 +379,12 @@ class Admission:
             place = PARKED
         elif kind == ENTANGLED and not self._is_old(now_us, piece):
             place = STAYS  # it may be free in a moment, and a batch of its own is expensive
-        elif not self._has_room(closing, kind) or self._must_wait(piece, kind, ahead) or self._lacks_time(piece):
+        elif (
+            (piece.growth and self._growing >= self.growth_max)
+            or not self._has_room(closing, kind)
+            or self._must_wait(piece, kind, ahead)
+            or self._lacks_time(piece)
+        ):
             place = STAYS
         elif not self._takes(closing, piece):
             place = STAYS
@@ -362,6 +393,7 @@ class Admission:
         else:
             place = kind
             closing.taken[kind].append(piece)
+            self._growing += piece.growth
         ahead.append((place, piece.run))
         if place == STAYS:
             closing.rest.append(piece)
@@ -471,6 +503,7 @@ class Admission:
             self.stirred = True
             for piece in outstanding.pieces:
                 self._pass(piece)
+                self._growing -= piece.growth
             del self.outstanding[name.number]
             self._reads -= outstanding.read
             self._freed = self._busy.leave(outstanding.busy) or self._freed

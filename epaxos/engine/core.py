@@ -177,7 +177,7 @@ class Engine:
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
         """The outcome of commands that write, while there is no room for them."""
-        self._memory = MemoryPressure(machine.freeing())
+        self._memory = MemoryPressure(machine, self.admission, n)
         self._clock = ClusterClock(n)
         self.freshness = Freshness(limits.freshness_ms * 1_000)
         self._sweeper = Sweeper(me=me, n=n, secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)

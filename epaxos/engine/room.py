@@ -9,13 +9,14 @@ limit, all refuse the commands that may need more. Reads, deletes and the entrie
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum
 
-from epaxos.command import READ, SESSION_OPEN_OP
+from epaxos.command import READ, SESSION_OPEN_OP, Entry
+from epaxos.engine.admission import Admission
 from epaxos.errors import Rejected
 from epaxos.ids import ReplicaId
+from epaxos.machines.interface import BatchMachine
 from epaxos.packing import decode_run
 from epaxos.storage.interface import Room
 
@@ -57,13 +58,19 @@ class MemoryFull:
 
     replica: ReplicaId
     advice: str
+    limit_bytes: int = 0
+    """The limit, if it is this replica and has one."""
 
 
 class MemoryPressure:
     """The replicas that are at their memory limits, and the commands that go on meanwhile."""
 
-    def __init__(self, freeing: Collection[int]) -> None:
-        self._harmless = {*freeing, *range(SESSION_OPEN_OP, 256)}
+    def __init__(self, machine: BatchMachine, admission: Admission, n: int) -> None:
+        admission.growth = machine.growth
+        self._admission = admission
+        self._n = n
+        self._machine = machine
+        self._harmless = {*machine.freeing(), *range(SESSION_OPEN_OP, 256)}
         self._advice: dict[ReplicaId, str] = {}
         self.refusal: Rejected | None = None
         """The outcome of the other commands, while some replica is full."""
@@ -73,7 +80,14 @@ class MemoryPressure:
         self._advice[news.replica] = news.advice
         advice = "; ".join(filter(None, self._advice.values()))
         self.refusal = Rejected("no_memory", advice) if advice else None
+        if news.limit_bytes:  # half as much is spare, and each replica may use its share twice before it measures
+            self._admission.growth_max = max(1, news.limit_bytes // (4 * self._n))
+        if self.refusal:
+            self._admission.refuse_large(self.refusal, self.passes)
 
     def passes(self, run: bytes) -> bytes:
         """Return a byte for each command: 1 if it goes on."""
-        return bytes(all(e.flags & READ or e.op in self._harmless for e in command) for command in decode_run(run))
+        return bytes(all(map(self._goes_on, command)) for command in decode_run(run))
+
+    def _goes_on(self, entry: Entry) -> bool:
+        return bool(entry.flags & READ) or entry.op in self._harmless or self._machine.is_harmless(entry)

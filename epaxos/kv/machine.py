@@ -18,6 +18,7 @@ from epaxos.kv.commands import (
     transactions,
 )
 from epaxos.kv.commands.registry import OPERATIONS, apply
+from epaxos.kv.growth import growth, is_harmless_script
 from epaxos.kv.keyspace import events
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
@@ -138,6 +139,12 @@ class PyKv(BatchMachine):
     def freeing(self) -> Collection[int]:
         """Return the operations that go on at the memory limit."""
         return {op for op, operation in OPERATIONS.items() if not operation.grows}
+
+    def is_harmless(self, entry: Entry) -> bool:
+        return is_harmless_script(self.store, entry)
+
+    def growth(self, run: bytes) -> int:
+        return growth(self.store, run)
 
     def has_ends(self) -> bool:
         return bool(self.store.ends)

@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import ClassVar, NamedTuple, Protocol as Interface
 
-from epaxos.command import Batch, Command
+from epaxos.command import Batch, Command, Entry
 from epaxos.errors import MachineError
 from epaxos.storage.identity import MACHINE_KEY_VALUE, MACHINE_UNNAMED
 
@@ -185,6 +185,14 @@ class BatchMachine(abc.ABC):
     def freeing(self) -> Collection[int]:
         """Return the operations that go on at the memory limit. Reads always do."""
         return ()
+
+    def is_harmless(self, entry: Entry) -> bool:
+        """True if an entry goes on at the memory limit although its operation is not `freeing`."""
+        return False
+
+    def growth(self, run: bytes) -> int:
+        """Estimate the bytes that a run adds to the state, beyond its own size."""
+        return 0
 
     def telling(self) -> Collection[int]:
         """Return the operations that clients hear of without asking, since they publish a message."""

@@ -227,7 +227,7 @@ class Driver:
         """Tell the peers of a change in memory pressure, and return it for the engine."""
         is_full = self.memory.shortage is Shortage.FULL
         self.links.tell_memory(is_full)
-        return MemoryFull(self.engine.me, self.memory.advice if is_full else "")
+        return MemoryFull(self.engine.me, self.memory.advice if is_full else "", self.memory.limit_bytes)
 
     def _observe(self, turn: Turn) -> None:
         self.metrics.observe(turn)

@@ -33,12 +33,12 @@ class MemoryLimit:
         self._is_on = has_default or setting_bytes > 0
         self._log = log
         self._freed = heap.FreedMemory()
-        self._freed_bytes = self._resident_bytes = self._allowed_bytes = self._limit_bytes = 0
+        self._freed_bytes = self._resident_bytes = self._allowed_bytes = self.limit_bytes = 0
         self._source = ""
         self._measure_s = self._survey_s = 0.0
 
     def look(self) -> bool:
-        """Measure, unless that was done a moment ago. Return True if `shortage` has changed."""
+        """Measure, unless that was done a moment ago. Return True if `shortage` or `limit_bytes` has changed."""
         now_s = time.monotonic()
         if now_s < self._measure_s:
             return False
@@ -52,14 +52,15 @@ class MemoryLimit:
         self._resident_bytes = sizes.resident_bytes
         if not self._is_on:
             return False
-        if sizes.resident_bytes < (WARNING_SHARE - HYSTERESIS) * min(self._limit_bytes, self._allowed_bytes):
+        limit_before = self.limit_bytes
+        if sizes.resident_bytes < (WARNING_SHARE - HYSTERESIS) * min(self.limit_bytes, self._allowed_bytes):
             self._freed_bytes = 0
             self._freed.forget()
         elif now_s >= self._survey_s:
             self._survey(sizes)
         before, self.shortage = self.shortage, self._level()
         if self.shortage is before:
-            return False
+            return self.limit_bytes != limit_before
         if self.shortage:
             self._log.event("memory_full" if self.shortage is Shortage.FULL else "memory_low", self.advice)
         else:
@@ -69,7 +70,7 @@ class MemoryLimit:
     def _survey(self, sizes: heap.Sizes) -> None:
         began_s = time.thread_time()
         self._allowed_bytes, self._source = heap.allowed(sizes)
-        self._limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
+        self.limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
         self._freed_bytes = min(sizes.resident_bytes, self._freed.measure(sizes.resident_bytes))
         self._survey_s = time.monotonic() + max(SURVEY_EVERY_S, (time.thread_time() - began_s) / SURVEY_SHARE)
 
@@ -82,7 +83,7 @@ class MemoryLimit:
         return self._resident_bytes >= RESIDENT_SHARE * self._allowed_bytes
 
     def _level(self) -> Shortage:
-        share = self._used_bytes / self._limit_bytes
+        share = self._used_bytes / self.limit_bytes
         if self._is_at_ceiling or share >= 1 - HYSTERESIS * (self.shortage is Shortage.FULL):
             return Shortage.FULL
         return Shortage.LOW if share >= WARNING_SHARE - HYSTERESIS * bool(self.shortage) else Shortage.NONE
@@ -97,7 +98,7 @@ class MemoryLimit:
             )
         limit = "limits.memory_bytes" if self._setting_bytes else f"limits.memory_bytes, derived from {self._source}"
         return (
-            f"{self._used_bytes / 1e6:.0f} of {self._limit_bytes / 1e6:.0f} MB of memory are in use ({limit}): "
+            f"{self._used_bytes / 1e6:.0f} of {self.limit_bytes / 1e6:.0f} MB of memory are in use ({limit}): "
             "delete data, or raise the limit"
         )
 
@@ -105,7 +106,7 @@ class MemoryLimit:
         """Return the field `memory` of the status."""
         return {
             "used_bytes": self._used_bytes,
-            "max_bytes": self._limit_bytes,
+            "max_bytes": self.limit_bytes,
             "shortage": int(self.shortage),
             "advice": self.advice if self.shortage else "",
         }

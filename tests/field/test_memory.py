@@ -15,6 +15,7 @@ import trio
 import epaxos
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.load.resp import ErrorReply
+from epaxos.client.lock import RENEW
 from tests.conftest import WITHIN_S
 
 pytestmark = [pytest.mark.field, pytest.mark.trio]
@@ -78,6 +79,40 @@ async def test_writes_return_after_deletes_that_free_no_whole_page(value_bytes: 
             for number in range(count):
                 await cluster.ask("CA", "HDEL", f"h{number}", *fields[::2])
             await until_writable(cluster, "CA")
+
+
+async def test_a_lock_is_renewed_and_released_at_the_limit(tmp_path: Path) -> None:
+    spec = ClusterSpec(names=("CA",), directory=tmp_path, limits={**PATIENT, "memory_bytes": 100_000_000})
+    with trio.fail_after(2 * WITHIN_S):
+        async with local_cluster(spec) as cluster, epaxos.Client(tmp_path / "cluster.toml", "CA") as kv:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            async with kv.lock("job", ttl=1_000) as held:
+                await fill(cluster, "CA", "SETRANGE page:# 1000000 x")
+                assert await kv.execute("EVAL", RENEW, 1, "job", held.value, 2_000_000) == 1
+                name = await cluster.ask("CA", "SCRIPT", "LOAD", RENEW)
+                assert await kv.execute("EVALSHA", name, 1, "job", held.value, 2_000_000) == 1
+                for call in ("redis.call('set',", "redis.call(ARGV[1],", "local f = redis.call f('set',"):
+                    with pytest.raises(ErrorReply, match=r"^OOM "):
+                        await cluster.ask("CA", "EVAL", f"{call} KEYS[1], 1)", "2", "a", "b", "set")
+            assert await kv.get("job") is None
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+async def test_a_pipeline_that_needs_more_than_all_memory_is_refused_midway(protocol: str, tmp_path: Path) -> None:
+    spec = ClusterSpec(names=("CA", "VA", "IR"), directory=tmp_path, protocol=protocol, limits=PATIENT)
+    spec = replace(spec, program=("bash", "-c", 'ulimit -d 300000 && exec "$@"', "-", *spec.program))
+    with trio.fail_after(2 * WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            replies = b""
+            async with await cluster.connect("CA") as stream:
+                await stream.send_all(b"".join(b"SETRANGE %d 1000000 x\r\n" % number for number in range(600)))
+                while replies.count(b"\n") < 600:
+                    more = await stream.receive_some()
+                    assert more, "the replica stopped"
+                    replies += more
+            for name in spec.names:
+                assert await cluster.ask(name, "DBSIZE") == 600 - replies.count(b"-OOM ") > 20
 
 
 async def last_line(cluster: LocalCluster) -> str:

@@ -147,7 +147,7 @@ def _failed(run: Run, error: LuaError, source: bytes) -> bytes:
 # ------------------------------------------------------------------------------------------------------ loaded scripts
 
 
-@operation(Op.SCRIPT_LOAD, 1, grows=True, since=2)
+@operation(Op.SCRIPT_LOAD, 1, since=2)
 def script_load(call: Call) -> bytes:
     """SCRIPT LOAD."""
     source = call.words[0]
