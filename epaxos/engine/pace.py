@@ -14,6 +14,8 @@ IDLE_STEPS: Final = 16
 """The steps that one turn takes at disk speed."""
 UNSYNCED_BYTES: Final = 1 << 20
 """Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
+HURRY: Final = 4
+"""That bound is this many times larger while a peer waits for the snapshot."""
 LEAD: Final = 2
 """Bytes of snapshot for each byte of log. So the log grows by at most half the state while a snapshot is written."""
 TURN_BYTES_MAX: Final = 8 << 20
@@ -47,7 +49,8 @@ class Pace:
             self._active_us = now_us
         self.is_fast = now_us < self.hurry_until_us or now_us - self._active_us >= IDLE_US
         size_bytes = 0
-        if unsynced_bytes >= UNSYNCED_BYTES:
+        scale = HURRY if now_us < self.hurry_until_us else 1
+        if unsynced_bytes >= scale * UNSYNCED_BYTES:
             self.wake_us = NEVER  # the sync brings the next turn
         elif self.wake_us == NEVER or self.wake_us <= now_us:
             size_bytes = self._step_bytes * (IDLE_STEPS if self.is_fast else 1)

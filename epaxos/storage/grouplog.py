@@ -148,7 +148,8 @@ def _encode(head: bytes, group: WriteGroup, size_bytes: int) -> bytes:
         parts += (_ENTRY.pack(len(key), len(value)), key, value)
     for key in group.drops:
         parts += (_ENTRY.pack(len(key), _DELETED), key)
-    body = b"".join(parts).ljust(size_bytes - _CRC_BYTES, b"\0")
+    parts.append(bytes(size_bytes - _CRC_BYTES - sum(map(len, parts))))
+    body = b"".join(parts)
     return crc32(body).to_bytes(_CRC_BYTES, "little") + body
 
 
