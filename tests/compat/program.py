@@ -427,9 +427,7 @@ async def read(folder: Path, protocol: str, machine: str, known: dict[str, Any])
 async def _check_log(replica: epaxos.Replica, entries: list[Any], cut: int) -> None:
     """The log still has these after the cursor `cut`, and goes on behind each of their cursors."""
     for begin in (0, len(entries) // 2):
-        rest = iter(entries[begin:])
-        async for entry in replica.log(after=entries[begin - 1][0] if begin else cut):
-            expected = next(rest, None)
-            if expected is None:
-                break
-            assert _entry(entry) == expected, f"{replica.name} has another log"
+        log = replica.log(after=entries[begin - 1][0] if begin else cut)
+        for expected in entries[begin:]:
+            with trio.fail_after(600):
+                assert _entry(await anext(log)) == expected, f"{replica.name} lacks {expected}"

@@ -9,8 +9,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from epaxos.kv.parse.table import TABLE
 from tests.compat import program
 from tests.compat.releases import HERE, RELEASES, extract
+
+READS = {spec.op for spec in TABLE.values() if "readonly" in spec.flags}
 
 ARCHIVES = sorted((HERE / "data").glob("*.tar.xz"))
 
@@ -49,6 +52,8 @@ def written(request: pytest.FixtureRequest, tmp_path: Path) -> Written:
 async def test_directories_of_a_release_open_whole(written: Written) -> None:
     """Values, log entries with their cursors and outcomes of sessions are those that the release itself gave."""
     folder, protocol, machine, known = written
+    if machine != "notes":  # releases gave reads as entries, under EPaxos only
+        known["logs"] = {name: [each for each in log if each[1] not in READS] for name, log in known["logs"].items()}
     assert await program.read(folder, protocol, machine, known) == known["seen"]
 
     async with program.users(folder, protocol, machine) as (asked, _):

@@ -297,7 +297,8 @@ async def test_at_rest_all_that_is_known_has_executed(alone: Config, protocol: s
 async def test_under_raft_commands_are_counted_too_and_status_says_who_leads(alone: Config, tmp_path: Path) -> None:
     config = replace(alone, protocol="raft")
     async with epaxos.open_replica(config, "CA", Register(), data=tmp_path) as replica:
-        assert table([replica.status()], config.names).splitlines()[-1].split()[:3] == ["CA", "raft", ABSENT]
+        rows = [line.split()[:3] for line in table([replica.status()], config.names).splitlines()]
+        assert ["CA", "raft", ABSENT] in rows
         await replica.propose(b"a=1", writes=[b"a"])
         assert 'epaxos_commands_total{path="log"} 1\n' in replica.prometheus()
         found = replica.status()

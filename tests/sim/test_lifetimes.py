@@ -22,10 +22,10 @@ class _OwnOpinion(PyKv):
     def _reads_ended(self, command: Command) -> bool:
         return False
 
-    def _get(self, command: Command) -> bytes:
-        return replies.NIL if self.store.has_ended(command[0].key) else super()._get(command)
+    def apply_at(self, position: int, command: Command) -> bytes:
+        return replies.NIL if super()._reads_ended(command) else super().apply_at(position, command)
 
 
 def test_a_machine_that_answers_by_the_clock_is_found() -> None:
-    found = [each for seed in range(1, 41) for each in run_seed(seed, play=lifetimes(_OwnOpinion)).violations]
+    found = (each for seed in range(1, 41) for each in run_seed(seed, play=lifetimes(_OwnOpinion)).violations)
     assert any(violation.startswith("gone_for_good") for violation in found)

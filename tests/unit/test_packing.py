@@ -213,8 +213,8 @@ def test_a_place_outside_of_the_bytes_holds_no_run(twin: Any, at: int) -> None:
 @both
 def test_a_batch_header_of_another_version_is_refused(twin: Any) -> None:
     data = Batch.of(NAME, packed((0, 0, 1, 0))).data
-    with pytest.raises(ProtocolError, match="batch version 3"):
-        twin.check_batch(b"\x03" + data[1:])
+    with pytest.raises(ProtocolError, match="batch version 99"):
+        twin.check_batch(bytes([99]) + data[1:])
     with pytest.raises(ProtocolError, match="shorter than its header"):
         twin.check_batch(data[: HEADER.size])
 

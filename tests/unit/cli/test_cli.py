@@ -138,7 +138,7 @@ def test_the_words_of_a_command_are_sent_as_they_are(
     tmp_path: Path, cluster_text: ClusterText, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "cluster.toml"
-    path.write_text(cluster_text(3))
+    path.write_text(cluster_text(1))
     sent: list[tuple[object, ...]] = []
     monkeypatch.setattr(Client, "execute", lambda self, *words: _note(sent, words))
     config = ["--config", str(path)]

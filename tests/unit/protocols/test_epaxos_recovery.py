@@ -22,13 +22,14 @@ from epaxos.protocols.epaxos.messages import (
 )
 from epaxos.protocols.epaxos.query import ANSWERS_MAX
 from epaxos.protocols.interface import PeerUp, Receive
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.byhand import RETRY_US, SECRET, ByHand, append, set_
 
 A1 = InstanceId(0, 1, 0)
 
 
 def batch(number: int = 1, *, origin: int = 0, value: str = "x") -> Batch:
-    return Batch.of(BatchNumber(origin, 1, number), encode_run(SECRET, [set_("k", value)]))
+    return Batch.of(BatchNumber(origin, 1, number), encode_run(SECRET, [set_("k", value)]), version=NEWEST_VERSION)
 
 
 def converged(cluster: ByHand) -> bool:
