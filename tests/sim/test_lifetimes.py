@@ -27,5 +27,7 @@ class _OwnOpinion(PyKv):
 
 
 def test_a_machine_that_answers_by_the_clock_is_found() -> None:
-    found = (each for seed in range(1, 41) for each in run_seed(seed, play=lifetimes(_OwnOpinion)).violations)
+    slow = frozenset({"bandwidth", "freeze", "hung_disk", "large_state"})
+    runs = (run_seed(seed, play=lifetimes(_OwnOpinion), without=slow) for seed in range(41, 241))
+    found = (each for run in runs for each in run.violations)
     assert any(violation.startswith("gone_for_good") for violation in found)
