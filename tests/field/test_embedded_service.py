@@ -40,9 +40,10 @@ async def test_three_processes_share_the_ledger_until_ctrl_c(folder):
                 await each.process.wait()
 
 
-def test_the_blocking_form_has_the_types_of_the_methods(repository):
+def test_the_blocking_form_has_the_types_of_the_methods(repository, tmp_path):
     program = (repository / "examples" / "accounts.py").read_text() + '        ledger.add("alice", "30")\n'
-    command = [sys.executable, "-m", "mypy", "--strict", "-c", program]
+    (tmp_path / "program.py").write_text(program)
+    command = [sys.executable, "-m", "mypy", "--strict", str(tmp_path / "program.py")]
     said = subprocess.run(command, cwd=repository, capture_output=True, text=True).stdout
     assert 'Argument 2 to "add" of "Ledger" has incompatible type "str"' in said and "Found 1 error" in said
 
