@@ -84,6 +84,7 @@ def of_sorted_sets(kv: redis.Redis) -> None:
     assert kv.zadd("z", {"a": 1, "b": 2.5, "c": 3}) == 3 and kv.zincrby("z", 2, "a") == 3.0
     assert kv.zrange("z", 0, 0, withscores=True) in ([(b"b", 2.5)], [[b"b", 2.5]])
     assert kv.zscore("z", "a") == 3.0 and kv.zrank("z", "c") == 2 and kv.zrangebyscore("z", 3, "inf") == [b"a", b"c"]
+    assert kv.delete("s") == 1 and kv.sadd("s", "b", "c") == 2
     assert kv.zunionstore("u", {"z": 2, "s": 1}) == 3 and kv.zrevrange("u", 0, -1) == [b"c", b"b", b"a"]
     assert kv.zpopmin("z", 2) in ([(b"b", 2.5), (b"a", 3.0)], [[b"b", 2.5], [b"a", 3.0]])
     assert list(kv.zscan_iter("z")) == [(b"c", 3.0)]

@@ -162,7 +162,7 @@ _ROWS: Final = (
         "a-peer-at-its-memory-limit",
         "no-way-to-free-memory",
         "deletes are rejected at the memory limit",
-        ("epaxos.engine.room", "{*freeing, ", "{"),
+        ("epaxos.engine.room", "{*machine.freeing(), ", "{"),
     ),
     (
         "a-peer-at-its-memory-limit",

@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from tests.unit.test_structure import imports
 
-LAYERS = ("replies", "lua", "keyspace", "commands", "parse", "scripting", "saved_stream", "saved", "machine", "server")
+LAYERS = (
+    "replies",
+    "lua",
+    "keyspace",
+    "commands",
+    "parse",
+    "scripting",
+    "saved_stream",
+    "saved",
+    "growth",
+    "machine",
+    "server",
+)
 
 
 def test_the_layers_import_only_downwards() -> None:

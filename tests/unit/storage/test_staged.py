@@ -404,7 +404,8 @@ def test_a_start_that_runs_out_of_descriptors_says_so_and_leaves_none_open(tmp_p
             failures += "Too many open files" in str(error)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-        assert held() == before
+        descriptors, threads = held()
+        assert descriptors == before[0] and threads <= before[1]  # an idle thread of an earlier test may end
         assert failures == limit - lowest + 1
     assert failures > 7
 
