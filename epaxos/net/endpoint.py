@@ -180,9 +180,9 @@ class _Tasks(Carrier):
 
 
 def remote_address(stream: trio.abc.Stream) -> str:
-    """Whence a connection came, as far as its kind tells."""
+    """Return the remote host and port of a connection, for messages."""
     if isinstance(stream, trio.SocketStream):
         with contextlib.suppress(OSError):  # it may be gone already
             host, port, *_ = stream.socket.getpeername()
             return f"{host}:{port}"
-    return "somebody"
+    return "an unknown address"

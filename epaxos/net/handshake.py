@@ -330,7 +330,7 @@ def _between_founders(mine: Hello, theirs: Hello, names: tuple[str, ...]) -> str
     if mine.protocol != theirs.protocol:
         return _differ("protocol", mine.protocol, theirs.protocol)
     if theirs.replica >= mine.n or theirs.name != names[theirs.replica]:
-        here = names[theirs.replica] if theirs.replica < mine.n else "nobody"
+        here = names[theirs.replica] if theirs.replica < mine.n else "not configured"
         return f"replica {theirs.replica} is {here} here, {theirs.name} there"
     return f"both ends are {mine.name}" if theirs.replica == mine.replica else ""
 

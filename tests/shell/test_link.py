@@ -412,7 +412,7 @@ async def test_somebody_who_says_nothing_is_closed_in_time(autojump_clock: MockC
     received = await closed(stream)
     assert received.startswith(MAGIC)
     assert trio.current_time() - began == pytest.approx(LIMITS.handshake_us / 1e6)
-    assert va.log() == ["peer_unknown somebody: no answer in time"]
+    assert va.log() == ["peer_unknown an unknown address: no answer in time"]
 
 
 async def test_only_so_many_may_say_nothing_at_once(autojump_clock: MockClock, network: LinkNetwork) -> None:
@@ -552,7 +552,9 @@ async def test_a_full_disk_refuses_new_links_and_says_so(autojump_clock: MockClo
     with pytest.raises(link.Refused, match=f"VA refuses us: {why}"):
         await call(network, CA, VA)
     await settle()
-    assert va.log() == [f"peer_refused somebody: CA is refused: {why}. See to the disk of VA; the link is tried again"]
+    assert va.log() == [
+        f"peer_refused an unknown address: CA is refused: {why}. See to the disk of VA; the link is tried again"
+    ]
     disk.room_bytes = None
     await call(network, CA, VA)
 

@@ -159,7 +159,7 @@ def test_members_of_one_cluster_talk() -> None:
         ({"conflict": 2}, "version of the conflict function: 1 here, 2 there"),
         ({"secret": fingerprint(b"another")}, "the secrets of the two configurations differ"),
         ({"name": "IR"}, "replica 1 is VA here, IR there"),
-        ({"replica": 7}, "replica 7 is nobody here, VA there"),
+        ({"replica": 7}, "replica 7 is not configured here, VA there"),
         ({"replica": 0, "name": "CA"}, "both ends are CA"),
         ({"replica": 2, "name": "IR"}, "VA was called, IR answered"),
         ({"incarnation": 3}, "incarnation 3 of VA is over: 4 was seen. Either it runs twice, or on an old copy of its"),
