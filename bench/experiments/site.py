@@ -93,11 +93,10 @@ async def run_site(options: SiteOptions, progress: Progress) -> Result:
             wrong.append(f"no status after the run: {error}")
     finally:
         progress("deleting the keys")
-        try:
-            with trio.CancelScope(shield=True), trio.fail_after(_DELETE_WITHIN_S):
-                await replica.delete(sorted(written))
-        except* (EpaxosError, trio.TooSlowError):
+        if not await _delete(options, sorted(written)):
             wrong.append(f"keys that begin with {prefix.decode()} are left: delete them")
+        elif place.tally.failed:
+            wrong.append(f"unanswered writes may still be applied, and leave keys that begin with {prefix.decode()!r}")
     return before | {
         "site": options.site,
         "start_s": start_s,
@@ -109,6 +108,21 @@ async def run_site(options: SiteOptions, progress: Progress) -> Result:
         "reasons": dict(place.tally.reasons) | dict.fromkeys(wrong, 1),
         "wrong": wrong + ["commands failed"] * bool(place.tally.failed),
     }
+
+
+async def _delete(options: SiteOptions, keys: list[bytes]) -> bool:
+    """Delete keys at the site's replica, or else at any other, even after Ctrl-C. Return True if that worked."""
+    with trio.CancelScope(shield=True), trio.move_on_after(_DELETE_WITHIN_S):
+        for name in dict.fromkeys([options.site, *options.config.names]):
+            replica = LiveReplica(options.config, name)
+            try:
+                await replica.status()  # fails sooner than a write, which is retried
+                await replica.delete(keys)
+            except* EpaxosError:
+                pass
+            else:
+                return True
+    return False
 
 
 def _identity(status: Result, config: Config) -> Result:

@@ -60,6 +60,28 @@ def test_sites_load_a_cluster_together_and_leave_its_keys_alone(tmp_path, monkey
     assert {kind: each["count"] for kind, each in cell["kinds"].items()} == {"writes": 6, "reads": 6}
 
 
+def test_a_site_whose_replica_dies_deletes_its_keys_at_another(tmp_path):
+    load = CellLoad(seconds=4, warmup_seconds=0.2, clients=1, rate_per_s=10)
+
+    async def kill_after_some_writes(cluster):
+        while await cluster.ask("B", "DBSIZE") < 3:  # noqa: ASYNC110
+            await trio.sleep(0.05)
+        await cluster.kill("A")
+
+    async def main():
+        async with local_cluster(ClusterSpec(names="ABC", directory=tmp_path)) as cluster:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            options = SiteOptions(Config.load(tmp_path / "cluster.toml"), "A", load, None, "bench:")
+            with trio.fail_after(WITHIN_S):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(kill_after_some_writes, cluster)
+                    wrong = (await run_site(options, lambda _: None))["wrong"]
+            assert "commands failed" in wrong and "may still be applied" in str(wrong)
+            assert await cluster.ask("B", "DBSIZE") < 3, "only a write in flight may be recovered later"
+
+    trio.run(main)
+
+
 @pytest.mark.netns
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("etcd"), reason="needs root and etcd")
 def test_etcd_answers_the_same_commands_under_the_same_leader(tmp_path, monkeypatch):
