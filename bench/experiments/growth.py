@@ -17,7 +17,7 @@ import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.experiment import Experiment, check_writable
 from epaxos.bench.harness.options import PROTOCOL
 from epaxos.bench.load.closed_loop import COMMANDS_AHEAD, ClosedLoad, run
 from epaxos.bench.report import charts, plain
@@ -161,8 +161,10 @@ def growth(**chosen: Any) -> GrowthOptions:
     \b
     Example: epaxos bench growth --commands 1000000
     """
+    check_writable("--plot", chosen["plot"])
     if chosen["plot"] is not None and not charts.available():
         click.echo(f"epaxos: --plot is left out. {charts.HOW}", err=True)
+        click.echo("epaxos: `epaxos bench report` can then draw the chart from the file of --out.", err=True)
     return GrowthOptions(**chosen)
 
 

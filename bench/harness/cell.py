@@ -174,7 +174,10 @@ async def _links(cluster: LocalCluster, matrix: Matrix) -> dict[str, dict[str, i
             if not off and trio.current_time() >= enough_s:
                 return links_us
             await trio.sleep(_POLL_S)
-    raise CellError(f"the links are not those of {matrix.name}: {'; '.join(off)}")
+    raise CellError(
+        f"the links are not those of {matrix.name}: {'; '.join(off)}."
+        " A busy machine adds delay: stop other work, or measure in virtual time"
+    )
 
 
 def lab_links(lab: Lab) -> dict[str, dict[str, int]]:

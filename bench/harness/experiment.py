@@ -64,8 +64,7 @@ class Experiment:
 
     def perform(self, options: object, out: Path | None, as_json: bool) -> NoReturn:
         """Run the experiment, print its result, write it to `out`, and exit."""
-        if out is not None and not os.access(out if out.exists() else out.parent, os.W_OK):
-            raise ConfigError(f"--out {out}: cannot be written; name a file in a writable directory")
+        check_writable("--out", out)
         console, origin, run = Console(as_json), provenance(), self.run
         with _signals_interrupt():
             arguments = options, console.progress
@@ -95,3 +94,9 @@ def _signals_interrupt() -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def check_writable(option: str, path: Path | None) -> None:
+    """Raise ConfigError if the file of an option cannot be written, before a long run is lost to that."""
+    if path is not None and not os.access(path if path.exists() else path.parent, os.W_OK):
+        raise ConfigError(f"{option} {path}: cannot be written; name a file in a writable directory")

@@ -35,7 +35,7 @@ def chosen(backend: str) -> str:
 def in_words(backend: str) -> str:
     """Return the emulation of the links in words."""
     return {
-        "virtual": "whole engines in virtual time, without processing time",
+        "virtual": "whole engines, simulated without processing time",
         "live": "an existing cluster on its own links",
         "none": "links delayed inside the replicas",
     }.get(backend, f"links by {backend}")

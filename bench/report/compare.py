@@ -31,7 +31,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     if any(ours["mean_p50_us"] for _, _, ours, _ in found.duels()):
         yield "<h3>Where EPaxos loses</h3>"
         losses = found.losses()
-        none = f"No median and no p99 of this run is more than {100 * (LOSS - 1):.0f} % above Raft's."
+        none = f"No figure with enough samples is more than {100 * (LOSS - 1):.0f} % above Raft's."
         yield table(*losses) if losses.rows else paragraph(none)
     yield "<h3>Every cell</h3>"
     yield table(*found.latencies())

@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from epaxos.bench.catalog import EXPERIMENTS
+from epaxos.bench.harness.experiment import check_writable
 from epaxos.bench.harness.provenance import source_words
 from epaxos.bench.report import charts
 from epaxos.bench.report.charts import Chart
@@ -27,9 +28,11 @@ _STYLE: Final = Path(__file__).with_name("report.css")
 def read(path: Path) -> Result:
     """Read a result from its file. Raises ConfigError for any other file."""
     try:
-        value = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"{path}: cannot be read as JSON: {error}") from error
+        value = json.loads(path.read_bytes())  # from bytes, it detects byte-order marks and UTF-16
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path}: cannot be read as JSON, so it is cut short or not a result: {error}") from error
     what = value.get("what") if isinstance(value, dict) else None
     if not isinstance(what, str) or what not in EXPERIMENTS:
         raise ConfigError(f"{path}: not a result; `epaxos bench COMMAND --out FILE` writes one")
@@ -135,6 +138,7 @@ def report(results: tuple[Path, ...], out: Path, folder: Path | None, kind: str)
     """
     if out.resolve() in map(Path.resolve, results):
         raise ConfigError(f"--out {out} would overwrite a result: name another file")
+    check_writable("--out", out)
     console, found = Console(False), merged([read(path) for path in results])
     for text in differences(found):
         console.warn(f"{text} They are not merged.")

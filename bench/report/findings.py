@@ -87,19 +87,20 @@ class Findings:
     def method(self) -> str:
         """Return how the figures were made."""
         result, load = self.result, self.result["load"]
-        seeds = load.get("seeds", 1)
-        drawn = f"seed {load['seed']}" if seeds == 1 else f"each of {seeds} seeds from {load['seed']}"
+        first, seeds = load["seed"], load.get("seeds", 1)
+        drawn = f"seed {first}" if seeds == 1 else f"each of the seeds {first} to {first + seeds - 1}"
+        where = f"each of {len(result['sites'])} sites" if len(result["sites"]) > 1 else result["sites"][0]
         mixes = dict.fromkeys(
-            f"{cell['about']} ({cell['name']})" if cell.get("name") else cell["about"].partition(", ")[2]
+            (f" of {cell['name']}", cell["about"]) if cell.get("name") else ("", cell["about"].partition(", ")[2])
             for cell in self.cells
         )
         return " ".join(
             [
                 f"{real_or_virtual(result)}: {in_words(result['backend'])}{', with TLS' * load.get('tls', False)}.",
-                f"{len(result['sites'])} sites with {load['clients']} open-loop clients each offer",
+                f"Open-loop clients, {load['clients']} at {where}, offer",
                 f"{' or '.join(f'{rate:,.0f}' for rate in self.rates)} commands/s in all,",
                 f"for {load['seconds']:g} s with {drawn}.",
-                *(f"Commands: {mix}." for mix in mixes if mix),
+                *(f"Commands{name}: {mix}." for name, mix in mixes if mix),
                 *result.get("notes", ()),
             ]
         )
@@ -127,6 +128,8 @@ class Findings:
             for load, kind, cell in self.each():
                 if us := cell["kinds"][kind]["p50"]:
                     return f"With {load}, {kind} take {ms(us)} ms at the median ({cell['marked']})."
+            if failed := {name for cell in self.cells for name, site in cell["sites"].items() if site["failed"]}:
+                return f"Commands failed at {', '.join(sorted(failed))}: too few are left for an overall median."
             return "There are too few samples for a median: raise --seconds or --rate."
         load, kind, ours, raft = duels[0]
         text = (
@@ -168,16 +171,19 @@ class Findings:
         ]
 
     def latencies(self) -> Table:
-        """Return the main table, which `LEGEND` explains."""
+        """Return the main table, which `LEGEND` explains. It has ratios if Raft was measured."""
+        compared = ("p50", "p99") if any(map(self.raft, self.loads)) else ()
         rows = [
             [
                 *(load, kind, cell["marked"]),
                 *(_with_interval(cell["kinds"][kind], name) for name in ("p50", "p99")),
-                *(ratio(_ratio(self.raft(load), cell, kind, name)) for name in ("p50", "p99")),
+                *(ratio(_ratio(self.raft(load), cell, kind, name)) for name in compared),
             ]
             for load, kind, cell in self.each()
         ]
-        return Table(["workload", "of", "protocol", "p50", "p99", "Raft / this,\np50", "Raft / this,\np99"], rows)
+        return Table(
+            ["workload", "of", "protocol", "p50", "p99", *(f"Raft / this,\n{name}" for name in compared)], rows
+        )
 
     def optimum(self) -> dict[str, int]:
         """Return the round trip from each site to its nearest majority."""

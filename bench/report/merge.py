@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from epaxos.bench.harness.comparison import Cell, Comparison, Seen, summed
+from epaxos.bench.harness.provenance import source_words
 from epaxos.bench.load.workload import CellLoad
 from epaxos.bench.report.plain import Result
 from epaxos.errors import ConfigError
@@ -22,7 +23,10 @@ def merged(results: Sequence[Result]) -> list[Result]:
     if not sites:
         return list(results)
     head = {"what": "compare", "provenance": sites[0]["provenance"]}
-    return [head | comparison(sites), *(each for each in results if each["what"] != "site")]
+    whole = head | comparison(sites)
+    if len(sources := dict.fromkeys(source_words(each["provenance"]) for each in sites)) > 1:
+        whole["notes"] = [*whole["notes"], f"The sites ran the load with different builds: {', '.join(sources)}."]
+    return [whole, *(each for each in results if each["what"] != "site")]
 
 
 def comparison(files: Sequence[Result]) -> Result:
@@ -38,7 +42,11 @@ def comparison(files: Sequence[Result]) -> Result:
     if len({tuple(cell.sites) for cell in cells}) > 1:
         raise ConfigError("these runs have files of different sites: give the same sites for each")
     first, matrix = files[0], _matrix(files).only(list(cells[0].sites))
-    notes = [f"{each['site']}: {count} × {why}." for each in files for why, count in each["reasons"].items()]
+    notes = [
+        f"{each['site']}: {f'{count} × ' * (count > 1)}{why}."
+        for each in files
+        for why, count in each["reasons"].items()
+    ]
     if absent := [site for site in first["voters"] if site not in matrix.sites]:
         notes.append(f"These figures lack the results of {', '.join(absent)}.")
     return Comparison(
@@ -68,8 +76,9 @@ def _check_equal(files: Sequence[Result], names: Sequence[str]) -> None:
     for other in others:
         for name in fields:
             if other[name] != first[name]:
+                sites = " and ".join(dict.fromkeys([first["site"], other["site"]]))
                 raise ConfigError(
-                    f"the results of {first['site']} and {other['site']} differ in {name} ({first[name]} and"
+                    f"the results of {sites} differ in {name} ({first[name]} and"
                     f" {other[name]}): they cannot be merged, so report them apart"
                 )
 

@@ -122,6 +122,7 @@ def _headline(results: Results) -> Pieces:
         yield f"{how}, with the round trips of these regions, at {found.rates[0]:.0f} commands a second:"
         head = dict.fromkeys(names[each["protocol"]] + ", best leader" * bool(each["leader"]) for each in cells)
         yield Table(["median / p99, ms", *head], [[load, *row] for load, row in rows.items()], 1)
+        yield from result["notes"]
     if result := results.get("peers"):
         medians = {(row["load"], row["system"]): row["median"] for row in result["rows"]}
 

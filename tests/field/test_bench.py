@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -139,6 +140,12 @@ def test_growth_looks_at_disk_and_memory_and_draws_them(tmp_path: Path) -> None:
     said = invoke("growth", "--commands", "1", "--plot", str(plot))
     assert said["looks"][-1]["executed"] >= 1 and said["restart_s"] > 0
     assert ">disk<" in plot.read_text() and ">memory<" in plot.read_text()
+
+
+def test_growth_without_matplotlib_still_gives_its_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    said = CliRunner().invoke(bench, f"growth --commands 1 --json --plot {tmp_path}/growth.svg")
+    assert said.exit_code == 0 and json.loads(said.stdout)["looks"] and "pip install matplotlib" in said.stderr
 
 
 def test_ending_loads_replicas_while_all_keys_end() -> None:

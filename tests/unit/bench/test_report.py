@@ -137,6 +137,29 @@ def test_files_of_different_runs_are_not_merged(changed: dict[str, Any], why: st
         merged([of_site("A"), of_site("B", **changed)])
 
 
+def test_sites_that_ran_different_builds_are_named() -> None:
+    (result,) = merged([of_site("A"), of_site("B", provenance=PROVENANCE | {"commit": "def"})])
+    assert "different builds: commit abc, commit def" in Findings(result).method()
+
+
+def test_a_dead_site_is_named_and_there_is_no_ratio_without_raft() -> None:
+    (result,) = merged([of_site("A"), of_site("B", seen=Seen([], 9)._asdict())])
+    assert Findings(result).headline().startswith("Commands failed at B:")
+    assert Findings(result).latencies().head[-2:] == ["p50", "p99"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_results_are_read_as_windows_saves_them(encoding: str, tmp_path: Path) -> None:
+    (tmp_path / "run.json").write_text(json.dumps(throughput(), indent=1), encoding=encoding, newline="\r\n")
+    assert read(tmp_path / "run.json") == throughput()
+
+
+@pytest.mark.parametrize("words", ["growth --commands 1 --plot", "report run.json --out"])
+def test_a_file_that_cannot_be_written_is_refused_before_the_work(words: str, tmp_path: Path) -> None:
+    said = CliRunner().invoke(bench, f"{words} {tmp_path}/absent/file")
+    assert "cannot be written" in f"{said.output} {said.exception}"
+
+
 def failover(gap_us: int = 50_000) -> dict[str, Any]:
     """Of three sites, of which B dies first and A, which leads Raft, second."""
     outages = [
