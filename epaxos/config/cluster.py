@@ -286,7 +286,14 @@ class _UnknownKey(ConfigError):
     def __init__(self, path: KeyPath, known: Iterable[str]) -> None:
         *table, name = path
         prefix = f"{dotted(tuple(table))}." if table else ""
-        super().__init__(f"unknown key {dotted(path)}{nearest(str(name), known, prefix)}")
+        hint = nearest(str(name), known, prefix)
+        if name == "commit_quorum":
+            hint = "; the cluster stores it: run `epaxos protocol paxos --commit-quorum N`"
+        elif name in _TOP and table:
+            hint = f"; {name} belongs at the top of the file, before all tables"
+        elif name in _HOMES:
+            hint = f"; did you mean {_HOMES[name]}.{name}?"
+        super().__init__(f"unknown key {dotted(path)}{hint}")
         self.path = path
 
 
@@ -311,6 +318,8 @@ _TOP: Final = ("cluster", "cluster_id", "protocol", "secret", "password", "repli
 _TABLES: Final = ("limits", "observe", "leader", "raft", "tls", "login")
 """The tables of single keys."""
 _REPLICA: Final = tuple(each.name for each in dataclasses.fields(ReplicaConfig))
+_HOMES: Final = {"preferred": "leader"} | {each.name: "limits" for each in dataclasses.fields(LimitsConfig)}
+"""The tables of keys that are easily misplaced."""
 
 
 def _build(document: Mapping[str, Any], base: Path) -> Config:

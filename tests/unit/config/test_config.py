@@ -83,6 +83,10 @@ def test_a_config_made_by_hand_is_checked_as_a_file_is() -> None:
     ("old", "new", "message"),
     [
         ("window", "windw", "cluster.toml:15: unknown key limits.windw; did you mean limits.window?"),
+        ("window", "protocol", "cluster.toml:15: unknown key limits.protocol; protocol belongs at the top of the file"),
+        ("protocol =", "hold_ms =", "cluster.toml:2: unknown key hold_ms; did you mean limits.hold_ms?"),
+        ("protocol =", "preferred =", "cluster.toml:2: unknown key preferred; did you mean leader.preferred?"),
+        ("protocol =", "commit_quorum =", "cluster.toml:2: unknown key commit_quorum; the cluster stores it: run"),
         ("protocol =", "protcol =", "cluster.toml:2: unknown key protcol; did you mean protocol?"),
         (
             "window = 7",
