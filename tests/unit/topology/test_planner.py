@@ -108,7 +108,8 @@ def test_the_command_prints_a_table_and_advice() -> None:
 def test_clients_beside_the_only_replica_get_advice_too() -> None:
     """Nothing is a number of times a latency of 0."""
     words = advice(plan(GRYFF, {"CA": 1.0}, sizes=[1]))
-    assert words.startswith("Take epaxos at CA: 0.0 ms") and words.endswith("raft led from CA at CA, 0.0 ms.")
+    assert words.startswith("Take epaxos at CA: 0.0 ms")
+    assert words.endswith("The next best protocol is raft led from CA at CA, 0.0 ms.")
 
 
 def test_a_flexible_quorum_is_faster_and_survives_less() -> None:
