@@ -94,7 +94,7 @@ def advice(choices: Sequence[Choice]) -> str:
     words = f"Take {describe(best)}: {best.mean_us / 1000:.1f} ms on average, and {best.survives} may be down."
     if rival is not None:
         beside = f"{rival.mean_us / best.mean_us:.2f} times that" if best.mean_us else f"{rival.mean_us / 1000:.1f} ms"
-        words += f" The best of {rival.protocol} is {describe(rival)}, {beside}."
+        words += f" The next best protocol is {describe(rival)}, {beside}."
     safer = next((each for each in choices if each.survives > best.survives), None)
     if safer is not None:
         words += f" To survive {safer.survives}: {describe(safer)}, {safer.mean_us / 1000:.1f} ms."

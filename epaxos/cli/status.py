@@ -243,7 +243,7 @@ def _row(status: Status, names: Sequence[str], *, aged: bool) -> list[str]:
         *([_age(status.get("state_age_ms"))] if aged else []),
         _to_learn(status["detail"].get("catching_up")),
         str(status["in_flight"]),
-        percent(fast_share(status["commands"])),
+        percent(None if "leader" in status["detail"] else fast_share(status["commands"])),
         *(_latency(status[what], share) for what in ("commit_us", "execute_us") for share in ("p50", "p99")),
         _kept(status.get("checkpoints")),
         f"{status['disk']['used_bytes'] / 1e6:.1f}",

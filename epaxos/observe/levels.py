@@ -6,10 +6,12 @@ import logging
 from typing import Final
 
 INFO: Final = {
+    "deposed",
     "disk_has_room",
     "epoch_entered",
     "fetching",
     "http_listening",
+    "leader",
     "learning",
     "listening",
     "memory_ok",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from epaxos.errors import ConfigError
@@ -41,10 +41,21 @@ class ProtocolSpec(NamedTuple):
     """The cluster version of its first release. Replicas that run it all know its messages, at any cluster version."""
     is_flexible: bool = False
     """True if its options are `quorums.commit_options`."""
+    core: str = ""
+    """If its options name a core: a function from them to the bitmap of the members."""
 
     def quorums(self, n: int, options: bytes) -> Flexible:
         """Return the voters that a commit waits for, and those that a new leader or a recovery needs."""
         return flexible(n, options) if self.is_flexible else Flexible(self.commit_quorum(n), quorums(n).majority)
+
+    def describe(self, voters: Sequence[str], options: bytes) -> str:
+        """Return an epoch of this protocol in words."""
+        text = f"{self.name} with the voters {' '.join(voters)}"
+        if self.is_flexible and options:
+            return f"{text} and a commit quorum of {self.quorums(len(voters), options).commit}"
+        if self.core and (core := resolve(self.core)(options)):
+            return f"{text} and the core {' '.join(name for lane, name in enumerate(voters) if core >> lane & 1)}"
+        return text
 
     def build(self, config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:
         """Return the protocol at one replica, and the executor for its orders."""
@@ -71,6 +82,7 @@ EPAXOS: Final = ProtocolSpec(
     has_leader=False,
     commit_quorum=lambda n: quorums(n).fast,
     contended="epaxos.protocols.epaxos.cores:contended",
+    core="epaxos.protocols.epaxos.kinds:core_of",
     codes=range(1, 32),
     prefixes={b"i": "instances", b"c": "batches", b"f": "what was forgotten"},
     seeds={5: 8, 3: 21, 7: 1},

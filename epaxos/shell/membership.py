@@ -90,7 +90,7 @@ class Membership:
         self.entered_s = trio.current_time()
         self.changes += before is None or not _is_automatic(before, configuration)
         self._follow()
-        text = f"{configuration.protocol} with the voters {' '.join(configuration.names)}"
+        text = spec_of(configuration.protocol).describe(configuration.names, configuration.options)
         self._log.event("epoch_entered", text, epoch=configuration.epoch, role=self.role)
         if self._was_voter and not self.is_voter:
             self._log.event("removed", self._removal())

@@ -66,7 +66,7 @@ def test_columns() -> None:
     assert cells(PAGE.partition("## Events")[0], 1) == columns
 
 
-CALLS: Final = r"(?:\.event|\._complain|\._report|\.note|\bNote|\bline)\(\s*(?:event=)?"
+CALLS: Final = r"(?:\.event|\._complain|\._report|\.note|\.announce|\bNote|\bline)\(\s*(?:event=)?"
 
 
 def test_events() -> None:

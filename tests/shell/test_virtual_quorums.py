@@ -27,6 +27,7 @@ async def test_a_commit_quorum_is_checked_stored_and_reset(autojump_clock: MockC
         for size, epoch, commit in ((2, 2, 2), (2, 2, 2), (None, 3, 3), (2, 4, 2)):
             await ca.switch_protocol("paxos", size)
             assert (ca.members()["epoch"], ca.status()["detail"]["commit_quorum"]) == (epoch, commit)
+        assert cluster.events("CA", "epoch_entered")[-1]["text"].endswith(" and a commit quorum of 2")
         await cluster.stop()
         await cluster.start()
         ca = cluster.replicas["CA"]

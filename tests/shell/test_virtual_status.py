@@ -13,6 +13,7 @@ from epaxos.cli.status import table
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
+from tests.shell.members import put, running, until
 from tests.shell.virtual import History, caught_up, linked, set_world
 
 pytestmark = pytest.mark.trio
@@ -76,3 +77,21 @@ async def test_a_hot_key_brings_a_core_that_the_table_shows(autojump_clock: Mock
         shown = table([replica.status() for replica in cluster.replicas.values()], cluster.config.names)
     assert " core " in shown and shown.count(" VA,IR ") == 3
     assert took_s == pytest.approx({"CA": 0.18, "VA": 0.08, "IR": 0.08}, abs=0.01), "one virtual round trip to the core"
+    assert cluster.events("CA", "epoch_entered")[-1]["text"] == "epaxos with the voters CA VA IR and the core VA IR"
+
+
+@pytest.mark.parametrize("protocol", [name for name, spec in PROTOCOLS.items() if spec.has_leader])
+async def test_table_and_event_log_after_a_switch_to_a_leader(
+    autojump_clock: MockClock, make_config: MakeConfig, protocol: str
+) -> None:
+    async with running(make_config(3)) as cluster:
+        ca, names = cluster.replicas["CA"], cluster.config.names
+        await put(cluster, "CA")
+        assert "%" in table([ca.status()], names)
+        await ca.switch_protocol(protocol)
+        await put(cluster, "CA")
+        assert "%" not in table([ca.status()], names), "a leader has no fast path"
+        leader = names[ca.status()["detail"]["leader"]]
+        assert [name for name in names if cluster.events(name, "leader")] == [leader]
+        await cluster.stop(*(name for name in names if name != leader))
+        await until(lambda: cluster.events(leader, "deposed"))

@@ -133,7 +133,7 @@ class Election(abc.ABC):
         state.role, state.leader = Role.FOLLOWER, leader
         if deposed:
             self._heard_us = None
-            state.note("deposed", f"{state.TERM} {term}")
+            state.announce("deposed")
             self._rest()
 
     def on_timeout_now(self, peer: ReplicaId, message: TimeoutNow) -> None:

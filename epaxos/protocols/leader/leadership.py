@@ -102,7 +102,7 @@ class Leadership(abc.ABC):
         """Begin to lead, with a log that has everything that may be committed."""
         state = self.state
         state.role, state.leader = Role.LEADER, state.me
-        state.note("leader", f"{state.TERM} {state.term}")
+        state.announce("leader")
         self.progress = {peer: Progress(state.log.last + 1, state.now.mono_us, state.retry_us) for peer in state.others}
         self.round = 1
         self.accepting = True

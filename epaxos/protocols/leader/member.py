@@ -206,6 +206,10 @@ class Member(abc.ABC):
         """Report an event for traces and counters. `index` 0 stands for no entry."""
         self.effects.append(Note(event=event, id=index_id(index) if index else None, detail=detail, batch=batch))
 
+    def announce(self, event: str) -> None:
+        """Report a change of this replica's role to operators, whether they trace or not."""
+        self.effects.append(Note(event=event, detail=f"{self.TERM} {self.term}", is_urgent=True))
+
     # -- time
 
     def round_trip_us(self) -> int:
