@@ -231,8 +231,9 @@ def _verdict(sites: Sequence[SiteResult], protocol: str) -> str:
     far = [
         f"{site.site} {tables.ms(site.commit_p50_us)} against {tables.ms(site.allowed_us)} allowed"
         for site in sites
-        if not site.near_bound
+        if site.commit_p50_us is not None and not site.near_bound
     ]
-    answer = f"NO ({'; '.join(far)})" if far else "yes"
+    few = " ".join(site.site for site in sites if site.commit_p50_us is None)
+    answer = f"NO ({'; '.join(far)})" if far else f"unknown (too few samples at {few})" if few else "yes"
     within = f"{VERDICT_TOLERANCE * 100:g} % + {VERDICT_SLACK_US / 1000:g} ms"
     return f"Commit p50 within {within} of {bound} at every site: {answer}"

@@ -85,7 +85,7 @@ def test_a_figure_without_enough_samples_is_not_claimed() -> None:
     none = Measured(links(GRYFF5, "CA"), Tally(), status(0, count=0, fast=0, slow=24))
     silent = judge(GRYFF5, "epaxos", "CA", none, hot_key="hot")
     assert (silent.ratio, silent.cold_fast_share, silent.near_bound) == (None, None, False)
-    assert sites.render([silent], "epaxos", "CA").endswith("at every site: NO (CA – against 78.6 allowed)")
+    assert sites.render([silent], "epaxos", "CA").endswith("at every site: unknown (too few samples at CA)")
 
 
 @pytest.mark.parametrize(("over_us", "near"), [(0, True), (6_600, True), (6_601, False)])
