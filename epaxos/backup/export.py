@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
-from epaxos.backup.file import Backup, Manifest, Standing, belongs
+from epaxos.backup.file import Manifest, Standing, belongs, encode
 from epaxos.backup.saving import OFFSETS
 from epaxos.command import Batch
 from epaxos.config import Config
@@ -126,7 +126,7 @@ class _Export:
         after, last = head.marks[-1].groups if head else 0, applier.groups
         configuration = engine.history.current.configuration
         manifest = Manifest.of(configuration, head, cluster_version=checkpoints.version, **self._origin)
-        self._records = Backup(manifest, lambda: self._parts(head), lambda: self._batches(after, last)).encoded()
+        self._records = encode(manifest, self._parts(head), self._batches(after, last))
         self._cursor, self._checkpoint = applier.cursor, head.number if head else 0
         self._estimate_bytes = applier.logged_bytes + (head.size_bytes - head.marks[-1].logged_bytes if head else 0)
         self._retain()
@@ -161,8 +161,9 @@ class _Export:
                 raise _overtaken()
             yield part
 
-    def _batches(self, after: int, last: int) -> Iterator[tuple[Standing, Batch]]:
+    def _batches(self, after: int, last: int) -> Iterator[tuple[Standing, Batch] | None]:
+        """Yield an item for each instance, so that `PIECE_RECORDS` bounds a run of NOPs and Barriers too."""
         log = self._engine.applier.executed
         for scc, id_ in executed_ids(log, after, last):
-            if isinstance(batch := log.payload(scc, id_), Batch) and belongs(batch):
-                yield Standing.APPLIED, batch
+            batch = log.payload(scc, id_)
+            yield (Standing.APPLIED, batch) if isinstance(batch, Batch) and belongs(batch) else None

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, fields
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
@@ -40,7 +41,10 @@ _TRAILER_BYTES: Final = len(END) + 32
 _RECORD: Final = struct.Struct("<BI")
 _MANIFEST: Final = 1
 _PART: Final = 2
+_OMITTED: Final = 3
 _READ_BYTES: Final = 1 << 20
+SYNC_BYTES: Final = 8 << 20
+"""A draft is synced at this interval. The syncs of a replica on the same disk wait for each of these."""
 
 Progress = Callable[[str], object]
 
@@ -118,17 +122,7 @@ class Backup(NamedTuple):
 
     def encoded(self) -> Iterator[bytes]:
         """Yield the bytes of its file."""
-        summed = hashlib.sha256()
-        for data in self._body():
-            summed.update(data)
-            yield data
-        yield summed.digest()
-
-    def _body(self) -> Iterator[bytes]:
-        yield MAGIC + bytes([FORMAT]) + _record(_MANIFEST, json.dumps(asdict(self.manifest)).encode())
-        yield from (_record(_PART, part) for part in self.parts())
-        yield from (_record(standing, batch.data) for standing, batch in self.batches())
-        yield END
+        return encode(self.manifest, self.parts(), self.batches())
 
     def summary(self) -> dict[str, Any]:
         """Return the manifest, with the number of commands in the snapshot and of each standing."""
@@ -137,6 +131,22 @@ class Backup(NamedTuple):
         for standing, batch in self.batches():
             commands[standing.name.lower()] += count_commands(batch.data, HEADER.size)
         return asdict(self.manifest) | {"commands": dict(commands)}
+
+
+def encode(
+    manifest: Manifest, parts: Iterator[bytes], batches: Iterator[tuple[Standing, Batch] | None]
+) -> Iterator[bytes]:
+    """Yield the bytes of a file, record by record. None gives an empty record, which readers skip."""
+    summed = hashlib.sha256()
+    for data in chain(
+        [MAGIC + bytes([FORMAT]) + _record(_MANIFEST, json.dumps(asdict(manifest)).encode())],
+        (_record(_PART, part) for part in parts),
+        (_record(_OMITTED, b"") if each is None else _record(each[0], each[1].data) for each in batches),
+        [END],
+    ):
+        summed.update(data)
+        yield data
+    yield summed.digest()
 
 
 def _record(kind: int, body: bytes) -> bytes:
@@ -233,7 +243,7 @@ class Draft:
                 raise ConfigError(f"{path}: exists, and is no backup. Name another file")
             fd, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
         self._file, self._draft = os.fdopen(fd, "r+b", buffering=0), Path(name)
-        self.size_bytes = 0
+        self.size_bytes = self._synced_bytes = 0
 
     def write(self, data: bytes, at: int | None = None) -> None:
         """Write at an offset, by default the end. Raises StorageError."""
@@ -243,6 +253,9 @@ class Draft:
             while data:
                 written = os.pwrite(self._file.fileno(), data, at)
                 data, at = data[written:], at + written
+            if self.size_bytes >= self._synced_bytes + SYNC_BYTES:
+                os.fsync(self._file.fileno())
+                self._synced_bytes = self.size_bytes
 
     def finish(self, progress: Progress = quiet) -> dict[str, Any]:
         """Verify the file, give it its name durably, and return its summary. Raises StorageError."""

@@ -12,8 +12,12 @@ import trio
 import epaxos
 from epaxos.backup import export
 from epaxos.backup.file import open_backup
+from epaxos.backup.recovering import Recovery
 from epaxos.backup.saving import save
+from epaxos.backup.survivors import Survivor
 from epaxos.config import Config
+from epaxos.protocols.epaxos.messages import PreAccept
+from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.shell.virtual import History, linked, set_world
 
@@ -144,3 +148,45 @@ async def test_a_log_of_lone_commands_is_read_in_few_scans(autojump_clock, clust
     await ca.backup(tmp_path / "file")
     assert scans == [1, 9, 17]
     assert commands_in(tmp_path / "file") == commands
+
+
+async def test_a_log_of_barriers_is_read_piece_by_piece(autojump_clock, cluster, tmp_path, monkeypatch):
+    ca, reads, payload = cluster.replicas["CA"], [], export.ExecutedLog.payload
+    for _ in range(20):
+        await ca.barrier()
+    await ca.propose(b"one")
+
+    async def ask(*arguments):
+        reads.clear()
+        reply = ca.export(*arguments)
+        assert len(reads) <= 4
+        return reply
+
+    monkeypatch.setattr(export.ExecutedLog, "payload", lambda *args: reads.append(args) or payload(*args))
+    monkeypatch.setattr(export, "PIECE_RECORDS", 4)
+    assert (await save(tmp_path / "file", ask))["commands"]["applied"] == 1
+
+
+async def test_a_backup_reaches_the_disk_in_small_syncs(autojump_clock, cluster, tmp_path, monkeypatch):
+    sizes = [0]
+    for _ in range(10):
+        await cluster.replicas["CA"].propose(bytes(100_000))
+    monkeypatch.setattr("epaxos.backup.file.SYNC_BYTES", export.PIECE_BYTES)
+    monkeypatch.setattr(os, "fsync", lambda fd: sizes.append(os.fstat(fd).st_size))
+    await cluster.replicas["CA"].backup(tmp_path / "file")
+    assert max(after - before for before, after in itertools.pairwise(sizes)) == export.PIECE_BYTES
+
+
+async def test_nothing_is_salvaged_after_a_committed_stop():
+    """Of two voters B survives. It has the Stop, lacks the decision of x before it, and has proposed y after it."""
+    cluster = ByHand(2, batch_age_us=0, lazy_us=0)
+    cluster.submit(0, append("k", "x"))
+    cluster.pass_on(PreAccept, target=1)
+    cluster.drop()
+    cluster.change(1)
+    cluster.settle()
+    cluster.submit(1, append("k", "y"))
+    recovery = Recovery([Survivor("B", "", 1, cluster.configurations[0], cluster.sites[1].disk)])
+    backup = recovery.backup(cluster="", machine="", secret="", created_us=0, cluster_version=3)
+    assert [batch.name.origin for _, batch in backup.batches()] == [0]
+    assert recovery.report()["open_change"] and not backup.manifest.complete
