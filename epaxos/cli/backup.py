@@ -25,7 +25,7 @@ from epaxos.client import Client, ResponseError
 from epaxos.client.link import failure
 from epaxos.command import LAST_VERSION, MAX_KEY_BYTES, MAX_RUN_BYTES, Batch, writing
 from epaxos.config import Config
-from epaxos.config.writing import rewritten
+from epaxos.config.writing import has_comments, rewritten
 from epaxos.errors import ConfigError, Refused, Unknown
 from epaxos.ids import BatchNumber
 from epaxos.kv.machine import Kv
@@ -148,6 +148,8 @@ def restore(path: Path, config_path: str, config: Config, console: Console, name
         found = restoring.restore(path, config, name, progress=progress, **chosen)
     text = rewritten(config_path, cluster_id=found["cluster_id"], protocol=config.protocol)
     console.result(found | {"config": text}, text.rstrip())
+    if has_comments(config_path):
+        console.warn(f"the comments of {config_path} are not copied")
     if found["skipped"]:
         console.warn(
             f"commands skipped: {found['skipped']}. Clients may have seen their effect before a replica crashed"

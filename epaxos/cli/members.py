@@ -13,7 +13,7 @@ import trio
 
 from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config, nearest
-from epaxos.config.writing import rewritten
+from epaxos.config.writing import has_comments, rewritten
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.net.nursery import bare_nursery
 from epaxos.shell.plan import UNDECIDED, Plan
@@ -80,6 +80,23 @@ async def find(config: Config, plan: Plan | None = None, earlier: View | None = 
     return max(views, key=fitness)
 
 
+async def locate(config: Config, name: str) -> Config:
+    """Return the configuration for a client of a member that the file lacks. Raises ConfigError."""
+    try:
+        rows = [row for row in (await find(config)).said["members"] if row["client"]]
+    except Rejected as error:
+        raise ConfigError(f"no replica {name!r} in the file{nearest(name, config.names)} ({error.detail})") from None
+    row = next((row for row in rows if row["name"] == name), None)
+    if row is None:
+        raise ConfigError(
+            f"no replica {name!r} in cluster {config.cluster!r}{nearest(name, [row['name'] for row in rows])}"
+        )
+    at = config.only(name, Address.parse(row["client"]))
+    if any(view.said["seen_by"] != row["disk"] for view in await _ask([at], {})):
+        raise ConfigError(f"another replica than {name} answers at {row['client']}: add {name} to the file")
+    return at
+
+
 async def _ask(places: list[Config], errors: dict[str, EpaxosError]) -> list[View]:
     found: dict[int, View] = {}
 
@@ -123,6 +140,8 @@ async def show(config: Config, path: str | None, console: Console) -> None:
             rows.setdefault(row["name"], {key: row[key] for key in ("name", "peer", "client")})
     text = rewritten(path, list(rows.values()), cluster_id=view.said["cluster_id"], protocol=view.said["protocol"])
     console.result(text, text.removesuffix("\n"))
+    if has_comments(path):
+        console.warn(f"the comments of {path} are not copied")
 
 
 def table(view: View) -> str:

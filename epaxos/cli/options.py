@@ -3,8 +3,23 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 
 import click
+
+from epaxos.config import Config
+
+
+def config_with(at: str | None, path: str, overrides: Sequence[str]) -> Config:
+    """Return a configuration that has the replica of `--at`. The cluster is asked for one that the file lacks."""
+    config = Config.load(path, overrides)
+    if at is None or at in config.names:
+        return config
+    import trio
+
+    from epaxos.cli.members import locate
+
+    return trio.run(locate, config, at)
 
 
 def _remember_user(context: click.Context, option: click.Parameter, name: str | None) -> None:

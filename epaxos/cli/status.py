@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -11,8 +12,8 @@ import trio
 from epaxos.cli import do
 from epaxos.client import Client
 from epaxos.client.link import ResponseError
-from epaxos.config import Address, Config
-from epaxos.errors import ConfigError, EpaxosError
+from epaxos.config import Address, Config, ReplicaConfig
+from epaxos.errors import ConfigError, EpaxosError, Rejected
 from epaxos.observe.metrics import fast_share
 from epaxos.storage.identity import FIRST_VERSION, JOINING_VERSION
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
@@ -24,13 +25,15 @@ WAIT_EVERY_S: Final = 0.2
 
 _CLOCK_OFF_US: Final = 1_000_000
 """From this error on, the clock of a replica is reported."""
+_PAGE_BYTES_MAX: Final = 1 << 20
 _DENIALS: Final = ("NOAUTH", "WRONGPASS")
 _NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"
 
 Status = dict[str, Any]
 """What a replica reports of itself, or its `name` and the `error` if it does not answer.
 
-`denied` marks an error in the credentials of this client, which says nothing about the replica."""
+`denied` marks an error in the credentials of this client, which says nothing about the replica. `running`
+marks one that the replica itself gave, on its HTTP port."""
 
 
 async def show(config: Config, console: Console, *, at: str | None, watch: bool) -> int:
@@ -45,6 +48,7 @@ async def show(config: Config, console: Console, *, at: str | None, watch: bool)
         console.result(found, table(found, config.names))
         if not watch:
             _remind_of_id(config, found, console)
+            _explain_silence(config, found, console)
             return EXIT_FAILED if all(map(why_not_ready, found)) else EXIT_DONE
         await trio.sleep(WATCH_EVERY_S)
 
@@ -55,6 +59,15 @@ def _remind_of_id(config: Config, found: list[Status], console: Console) -> None
     if usable and not config.cluster_id and len(found) > 1:
         line = f'cluster_id = "{usable[0]["cluster_id"]}"'
         console.warn(f"add `{line}` at the top of the replicas' files, so that wiped ones never found a new cluster")
+
+
+def _explain_silence(config: Config, found: list[Status], console: Console) -> None:
+    """Warn that replicas may run although none answers. The file of a restored cluster has a `cluster_id`."""
+    if config.cluster_id and all(each.keys() == {"name", "error"} for each in found):
+        console.warn(
+            "a replica keeps its client port closed while it joins or restores a backup. Its log says what it waits "
+            "for, and so does this command if the replica has an `http` address"
+        )
 
 
 async def wait(config: Config, console: Console, within_s: float, *, at: str | None) -> int:
@@ -77,6 +90,7 @@ async def wait(config: Config, console: Console, within_s: float, *, at: str | N
             console.result(found, table(found, config.names))
             for each in missing:
                 console.warn(f"after {within_s:g} s: {each}")
+            _explain_silence(config, found, console)
             return EXIT_FAILED if missing else EXIT_DONE
         console.progress(f"waiting: {', '.join(missing)}")
         await trio.sleep(WAIT_EVERY_S)
@@ -93,10 +107,10 @@ def _apart(found: list[Status]) -> Iterator[str]:
     """Yield a line for each replica that does not answer, lacks a link to one that does, or is not ready."""
     silent = {status["name"] for status in found if "error" in status}
     for status in found:
-        if status["name"] in silent:
+        if status["name"] in silent and "running" not in status:
             yield status["name"] + (f": {status['error']}" if "denied" in status else " does not answer")
             continue
-        lost = [peer for peer, link in status["peers"].items() if not link["up"] and peer not in silent]
+        lost = [peer for peer, link in status.get("peers", {}).items() if not link["up"] and peer not in silent]
         if lost:
             yield f"{status['name']} has no link to {' '.join(lost)}"
         elif why := why_not_ready(status):
@@ -144,12 +158,30 @@ async def _ask(asked: Sequence[Config]) -> list[Status]:
             found[row]["error"] = str(error)
             if isinstance(error, ConfigError) or (isinstance(error, ResponseError) and error.code in _DENIALS):
                 found[row]["denied"] = True
+            elif isinstance(error, Rejected) and (why := await _why_closed(asked[row].replicas[0])):
+                found[row] |= {"error": why, "running": True}
 
     with trio.move_on_after(max(map(_patience_s, asked), default=ANSWER_WITHIN_S)):
         async with trio.open_nursery() as nursery:
             for row in range(len(asked)):
                 nursery.start_soon(ask, row)
     return found
+
+
+async def _why_closed(replica: ReplicaConfig) -> str:
+    """Return why a replica is not ready according to its HTTP port, or an empty text."""
+    if replica.http is None:
+        return ""
+    host, page = replica.client.host if replica.http.host in ("0.0.0.0", "::") else replica.http.host, b""
+    with suppress(OSError, trio.BrokenResourceError, ValueError):
+        async with await trio.open_tcp_stream(host, replica.http.port) as stream:
+            await stream.send_all(b"GET /status HTTP/1.0\r\n\r\n")
+            while len(page) < _PAGE_BYTES_MAX and (data := await stream.receive_some()):
+                page += data
+        match json.loads(page.partition(b"\r\n\r\n")[2]):
+            case {"name": replica.name, "not_ready_reason": str(why)}:
+                return why
+    return ""
 
 
 def _patience_s(config: Config) -> float:

@@ -88,7 +88,7 @@ _KEYS: Final = (
         "host:port or [v6]:port",
         "none",
         "the listen address for `/metrics`, `/livez`, `/readyz` and `/status`, such as `0.0.0.0:9400`; it has no TLS "
-        "and no password, and changes nothing; only the replica itself reads it",
+        "and no password, and changes nothing; `epaxos status` asks it while the client port is closed",
     ),
     KeyDoc(
         "tls.peers",

@@ -26,6 +26,11 @@ def rewritten(path: str | Path, replicas: Sequence[Mapping[str, str]] | None = N
     return "".join(_lines(document, ""))
 
 
+def has_comments(path: str | Path) -> bool:
+    """True if a valid file has a `#` outside its strings."""
+    return Path(path).read_bytes().count(b"#") > rewritten(path).count("#")
+
+
 def _lines(table: Mapping[str, Any], prefix: str) -> Iterator[str]:
     nested = []
     for key, value in table.items():

@@ -54,6 +54,8 @@ class Membership:
         self._waiting = trio.lowlevel.ParkingLot()
         self.entered_s = -math.inf
         """When this incarnation last entered an epoch."""
+        self.restore_step = "applying the backup"
+        """What a restore does or waits for."""
         self.changes = 0
         """The number of epochs that operators have begun. A protocol may begin one too, to change its options."""
         self.roster.me.report = self.roster.me.report._replace(is_read_replica=joining.read_replica)
@@ -119,6 +121,8 @@ class Membership:
     def obstacle(self) -> str:
         """Return why a learner or a restoring replica serves no clients. Return an empty text if it does."""
         name, newest = self.roster.me.name, self.roster.newest
+        if self.is_restoring:
+            return f"it is restoring the cluster: {self.restore_step}"
         if newest is not None and newest.restored:
             return f"{newest.names[0]} is restoring the cluster, which serves once all members have joined"
         if self.role == READ_REPLICA:

@@ -40,7 +40,7 @@ async def apply_backup(membership: Membership, put: Callable[[Submit], None], lo
             "a restored cluster needs its id: start all replicas with the file that `epaxos restore` printed, which "
             f'has cluster_id = "{engine.history.current.configuration.cluster_id}"'
         )
-    log.event("restoring", "applying the backup")
+    log.event("restoring", membership.restore_step)
     checkpoints, progress, asked_us = engine.checkpoints, Progress(log, "replaying", "commands"), -math.inf
     number = checkpoints.number
     while checkpoints.number == number or checkpoints.snapshots.is_writing:
@@ -59,6 +59,7 @@ async def promote_members(membership: Membership, changes: Changes, log: Log) ->
 
     def tell(text: str) -> None:
         nonlocal told_s
+        membership.restore_step = text
         if trio.current_time() >= told_s + TELL_EVERY_S:
             told_s = trio.current_time()
             log.event("restoring", text)

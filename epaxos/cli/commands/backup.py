@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
+from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
 from epaxos.config import Config
 from epaxos.terminal.console import Console
 
@@ -31,7 +31,7 @@ def backup(path: Path, at: str | None, config_path: str, overrides: Sequence[str
     """
     from epaxos.cli import backup as module
 
-    module.take(Config.load(config_path, overrides), path, at, Console(as_json))
+    module.take(config_with(at, config_path, overrides), path, at, Console(as_json))
 
 
 @click.command()

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
+from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
 from epaxos.config import Config
 from epaxos.terminal.console import Console
 
@@ -27,7 +27,7 @@ def health(at: str | None, config_path: str, overrides: Sequence[str], as_json: 
     """
     from epaxos.cli import health as module
 
-    return module.run(Config.load(config_path, overrides), at, Console(as_json))
+    return module.run(config_with(at, config_path, overrides), at, Console(as_json))
 
 
 @click.command()

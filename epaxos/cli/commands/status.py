@@ -7,8 +7,7 @@ from functools import partial
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -47,7 +46,7 @@ def status(
 
     from epaxos.cli import status as module
 
-    found, console = Config.load(config_path, overrides), Console(as_json)
+    found, console = config_with(at, config_path, overrides), Console(as_json)
     if prometheus:
         if at is None or watch or wait_s is not None:
             raise click.UsageError("--prometheus prints the metrics of one replica, once: name it with --at")

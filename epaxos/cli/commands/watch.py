@@ -6,8 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
 from epaxos.terminal.console import Console
 
 
@@ -30,7 +29,7 @@ def watch(prefix: str, at: str | None, config_path: str, overrides: Sequence[str
 
     from epaxos.cli import watch as module
 
-    trio.run(module.run, Config.load(config_path, overrides), at, prefix, Console(as_json))
+    trio.run(module.run, config_with(at, config_path, overrides), at, prefix, Console(as_json))
 
 
 COMMANDS = (watch,)

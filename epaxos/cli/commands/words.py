@@ -8,8 +8,7 @@ from typing import Final
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -68,7 +67,7 @@ def _command(name: str, words: str, about: str, example: str, *, begin: tuple[st
         from epaxos.cli import do as by_hand
 
         if source is None:
-            reply = by_hand.ask(Config.load(config_path, overrides), at, (*begin, *arguments), timeout_s=timeout)
+            reply = by_hand.ask(config_with(at, config_path, overrides), at, (*begin, *arguments), timeout_s=timeout)
         else:
             from epaxos.cli import backup
 
