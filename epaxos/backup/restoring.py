@@ -1,7 +1,8 @@
 """Restore: turn a backup into the first data directory of a new cluster.
 
-The directory is that of a learner which has pulled all of epoch 0: the backup, and a Stop that makes it the only voter.
-Its first start applies them, so a restore needs no state machine. `shell/restored.py` has the steps after that.
+The directory is that of a learner which has pulled all of epoch 0: the backup, a Barrier that ends all sessions, and a
+Stop that makes it the only voter. Its first start applies them, so a restore needs no state machine.
+`shell/restored.py` has the steps after that.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from epaxos.engine.snapshots import part_key
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, InstanceId
 from epaxos.net.handshake import fingerprint
+from epaxos.packing import barrier_run
+from epaxos.sessions.stamps import END_ALL
 from epaxos.storage.directory import RECORDS
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import LiveStore, Pollable, WriteGroup
@@ -127,9 +130,10 @@ def _records(backup: Backup, skipping: Skipping, first: Configuration) -> Iterat
         for index, part in enumerate(backup.parts()):
             yield {part_key(head.number, index): part}
     yield seed_records(first._replace(epoch=0), head, base)
+    end = Batch.of(BatchNumber(first.voters[0].id, 0, 1), barrier_run(END_ALL), 1, version=EPOCHS_SINCE)
     stop = Batch.of(BatchNumber(first.voters[0].id, 0, 0), stop_run(first), 1, version=EPOCHS_SINCE)
     sccs, size_bytes = [], 0
-    for slot, batch in enumerate(chain((skipping.of(batch) for _, batch in backup.batches()), [stop]), 1):
+    for slot, batch in enumerate(chain((skipping.of(batch) for _, batch in backup.batches()), [end, stop]), 1):
         sccs.append(Scc([InstanceId(EPOCH, slot, 0)], [batch]))
         size_bytes += len(batch.data)
         if size_bytes >= STRETCH_BYTES or batch is stop:

@@ -32,7 +32,7 @@ from epaxos.ids import BatchNumber, InstanceId
 from epaxos.machines.interface import BatchMachine, Database, Frozen, Unanswered
 from epaxos.packing import count_commands, without_engine_entries
 from epaxos.protocols.interface import LogView
-from epaxos.sessions.stamps import Ended, Opening, SessionId, Stamp, ended_in, marks
+from epaxos.sessions.stamps import END_ALL, Ended, Opening, SessionId, Stamp, ended_in, marks
 from epaxos.sessions.table import Outcome, Sessions
 from epaxos.storage.damage import damaged, newer
 
@@ -122,8 +122,6 @@ class Applier:
             self.checkpoint = id_
         elif (following := stop_of(batch)) is not None:
             self.checkpoint, self.stop = None, (batch.name, following)
-            if following.restored:
-                self.sessions.end([Ended(session, None) for session in self.sessions])
 
     def execute(self, batch: Batch) -> None:
         """Run a batch that no client here waits for."""
@@ -172,6 +170,8 @@ class Applier:
         if not batch.is_barrier:
             found = marks(batch.data)
             judged = [self._judge(mark) for mark in found]
+        elif batch.barrier_payload == END_ALL:
+            self.sessions.end([Ended(session, None) for session in self.sessions])
         elif not is_stop(batch.data, HEADER.size):
             self.sessions.end(ended_in(batch.barrier_payload))
         self._voids += [(self.groups, first + at) for at, outcome in enumerate(judged) if outcome is not None]

@@ -34,6 +34,8 @@ RESULT_BYTES: Final = 64 * 1024
 """A longer result is not kept for copies of its command. Not a setting: every replica must keep the same results."""
 NOT_KEPT: Final = "applied earlier; its result is not kept"
 """The outcome of copies whose result is not kept, and of commands whose number is not above the floor."""
+END_ALL: Final = cbor.dumps({})
+"""The payload of the Barrier that ends every session. Only a restore writes it."""
 
 _KEY: Final = struct.Struct("<HQQ")
 _KEY_PREFIX: Final = b"\x00session"

@@ -12,17 +12,18 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.backup import restoring
 from epaxos.backup.file import Backup, Standing
 from epaxos.backup.skipping import Skipping
 from epaxos.bench.harness.cluster import free_ports
-from epaxos.cli import inspect, reset_state
+from epaxos.cli import inspect, reset_state, status
 from epaxos.cli.backup import take
 from epaxos.command import Batch
-from epaxos.config import Config
+from epaxos.config import Address, Config
 from epaxos.engine.applier import Applier
 from epaxos.ids import BatchNumber
+from epaxos.kv.fencing import TAKE
 from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import Gateway
 from epaxos.machines.opaque import OpaqueMachine, opaque_command
 from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
@@ -30,6 +31,7 @@ from epaxos.packing import count_engine_entries, encode_run
 from epaxos.sessions.stamps import SessionId, Stamp, open_run, stamped
 from epaxos.storage.memory import MemoryDisk
 from epaxos.terminal.console import Console
+from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import WITHIN_S
 from tests.shell.virtual import History
 
@@ -160,10 +162,7 @@ def test_a_replicated_object_under_threads(configure):
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("broken", [{}, {"restored": False}, {"base": 0}], ids=str)
-async def test_m10_no_session_outlives_a_restore_or_is_opened_twice(configure, monkeypatch, broken):
-    first = restoring._first
-    monkeypatch.setattr(restoring, "_first", lambda *arguments: first(*arguments)._replace(**broken))
+async def test_m10_no_session_outlives_a_restore_or_is_opened_twice(configure):
     async with opened(configure(1), "CA", "old") as replica, replica.session(close=False) as old:
         await old.propose(b"one")
         await replica.backup("backup")
@@ -175,7 +174,70 @@ async def test_m10_no_session_outlives_a_restore_or_is_opened_twice(configure, m
             with suppress(epaxos.Rejected):
                 async with replica.session(resume=(old.id, 1)) as session:
                     survives = bool(await session.propose(b"two"))
-    assert (survives, len(ids) == 1) == ("restored" in broken, "base" in broken)
+    assert (survives, len(ids)) == (False, 2)
+
+
+@pytest.mark.trio
+async def test_a_backup_of_a_restored_cluster_revives_no_rejected_command(configure):
+    async with opened(configure(1), "CA", "old", Unsaved) as replica, replica.session(close=False) as old:
+        await old.propose(b"one")
+        await replica.backup("backup")
+    async with opened(restored(configure(1)), "CA", "new", Unsaved) as replica:
+        async with replica.session(resume=(old.id, 1), close=False) as session:
+            with pytest.raises(epaxos.Rejected, match="session_closed"):
+                await session.propose(b"two")
+        await replica.backup("backup")
+    for source in ("backup", "new/CA"):
+        epaxos.load_state(source, loaded := Unsaved())
+        assert loaded.commands == [b"one"]
+
+
+@pytest.mark.trio
+async def test_m11_m12_tokens_rise_for_a_client_that_knows_of_no_restore(configure):
+    async def tokens(replica, *locks):
+        async def connect(address):
+            mine, theirs = stream_pair(Wire(), Wire())
+            nursery.start_soon(Gateway(replica, replica.config.limits).serve, theirs)
+            return mine
+
+        async with trio.open_nursery() as nursery:
+            async with epaxos.Client(replica.config, connect=connect) as client:
+                found = [(await client.execute("EVAL", TAKE, 2, key, f"{key}:token", "me", 1000))[1] for key in locks]
+                await client.execute("DEL", *locks)
+            nursery.cancel_scope.cancel()
+        return found
+
+    async with opened(configure(1), "CA", "old", Kv()) as replica:
+        await tokens(replica, "early")
+        await replica.backup("backup")
+        before = await tokens(replica, "early", "late")
+    for folder in ("new", "newer"):
+        async with opened(restored(configure(1), folder), "CA", folder, Kv()) as replica:
+            after = await tokens(replica, "early", "late")
+        assert min(after) > max(before)
+        before = after
+
+
+@pytest.mark.trio
+async def test_the_status_says_what_a_restore_waits_for(configure, capsys):
+    await back_up(configure(1))
+    config, log = restored(configure(2)), io.StringIO()
+    ca, va = config.replicas
+    config = replace(config, replicas=(replace(ca, http=Address("127.0.0.1", free_ports(1)[0])), va))
+
+    async def run():
+        async with opened(config, "CA", "new", out=log):
+            pytest.fail("it serves")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run)
+        await until(lambda: "waiting for VA" in log.getvalue() and '"serving"' in log.getvalue())
+        assert await status.wait(config, Console(False), 0, at=None) == 1
+        nursery.cancel_scope.cancel()
+    out, err = capsys.readouterr()
+    assert "CA: it is restoring the cluster: waiting for VA" in out and "CA is not ready: it is restoring" in err
+    assert await status.show(config, Console(False), at=None, watch=False) == 1
+    assert "restores a backup" in capsys.readouterr().err
 
 
 @pytest.mark.trio

@@ -61,7 +61,7 @@ class Configuration(NamedTuple):
     token_base: int = 0
     """The same for fencing tokens."""
     restored: bool = False
-    """True if a restore began this epoch. Its Stop ends all sessions."""
+    """True if a restore began this epoch."""
     first: Lane | None = None
     """See `ProtocolConfig.first`. The engine sets it when it proposes the Stop."""
 

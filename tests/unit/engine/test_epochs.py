@@ -23,7 +23,6 @@ from epaxos.messages import Pull, Pulled
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import Blocked, Now, PeerDown, Reconfigure
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.sessions.stamps import open_run
 from epaxos.storage.interface import Room, WriteGroup
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
 
@@ -253,7 +252,6 @@ def test_a_protocol_ends_epoch_0_only_with_all_voters_linked(is_linked: bool, mo
 def test_a_directory_of_staged_stretches_enters_its_last_epoch_without_peers() -> None:
     cluster = cluster_of(spare=1)
     source = cluster.sites[A].engine
-    cluster.submit_run(A, open_run(SECRET, source.new_session()), Waiter())
     outcome(cluster, cluster.change(A))
     write(cluster, A)
     cluster.heal(SECOND_US)
@@ -267,7 +265,7 @@ def test_a_directory_of_staged_stretches_enters_its_last_epoch_without_peers() -
     cluster.crash(D, keep=1)
     engine = cluster.restart(D, alone=True).engine
     assert outcome(cluster, cluster.submit(D, get("k"))) == b"$1\r\nx\r\n"
-    assert (len(source.applier.sessions), len(engine.applier.sessions), engine.new_session().number) == (1, 0, 501)
+    assert engine.new_session().number == 501
 
 
 def test_a_sole_voter_asks_no_peer_for_the_instance_that_it_recovers() -> None:
