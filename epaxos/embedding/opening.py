@@ -107,16 +107,7 @@ def open_replica(
                     rng=rng,
                 )
 
-            @asynccontextmanager
-            async def made_by(factory: Callable[[], StateMachine]) -> AsyncIterator[Driver]:
-                with closing_database(new := factory()):
-                    async with incarnation(new) as driver:
-                        yield driver
-
-            if isinstance(machine, StateMachine | BatchMachine) or not callable(machine):
-                replica = Replica(await stack.enter_async_context(incarnation(machine)))
-            else:
-                replica = await stack.enter_async_context(restarting(lambda: made_by(machine), events))
+            replica = await stack.enter_async_context(_running(machine, incarnation, events))
             if admin:
                 nursery = await stack.enter_async_context(bare_nursery())
                 stack.callback(nursery.cancel_scope.cancel)
@@ -130,6 +121,28 @@ def open_replica(
         for_asyncio=lambda bridge: asyncio_replica(bridge.opened.result(), bridge),
         for_threads=lambda bridge: SyncReplica(bridge.opened.result(), bridge),
     )
+
+
+@asynccontextmanager
+async def _running(
+    machine: StateMachine | BatchMachine | Callable[[], StateMachine],
+    incarnation: Callable[[StateMachine | BatchMachine], AbstractAsyncContextManager[Driver]],
+    events: Log,
+) -> AsyncIterator[Replica]:
+    """Run one incarnation of a machine, or one after the other with a factory."""
+
+    @asynccontextmanager
+    async def made_by(factory: Callable[[], StateMachine]) -> AsyncIterator[Driver]:
+        with closing_database(new := factory()):
+            async with incarnation(new) as driver:
+                yield driver
+
+    if isinstance(machine, StateMachine | BatchMachine) or not callable(machine):
+        async with incarnation(machine) as driver:
+            yield Replica(driver)
+    else:
+        async with restarting(lambda: made_by(machine), events) as replica:
+            yield replica
 
 
 def _check(name: object, machine: object, data: object) -> None:

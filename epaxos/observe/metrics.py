@@ -108,48 +108,7 @@ class Metrics:
     def _families(self, status: Mapping[str, Any]) -> Iterator[Family]:
         peers: Mapping[str, Mapping[str, Any]] = status["peers"]
         disk: Mapping[str, int] = status["disk"]
-        info = {key: status[key] for key in ("name", "protocol", "compiled")}
-        yield _family("epaxos_info", "gauge", "name, protocol and build of this replica", [(info, 1)])
-        yield _family(
-            "epaxos_incarnation", "gauge", "starts of this replica on its disk", [({}, status["incarnation"])]
-        )
-        yield _family("epaxos_up_seconds", "gauge", "time since the start", [({}, status["up_s"])])
-        yield _family(
-            "epaxos_quorum", "gauge", "1 if this replica is connected to a majority", [({}, status["quorum"])]
-        )
-        yield readiness_family(status["ready"])
-        yield _family(
-            "epaxos_cluster_version",
-            "gauge",
-            "the cluster version: which features all replicas know",
-            [({}, status["cluster_version"])],
-        )
-        yield _family(
-            "epaxos_newest_cluster_version",
-            "gauge",
-            "the highest cluster version that this release knows",
-            [({}, status["newest_version"])],
-        )
-        if tls := status.get("tls"):
-            about = "when the certificate or its CA expires"
-            yield _family("epaxos_tls_expiry_timestamp_seconds", "gauge", about, [({}, tls["expires_at_s"])])
-            about = "1 if the changed certificates are unusable"
-            yield _family("epaxos_tls_reload_failed", "gauge", about, [({}, bool(tls["reload_error"]))])
-        if status["clock_ahead_us"] is not None:
-            yield _family(
-                "epaxos_clock_ahead_seconds",
-                "gauge",
-                "how far the clock of this replica is ahead of those of most replicas",
-                [({}, status["clock_ahead_us"] / 1e6)],
-            )
-        yield _family("epaxos_executed_commands_total", "counter", "commands executed here", [({}, status["executed"])])
-        yield _family(
-            "epaxos_unlogged_reads_total", "counter", "reads run without the log", [({}, status["unlogged_reads"])]
-        )
-        yield _family(
-            "epaxos_behind_instances", "gauge", "instances decided and not yet executed", [({}, status["behind"])]
-        )
-        yield _family("epaxos_in_flight_batches", "gauge", "own undecided batches", [({}, status["in_flight"])])
+        yield from _replica_families(status)
         yield _family(
             "epaxos_commands_total",
             "counter",
@@ -197,6 +156,48 @@ class Metrics:
             yield _family(f"epaxos_memory_{key}", "gauge", about, [({}, status["memory"][key])])
         for name, kind, about, key, scale in _DISK:
             yield _family(name, kind, about, [({}, _scaled(disk[key], scale))])
+
+
+def _replica_families(status: Mapping[str, Any]) -> Iterator[Family]:
+    """Yield the identity, the health and the progress of a replica."""
+    info = {key: status[key] for key in ("name", "protocol", "compiled")}
+    yield _family("epaxos_info", "gauge", "name, protocol and build of this replica", [(info, 1)])
+    yield _family("epaxos_incarnation", "gauge", "starts of this replica on its disk", [({}, status["incarnation"])])
+    yield _family("epaxos_up_seconds", "gauge", "time since the start", [({}, status["up_s"])])
+    yield _family("epaxos_quorum", "gauge", "1 if this replica is connected to a majority", [({}, status["quorum"])])
+    yield readiness_family(status["ready"])
+    yield _family(
+        "epaxos_cluster_version",
+        "gauge",
+        "the cluster version: which features all replicas know",
+        [({}, status["cluster_version"])],
+    )
+    yield _family(
+        "epaxos_newest_cluster_version",
+        "gauge",
+        "the highest cluster version that this release knows",
+        [({}, status["newest_version"])],
+    )
+    if tls := status.get("tls"):
+        about = "when the certificate or its CA expires"
+        yield _family("epaxos_tls_expiry_timestamp_seconds", "gauge", about, [({}, tls["expires_at_s"])])
+        about = "1 if the changed certificates are unusable"
+        yield _family("epaxos_tls_reload_failed", "gauge", about, [({}, bool(tls["reload_error"]))])
+    if status["clock_ahead_us"] is not None:
+        yield _family(
+            "epaxos_clock_ahead_seconds",
+            "gauge",
+            "how far the clock of this replica is ahead of those of most replicas",
+            [({}, status["clock_ahead_us"] / 1e6)],
+        )
+    yield _family("epaxos_executed_commands_total", "counter", "commands executed here", [({}, status["executed"])])
+    yield _family(
+        "epaxos_unlogged_reads_total", "counter", "reads run without the log", [({}, status["unlogged_reads"])]
+    )
+    yield _family(
+        "epaxos_behind_instances", "gauge", "instances decided and not yet executed", [({}, status["behind"])]
+    )
+    yield _family("epaxos_in_flight_batches", "gauge", "own undecided batches", [({}, status["in_flight"])])
 
 
 _MEMORY: Final = {
