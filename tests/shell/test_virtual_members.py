@@ -310,3 +310,28 @@ async def test_replicas_stay_ready_while_the_protocol_changes(autojump_clock: Mo
         while nursery.child_tasks:
             assert [each.status()["not_ready_reason"] for each in cluster.replicas.values()] == [""] * 3
             await trio.sleep(0.02)
+
+
+async def test_m24_a_used_machine_gets_no_snapshot(autojump_clock: MockClock, cluster_text: ClusterText) -> None:
+    async with running(small(cluster_text(1))) as cluster:
+        await put(cluster, "CA")
+        join(cluster, "OR")
+        await trio.sleep(3)
+        await cluster.stop("OR")
+        await trio.sleep(3)
+        await write(cluster, "CA", 0, 200)
+        cluster.launch("OR")
+        await trio.sleep(15)
+        assert cluster.machines["OR"].commands == [b"x"]
+        assert isinstance(cluster.failures["OR"], epaxos.StateFetched)
+
+
+async def test_a_removed_voter_may_go_when_the_change_returns(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(1)) as cluster:
+        join(cluster, "VA")
+        await cluster.replicas["CA"].replace_member("CA", "VA")
+        assert cluster.events("VA", "epoch_entered")[-1]["role"] == "voter", "only CA has the Stop"
+        await cluster.stop("CA")
+        assert await put(cluster, "VA") == 1

@@ -310,7 +310,6 @@ async def test_m19_agreeing_disconnects_no_earlier_release(
     await trio.sleep(RISEN_S)
     assert cluster.disks["CA"].agreed == NEWEST_VERSION
     await releases.start("VA", newest=1)
-    await linked(cluster)
     await cluster.replicas["CA"].barrier()
     assert versions(cluster) == [1, 1]
 

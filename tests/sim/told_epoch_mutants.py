@@ -179,6 +179,17 @@ _ROWS: Final = (
         "a retired voter never fetches",
         ("epaxos.engine.checkpoints", "self.has_state and self.history.is_leaving", "self.history.is_leaving"),
     ),
+    (
+        "unknown-is-not-requeued",
+        "requeued-after-unknown",
+        "a command is proposed again after its client was answered",
+        (
+            "epaxos.engine.admission",
+            "if piece.waiter is not None:  # its deadline is still watched",
+            "from epaxos.engine.submission import NO_CLIENT\n"
+            "                piece.waiter = piece.waiter or NO_CLIENT\n                if True:",
+        ),
+    ),
 )
 """(file, name, story, edit)"""
 

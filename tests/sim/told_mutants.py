@@ -39,6 +39,7 @@ _KNOWN: Final = (
     ("epaxos/s18-never-again-at-ballot-0", "resume-ballot-0"),
     ("epaxos/s19-never-seen-slot", "gaps-do-not-matter"),
     ("epaxos/s20-executed-is-not-forgotten", "forgotten-decisions"),
+    ("epaxos/h27-executed-while-held", "forgotten-decisions"),
     ("epaxos/s21-no-order-through-a-nop", "latest-only"),
     ("epaxos/s22-one-order-from-every-start", "order-of-the-walk"),
     ("epaxos/s23-window-bounds-a-cycle", "no-window"),

@@ -263,6 +263,48 @@ _BUGS: Final = {
             ("lead", "self.state.unregistered.conflicts(batch)", "self.state.zero"),
         ),
     ],
+    "h24-a-nop-beats-votes-of-ballot-0": [
+        (
+            "most-votes-win",
+            "a recovery repeats the most frequent vote (R1)",
+            ("verdict", "key=lambda reply: reply.abal", "key=lambda reply: sum(r.abal == reply.abal for r in voted)"),
+        ),
+    ],
+    "h25-one-value-at-ballot-0": [
+        (
+            "outsiders-answer",
+            "the answers of any majority make a vote (L3)",
+            ("scheduled", "if state.me not in members(message.oq):", "if False:"),
+        ),
+        (
+            "voted-and-slow",
+            "the coordinator sends Accept at ballot 0 of a voted instance (L4)",
+            (
+                "lead",
+                "            self.contention.arrived(",
+                "            vote.propose(self.state, instance, 0, instance.batch, message.dep)\n"
+                "            self.contention.arrived(",
+            ),
+        ),
+    ],
+    "h26-only-an-outsider-has-the-batch": [
+        (
+            "kept-without-answers",
+            "a recovery proposes a voted batch with its initDep (L5)",
+            (
+                "verdict",
+                "decide it\n        return NOP, state.zero",
+                "decide it\n        return next((r.payload, r.init_dep) for r in replies.values() if r.registered)",
+            ),
+        ),
+    ],
+    "a-crash-loop": [
+        (
+            "every-round-doubles",
+            "the ballots of other replicas raise the back-off without a bound of their own",
+            ("recover", "self.state.n, ROUNDS_MAX)", "self.state.n, BACK_OFF_MAX)"),
+        ),
+    ],
 }
 """File -> (name, story, (module, right text, wrong text))."""
 

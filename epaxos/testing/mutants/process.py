@@ -60,12 +60,17 @@ class _Finder(importlib.abc.MetaPathFinder):
         return spec
 
 
+def install(edits: Sequence[Sequence[str]]) -> None:
+    """Apply `Mutant.edits` to the modules that are imported from now on."""
+    by_module: dict[str, list[Edit]] = {}
+    for module, old, new in edits:
+        by_module.setdefault(module, []).append((old, new))
+    sys.meta_path.insert(0, _Finder(by_module))
+
+
 def main(argument: str) -> None:
     task = json.loads(argument)
-    edits: dict[str, list[Edit]] = {}
-    for module, old, new in task["edits"]:
-        edits.setdefault(module, []).append((old, new))
-    sys.meta_path.insert(0, _Finder(edits))
+    install(task["edits"])
     sys.path[0] = str(Path(__file__).resolve().parents[3])
     if "scenario" in task:
         print(json.dumps({"told": _told(Path(task["scenario"]))}))

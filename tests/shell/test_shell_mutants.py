@@ -1,0 +1,110 @@
+"""Bugs in the rules of membership and repair that no scenario file can reach, each with a test that must fail."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from epaxos.testing.mutants import process
+from tests.conftest import WITHIN_S
+
+RUN = """
+import json, runpy, sys, pytest
+runpy.run_path(sys.argv[1])["install"]([json.loads(sys.argv[2])])
+sys.exit(pytest.main(["-xq", "--tb=short", "-p", "no:cacheprovider", *sys.argv[3:]]))
+"""
+
+MUTANTS = {
+    "a-change-without-a-quorum": (
+        "virtual_members would_lose_the_quorum",
+        "shell.changes",
+        "answering.__contains__",
+        "lambda peer: True",
+    ),
+    "done-before-the-entry": (
+        "virtual_members may_go_when",
+        "shell.changes",
+        "await self._await_entry(job, following)",
+        "pass",
+    ),
+    "no-rollback-check-for-joiners": (
+        "virtual_members old_copy_of_a_joined",
+        "net.witness",
+        "if not (why_not or self._outdated):",
+        "if mine.is_founder and not (why_not or self._outdated):",
+    ),
+    "a-used-machine-is-reloaded": ("virtual_members m24", "shell.incarnation", " or driver.engine.applier.groups", ""),
+    "refused-on-agreeing": (
+        "virtual_upgrades m19",
+        "net.cluster_version",
+        "newest >= self._announced",
+        "newest >= self._acquaintances.agreed",
+    ),
+    "an-earlier-release-stays": (
+        "virtual_upgrades left_out",
+        "net.cluster_version",
+        "newest >= self._announced",
+        "True",
+    ),
+    "heard-before-the-refusal-is-durable": (
+        "virtual_upgrades takes_no_message",
+        "net.cluster_version",
+        "self._announced > max(self.number, everywhere)",
+        "False",
+    ),
+    "a-backup-without-a-barrier": (
+        "backup lagging_replica",
+        "backup.export",
+        "self._put(Submit(export, 0, barrier_run(), 1, now_us() + self._timeout_us))",
+        "export.reply(0, 1, b'')",
+    ),
+    "sessions-outlive-a-restore": ("restore m10", "backup.restoring", "[end, stop]", "[stop]"),
+    "session-numbers-start-over": ("restore m10", "backup.restoring", " base=base,", ""),
+    "only-known-locks-are-raised": ("restore m11", "kv.fencing", "or 0) <", "or 2^53) <"),
+    "a-base-from-the-backup": ("restore m12", "backup.restoring", "time.time_ns() // 1_000, ", ""),
+    "a-restored-replica-serves-alone": (
+        "restore m17",
+        "shell.membership",
+        "self.is_voter and not self.is_restoring",
+        "self.is_voter",
+    ),
+    "skipped-though-applied": ("restore m28", "backup.skipping", "standing is Standing.APPLIED and not force", "False"),
+    "a-retry-is-not-skipped": ("restore omits_the_retries", "backup.skipping", "self._retried.add(stamp[:2])", "pass"),
+    "an-old-copy-votes": (
+        "restore old_copies",
+        "backup.survivors",
+        " and _is_current(path, identity, log, identities)",
+        "",
+    ),
+    "a-diverged-snapshot-is-recovered": (
+        "restore old_copies",
+        "backup.recovering",
+        " if each.log.get(CONDITION) is None",
+        "",
+    ),
+    "a-minority-has-everything": ("restore old_copies", "backup.recovering", "smallest > last.n", "smallest >= last.n"),
+    "salvaged-after-the-stop": ("backup after_a_committed_stop", "backup.recovering", "if ends:", "if False:"),
+    "complete-despite-a-stop": (
+        "backup after_a_committed_stop",
+        "backup.recovering",
+        " and not self._has_open_stop",
+        "",
+    ),
+}
+"""Name -> (the file and a part of the name of the test, module, right text, wrong text)."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mutant_dies(name: str, tmp_path: Path) -> None:
+    test, module, right, wrong = MUTANTS[name]
+    file, words = test.split()
+    chosen = [Path(__file__).with_name(f"test_{file}.py"), "-k", words, f"--basetemp={tmp_path}"]
+    line = [sys.executable, "-c", RUN, process.__file__, json.dumps([f"epaxos.{module}", right, wrong]), *chosen]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=WITHIN_S, check=False)
+    print(done.stdout, done.stderr)
+    assert "1 failed" in done.stdout and "a mutant needs exactly one" not in done.stdout
