@@ -22,54 +22,32 @@ cdef extern from *:
         {6, 15, 14, 9, 11, 3, 0, 8, 12, 2, 13, 7, 1, 4, 10, 5},
         {10, 2, 8, 4, 7, 6, 1, 5, 15, 11, 9, 14, 3, 12, 13, 0},
     };
+    /* Half of the mixing function. The compiler keeps `v` in registers only if all loops are unrolled. */
+    #define epaxos_stir(a, b, c, d, word, r, s) \\
+        (a += b + word, d ^= a, d = d >> r | d << (64 - r), c += d, b ^= c, b = b >> s | b << (64 - s))
+    /* Take in one block; `until` bytes have been read with it. */
+    static void epaxos_blake2b_compress(uint64_t *state, const uint8_t *block, uint64_t until, int is_last) {
+        uint64_t v[16], m[16];
+        memcpy(m, block, sizeof(m));
+        for (int i = 0; i < 8; i++) v[i] = state[i], v[i + 8] = epaxos_blake2b_start[i];
+        v[12] ^= until;
+        if (is_last) v[14] = ~v[14];
+        #pragma GCC unroll 96
+        for (int step = 0; step < 96; step++) {  /* twelve rounds of four columns and four diagonals */
+            const uint8_t *words = &epaxos_blake2b_words[step / 8 % 10][step % 8 * 2];
+            const int a = step % 4, slant = step / 4 % 2;
+            const int b = 4 + (a + slant) % 4, c = 8 + (a + 2 * slant) % 4, d = 12 + (a + 3 * slant) % 4;
+            epaxos_stir(v[a], v[b], v[c], v[d], m[words[0]], 32, 24);
+            epaxos_stir(v[a], v[b], v[c], v[d], m[words[1]], 16, 63);
+        }
+        for (int i = 0; i < 8; i++) state[i] ^= v[i] ^ v[i + 8];
+    }
     """
     const uint64_t START "epaxos_blake2b_start"[8]
-    const uint8_t WORDS "epaxos_blake2b_words"[10][16]
+    void compress "epaxos_blake2b_compress"(uint64_t *state, const uint8_t *block, uint64_t until, bint is_last) nogil
 
 cdef enum:
     BLOCK = 128
-    ROUNDS = 12
-
-
-cdef inline uint64_t turned(uint64_t x, int bits) noexcept nogil:
-    return x >> bits | x << (64 - bits)
-
-
-cdef inline void mix(uint64_t *v, int a, int b, int c, int d, uint64_t x, uint64_t y) noexcept nogil:
-    v[a] += v[b] + x
-    v[d] = turned(v[d] ^ v[a], 32)
-    v[c] += v[d]
-    v[b] = turned(v[b] ^ v[c], 24)
-    v[a] += v[b] + y
-    v[d] = turned(v[d] ^ v[a], 16)
-    v[c] += v[d]
-    v[b] = turned(v[b] ^ v[c], 63)
-
-
-cdef inline void compress(uint64_t *state, const uint8_t *block, uint64_t until, bint is_last) noexcept nogil:
-    """Take in one block; `until` bytes have been read with it."""
-    cdef uint64_t v[16]
-    cdef uint64_t m[16]
-    cdef const uint8_t *s
-    cdef int i
-    memcpy(m, block, BLOCK)
-    memcpy(v, state, 64)
-    memcpy(v + 8, START, 64)
-    v[12] ^= until
-    if is_last:
-        v[14] = ~v[14]
-    for i in range(ROUNDS):
-        s = WORDS[i % 10]
-        mix(v, 0, 4, 8, 12, m[s[0]], m[s[1]])
-        mix(v, 1, 5, 9, 13, m[s[2]], m[s[3]])
-        mix(v, 2, 6, 10, 14, m[s[4]], m[s[5]])
-        mix(v, 3, 7, 11, 15, m[s[6]], m[s[7]])
-        mix(v, 0, 5, 10, 15, m[s[8]], m[s[9]])
-        mix(v, 1, 6, 11, 12, m[s[10]], m[s[11]])
-        mix(v, 2, 7, 8, 13, m[s[12]], m[s[13]])
-        mix(v, 3, 4, 9, 14, m[s[14]], m[s[15]])
-    for i in range(8):
-        state[i] ^= v[i] ^ v[i + 8]
 
 
 cdef inline uint64_t blake2b_8(const uint8_t *data, uint64_t size) noexcept nogil:
