@@ -18,6 +18,9 @@ WARNING_SHARE: Final = 0.8
 HYSTERESIS: Final = 0.02
 """A level of pressure ends this share of the limit below where it began, so that it does not flap."""
 MEASURE_EVERY_S: Final = 0.005
+STEP_BYTES: Final = 50_000_000
+"""More than the process can fill in that time. It skips one measurement for each such step that is free."""
+SKIPPED_MAX: Final = 20
 SURVEY_EVERY_S: Final = 0.5
 SURVEY_SHARE: Final = 0.005
 """The most time that the expensive measurements may take: of freed memory, and of the system's limits."""
@@ -50,6 +53,9 @@ class MemoryLimit:
         # Freed memory that went back to the kernel must not be subtracted twice.
         self._freed_bytes = max(0, self._freed_bytes - max(0, self._resident_bytes - sizes.resident_bytes))
         self._resident_bytes = sizes.resident_bytes
+        free_bytes = min(self.limit_bytes, self._allowed_bytes) * WARNING_SHARE - sizes.resident_bytes
+        steps = max(0, free_bytes // STEP_BYTES) if self._is_on else SKIPPED_MAX
+        self._measure_s += min(steps, SKIPPED_MAX) * MEASURE_EVERY_S
         if not self._is_on:
             return False
         limit_before = self.limit_bytes
