@@ -131,6 +131,11 @@ def is_barrier(run: bytes, at: int = 0) -> bool:
     return run[at + _FIRST_OP] == BARRIER_OP
 
 
+def has_one_key(run: bytes) -> bool:
+    """True if the sound run has a single entry, which does not touch the whole state."""
+    return run.startswith(b"\1\0\0\0") and not run[_FIRST_OP + 1] & WHOLE
+
+
 def is_opening(run: bytes) -> bool:
     """True if the sound run begins with the opening of a session."""
     return run[_FIRST_OP] == SESSION_OPEN_OP

@@ -89,6 +89,11 @@ class Replica:
         """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
         self._driver.put(Submit(waiter, stream, run, count, deadline_us))
 
+    def pool(self, waiter: Waiter, run: bytes) -> int:
+        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
+        driver = self._driver
+        return driver.pools.add(waiter, run, self._streams) if driver.is_busy else 0
+
     def read_here(
         self,
         waiter: Waiter,

@@ -46,7 +46,7 @@ from epaxos.security.tls import Tls
 from epaxos.shell.changes import Changes
 from epaxos.shell.membership import Joining, Membership
 from epaxos.shell.memory import MemoryLimit
-from epaxos.shell.proposals import Pools
+from epaxos.shell.pools import Pools
 from epaxos.shell.readiness import Readiness
 from epaxos.shell.restored import apply_backup, promote_members
 from epaxos.storage.directory import SCHEMA_VERSION
@@ -99,11 +99,7 @@ class Driver:
         self.exports = Exports(self.engine, config, name, machine_name, self.put)
         self.loop = Loop()
         self.pools = Pools(config, self.cancel, self.loop.wake)
-        self._inbox = Inbox(
-            max_messages=limits.inbox_messages,
-            max_bytes=limits.link_queue_bytes,
-            ring=self.loop.wake,
-        )
+        self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
         self.witness = Witness(
             hello=hello,
             names=mounted.owner.members if hello.is_founder else (),
@@ -114,12 +110,7 @@ class Driver:
         )
         self.links = Links(
             witness=self.witness,
-            limits=LinkLimits(
-                frame_bytes=limits.frame_bytes,
-                handshake_us=limits.handshake_timeout_ms * 1_000,
-                reconnect_max_us=limits.reconnect_max_ms * 1_000,
-                lookup_us=LOOKUP_US if isinstance(network, TcpNetwork) else 0,
-            ),
+            limits=_link_limits(config, network),
             inbox=self._inbox,
             log=log,
             dial=lambda peer: self.tls.call(lambda: network.dial(peer)),
@@ -134,6 +125,8 @@ class Driver:
         self._clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
         self.is_closed = False
+        self.is_busy = False
+        """True if commands wait for the next turn."""
         self._backlog_percent = 0
         """As the engine was last told."""
         self._room: Room | None = None
@@ -155,6 +148,7 @@ class Driver:
             submit.waiter.fail(0, submit.count, Rejected("closed", "the replica has shut down"))
         else:
             self._inbox.put(submit)
+            self.is_busy = True
 
     def cancel(self, waiter: Waiter) -> None:
         """See `submission.Cancel`."""
@@ -202,8 +196,9 @@ class Driver:
         await self.loop.run(lambda: self._turn(self._inputs()))
 
     def _inputs(self) -> list[Input]:
-        inputs = self._inbox.take()
-        return [*inputs, *self.pools.take()] if self.pools.waiting else inputs
+        """Take what has arrived. Pools come first: their clients may have sent more."""
+        inputs, self.is_busy = self._inbox.take(), False
+        return [*self.pools.take(), *inputs] if self.pools.waiting else inputs
 
     def _turn(self, inputs: list[Input]) -> int | None:
         """One turn of the engine, and what it asks for; when to call again at the latest."""
@@ -321,6 +316,15 @@ class Driver:
                 item.waiter.fail(0, 1, Rejected("closed", "the replica is shutting down"))
         self.engine.shut()
         self.readers.unpark_all()
+
+
+def _link_limits(config: Config, network: Network) -> LinkLimits:
+    return LinkLimits(
+        frame_bytes=config.limits.frame_bytes,
+        handshake_us=config.limits.handshake_timeout_ms * 1_000,
+        reconnect_max_us=config.limits.reconnect_max_ms * 1_000,
+        lookup_us=LOOKUP_US if isinstance(network, TcpNetwork) else 0,
+    )
 
 
 def _hello(config: Config, mounted: Mounted) -> Hello:

@@ -69,6 +69,9 @@ class FakeReplica:
     def new_session(self) -> SessionId:
         return SessionId(0, 1, self.new_stream())
 
+    def pool(self, waiter: Waiter, run: bytes) -> int:
+        return 0
+
     def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
         self.submitted.append(Submitted(waiter, stream, run, count, deadline_us))
         self.has_submitted.set()

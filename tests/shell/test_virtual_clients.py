@@ -15,6 +15,7 @@ from epaxos.client import Client
 from epaxos.config import Address, Config
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.machine import Kv
+from epaxos.kv.server.connection import Connection
 from epaxos.kv.server.gateway import Gateway
 from epaxos.observe.log import Log
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
@@ -325,3 +326,66 @@ async def test_a_load_balancer_learns_that_a_replica_has_no_quorum(autojump_cloc
     assert b"role:slave\r\nmaster_link_status:down" in await ask(probe, b"INFO", b"replication")
     assert b"\r\nquorum:0\r\n" in await ask(probe, b"INFO", b"epaxos")
     assert (await ask(probe, b"EXISTS", b"health")).startswith(b"-")
+
+
+class Crowd:
+    """Connections to one replica whose commands arrive before the same turn."""
+
+    def __init__(self, site, monkeypatch, size):
+        gateway = site.gateways["CA"]
+        self.connections = [Connection(gateway, gateway._server.client(number)) for number in range(size)]
+        self.streams = []
+        """Those of the submissions that reach the engine."""
+        admission = gateway.replica._driver.engine.admission
+        submit = admission.submit
+
+        def noted(now_us, submission, **rest):
+            self.streams.append(submission.stream)
+            submit(now_us, submission, **rest)
+
+        monkeypatch.setattr(admission, "submit", noted)
+
+    def send(self, *lines):
+        for connection, line in zip(self.connections, lines, strict=True):
+            if line:
+                connection.received(request(*line.encode().split()))
+
+    async def replies(self):
+        await trio.sleep(20)
+        return [connection.outgoing() for connection in self.connections]
+
+
+async def test_single_commands_of_one_turn_share_a_submission(autojump_clock, site, monkeypatch):
+    crowd = Crowd(site, monkeypatch, 50)
+    crowd.send(*(f"INCRBY k{number} {number}" for number in range(50)))
+    assert await crowd.replies() == [b":%d\r\n" % number for number in range(50)]
+    assert len(crowd.streams) == 2
+
+
+async def test_reads_have_a_pool_of_their_own_and_other_commands_none(autojump_clock, site, monkeypatch):
+    crowd = Crowd(site, monkeypatch, 7)
+    crowd.send("SET a 1", "SET b 1", "GET x", "GET y", "MSET c 1 d 1", "FLUSHALL", "SET e " + "v" * 2_000)
+    assert await crowd.replies() == [b"+OK\r\n"] * 2 + [b"$-1\r\n"] * 2 + [b"+OK\r\n"] * 3
+    assert len(set(crowd.streams)) == 6
+
+
+async def test_a_command_behind_a_pooled_one_keeps_its_order(autojump_clock, site, monkeypatch):
+    crowd = Crowd(site, monkeypatch, 2)
+    crowd.send("SET a 1", "APPEND k x")
+    crowd.send("", "APPEND k yz")
+    assert await crowd.replies() == [b"+OK\r\n", b":1\r\n:3\r\n"]
+    crowd.send("", "GET k")
+    assert await crowd.replies() == [b"", b"$3\r\nxyz\r\n"]
+    pooled, _, behind, later = crowd.streams
+    assert pooled == behind != later
+
+
+async def test_a_command_after_an_unknown_outcome_stays_in_its_stream(autojump_clock, site, monkeypatch):
+    crowd = Crowd(site, monkeypatch, 2)
+    site.cluster.disks["CA"].sync_us = 21_000_000
+    crowd.send("SET a 1", "APPEND k x")
+    assert all(reply.startswith(b"-UNKNOWN") for reply in await crowd.replies())
+    site.cluster.disks["CA"].sync_us = 1_000
+    crowd.send("SET a 2", "APPEND k yz")
+    assert await crowd.replies() == [b"+OK\r\n", b":3\r\n"]
+    assert crowd.streams[2:] == crowd.streams[1::-1]

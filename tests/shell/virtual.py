@@ -11,7 +11,8 @@ import trio
 
 import epaxos
 from epaxos.replica import Replica
-from epaxos.shell.proposals import Pool, Proposal
+from epaxos.shell.pools import RunPool, TaskPool
+from epaxos.shell.proposals import Proposal
 from epaxos.testing.virtual.cluster import VirtualCluster
 
 DELAY_US = 20_000
@@ -137,7 +138,9 @@ async def quiet(cluster: VirtualCluster[Any]) -> None:
         status = replica.status()
         assert (status["in_flight"], status["pending"], status["behind"]) == (0, 0, 0), name
     gc.collect()
-    assert not [each for each in gc.get_objects() if isinstance(each, (Pool, Proposal))], "somebody keeps a waiter"
+    assert not [each for each in gc.get_objects() if isinstance(each, (RunPool, TaskPool, Proposal))], (
+        "somebody keeps a waiter"
+    )
 
 
 def tasks() -> int:

@@ -1,49 +1,29 @@
-"""The Redis front end of a replica: connections in, runs to the replica, replies back in order.
-
-A connection parses the received bytes and submits them as runs. The replica may answer runs in pieces and out of order.
-Once a turn, the connection sends all replies up to the first missing one.
-
-The memory of clients that send and never read is bounded:
-
-- A connection is not read while `pipeline_commands` of its commands are unanswered, or `client_reply_bytes` of its
-  replies are unsent. TCP then stops the client.
-- The replies to commands in flight may be much longer. A connection with more than `client_output_bytes` unsent is
-  closed.
-- If the unsent replies of all connections exceed `client_output_total_bytes`, the connection with the most is closed.
-
-A single reply has no bound of its own: it is as long as the requested values. Messages to subscribers count as replies.
-"""
+"""The Redis front end of a replica: it accepts clients, and has what their connections share."""
 
 from __future__ import annotations
 
 import itertools
 import math
 import socket
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol as Interface, runtime_checkable
 
 import trio
 
-from epaxos.command import operations
 from epaxos.config.cluster import Address, Config
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.submission import NO_CLIENT, Waiter
+from epaxos.engine.submission import Waiter
 from epaxos.kv import replies
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.news import News
-from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
-from epaxos.kv.parse.resp import Parser, halts
-from epaxos.kv.server import context, local, permissions, sessions, stale
-from epaxos.kv.server.blocking import Room, Waiting
-from epaxos.kv.server.pending import Pending
+from epaxos.kv.parse.items import Local, ParseLimits
+from epaxos.kv.server import context, local, sessions
+from epaxos.kv.server.blocking import Room
+from epaxos.kv.server.connection import Connection
 from epaxos.kv.server.scripts import Scripts
-from epaxos.kv.server.subscriptions import Subscription, Subscriptions
-from epaxos.kv.server.transaction import Transactions
-from epaxos.net.endpoint import READ_BYTES, Carry, Endpoint, carry
+from epaxos.net.endpoint import Carry, Endpoint, carry
 from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
 from epaxos.security.tls import Tls
@@ -65,7 +45,6 @@ TELL_EVERY_S: Final = 60.0
 TOO_MANY_CLIENTS: Final = replies.error(b"ERR max number of clients reached")
 TURNING_AWAY_MAX: Final = 16
 """The most refused clients that get a TLS handshake at once, to read the reason. Each holds a file meanwhile."""
-_PUBLISH: Final = int(Op.PUBLISH)
 _CLOSING_US: Final = 1_000_000
 """How long a refused client has to read the reason."""
 
@@ -92,6 +71,9 @@ class Replica(context.Host, sessions.Namer, Interface):
 
     def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`."""
+
+    def pool(self, waiter: Waiter, run: bytes) -> int:
+        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
 
     def read_here(
         self,
@@ -120,263 +102,6 @@ class Replica(context.Host, sessions.Namer, Interface):
 
     async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
         """See `endpoint.carry`. A replica carries all its connections together."""
-
-
-class Connection(Endpoint):
-    """One client: bytes in, runs to the replica, replies out in order."""
-
-    def __init__(self, gateway: Gateway, client: context.Client) -> None:
-        self._gateway = gateway
-        self._replica = gateway.replica
-        self._client = client
-        self._number = self._replica.new_stream()
-        self._parser = Parser(self._replica.secret)
-        self._transactions = Transactions(
-            self._replica.secret, gateway.parse_limits(client), lambda item: gateway.answer(client, item)
-        )
-        self._subscriptions = Subscriptions(
-            self, client, gateway.channels, self._replica.secret, gateway.parse_limits(client)
-        )
-        self._pushed: list[bytes] = []
-        """The messages to send before further replies."""
-        self._items: deque[Item] = deque()
-        """Parsed commands that wait until the client may have more in flight."""
-        self._queue: deque[Pending] = deque()
-        self._outstanding = 0
-        """The number of commands whose replies `outgoing` has not returned."""
-        self.unsent = 0
-        """The size of the replies that are not sent yet, in bytes."""
-        self._closed = False
-        """True if the client gets no more replies."""
-        self._ending = False
-        """True if the connection takes no more commands."""
-        self._blocking: Waiting | None = None
-        """The last command that waits for an element. Later ones are not taken before it has its reply."""
-        self._behind = b""
-        """The bytes that came behind it."""
-
-    # -------------------------------------------------------------------------------------------------------- reading
-
-    def received(self, data: bytes) -> None:
-        """Take every complete command for whose replies there is room."""
-        self._gateway.traffic.input_bytes += len(data)
-        if self._ending:  # drop the bytes; if they stayed unread, closing the connection could cost its last replies
-            return
-        if (self._blocking and self._is_blocked) or self._behind:
-            self._behind += data
-            if len(self._behind) >= READ_BYTES:  # until then the end of the connection is noticed at once
-                self.carrier.hold()
-            return
-        self._parse(data)
-
-    def input_ended(self) -> None:
-        """Send the outstanding replies, then close: the client may have closed only its sending side.
-
-        It may also be gone, and an element sent to it would be lost. So a blocking command is withdrawn.
-        """
-        self.finish()
-        self._behind = b""
-        first = next((at for at, each in enumerate(self._queue) if isinstance(each, Waiting)), len(self._queue))
-        while len(self._queue) > first:
-            self._queue.pop().leave(self._replica)
-        self.carrier.wake()
-
-    @property
-    def is_waiting(self) -> bool:
-        """True if the client is blocked or subscribed. No deadline tells it that the replica has failed."""
-        return self._is_blocked or self._client.subscriptions > 0
-
-    def _parse(self, data: bytes) -> None:
-        self._items.extend(self._parser.feed(data, self._gateway.parse_limits(self._client)))
-        self._take_items()
-
-    @property
-    def _is_blocked(self) -> bool:
-        return self._blocking is not None and self._blocking.unanswered > 0
-
-    def _take_items(self) -> None:
-        """Take parsed commands. Stop reading if there is no room for more."""
-        limits, now_us = self._gateway.limits, self._replica.now_us()
-        self._client.active_us = now_us
-        while self._items and not self._ending and not (self._blocking and self._is_blocked):
-            if self._outstanding >= limits.pipeline_commands or self.unsent >= limits.client_reply_bytes:
-                self.carrier.hold()
-                return
-            item = self._items.popleft()
-            if isinstance(item, Run) and self._client.is_free and not self._transactions.is_open:
-                self._take_run(item, now_us)
-                continue
-            parse_limits = self._gateway.parse_limits(self._client)
-            for admitted in local.admit(self._client, item):
-                queued, reads_here = self._transactions.scripts, self._client.reads_here
-                taken = self._gateway.scripts.take(admitted, parse_limits, queued, stale=reads_here)
-                for allowed in permissions.permitted(self._client.user, taken, self._replica.secret, parse_limits):
-                    for each in self._transactions.take(allowed):
-                        self._take(each, now_us)
-            if not self._items and self._parser.held and halts(item):
-                self._items.extend(self._parser.feed(b"", self._gateway.parse_limits(self._client)))
-        if self._ending:
-            self._items.clear()
-
-    def _take(self, item: Step, now_us: int) -> None:
-        user = self._client.user
-        if isinstance(item, Local) and user and sessions.is_of_sessions(item):
-            parse_limits = self._gateway.parse_limits(self._client)
-            asked = sessions.ask(item.args, self._replica, parse_limits, self._gateway.scripts, user)
-            if isinstance(asked, sessions.Asked):
-                call = sessions.Call(self, self._client.dialect, asked.reply)
-                self._submit(asked.run, 1, self._pend(now_us, call), now_us)
-                return
-            item = asked
-        elif isinstance(item, Local) and user and stale.is_stale_read(item):
-            found = stale.ask(item.args, self._replica.secret, self._gateway.parse_limits(self._client), user)
-            if isinstance(found, Run):
-                reader = stale.Aged(self, 1, self._client.dialect)
-                self._pend(now_us, reader)
-                self._replica.read_here(reader, self._number, found.run, 1, self._deadline_us(now_us), reader.aged)
-                return
-            item = found
-        elif isinstance(item, Local):
-            taken = self._subscriptions.take(item)
-            if isinstance(taken, list):
-                self._order(taken, now_us)
-                return
-            item = taken
-        if isinstance(item, Run):
-            self._take_run(item, now_us)
-            return
-        if isinstance(item, Blocking):
-            room, client = self._gateway.room, self._client
-            self._blocking = Waiting(room, item, self, client.id, client.dialect, self._number)
-            self._pend(now_us, self._blocking)
-            room.enter(self._blocking)
-            return
-        if isinstance(item, Unheard):
-            self._submit(item.run, 1, NO_CLIENT, now_us)
-            return
-        if isinstance(item, Foreign):
-            self._ending = True
-            self.carrier.end()
-            self._gateway.foreign(self._client, item.word)
-            return
-        pending = self._pend(now_us, Pending(self, 1, self._client.dialect))
-        self._ending = isinstance(item, Broken) or (isinstance(item, Local) and item.args[0].lower() == b"quit")
-        reply = item.reply if isinstance(item, Refused | Broken) else self._gateway.answer(self._client, item)
-        pending.settle(0, 1, reply)
-
-    def _take_run(self, item: Run, now_us: int) -> None:
-        client = self._client
-        for part, reads_here in stale.parts(item) if client.reads_here else ((item, False),):
-            run, commands = part
-            if _PUBLISH in operations(run):
-                self._order(self._subscriptions.waiters(part), now_us)
-            else:
-                pending = self._pend(now_us, Pending(self, commands, client.dialect))
-                submit = self._replica.read_here if reads_here else self._replica.submit
-                submit(pending, self._number, run, commands, self._deadline_us(now_us))
-
-    def _order(self, runs: Iterable[tuple[bytes, Pending]], now_us: int) -> None:
-        """Submit these runs, each with its waiter."""
-        for run, pending in runs:
-            self._submit(run, pending.commands, self._pend(now_us, pending), now_us)
-
-    def _submit(self, run: bytes, commands: int, waiter: Waiter, now_us: int) -> None:
-        self._replica.submit(waiter, self._number, run, commands, self._deadline_us(now_us))
-
-    def _deadline_us(self, now_us: int) -> int:
-        return now_us + self._gateway.limits.request_timeout_ms * 1_000
-
-    def _pend(self, now_us: int, pending: Pending) -> Pending:
-        """Let the client get these replies after those to its earlier commands."""
-        self._gateway.traffic.count(pending.commands, now_us)
-        self._queue.append(pending)
-        self._outstanding += pending.commands
-        return pending
-
-    # -------------------------------------------------------------------------------------------------------- writing
-
-    def replied(self, pending: Pending, commands: int, size: int) -> None:
-        """Count replies. They can be sent when the replies to all earlier commands are there."""
-        if self._owe(size, commands) and self._queue[0] is pending:
-            self.carrier.wake()
-
-    def push(self, data: bytes, subscription: Subscription) -> None:
-        """See `subscriptions.Output`."""
-        if self._ending or not self._owe(len(data), 1):
-            return
-        last = None
-        if self._queue:
-            last = next((each for each in reversed(self._queue) if each.says_state or each is subscription), None)
-        (self._pushed if last is None else last.pushed).append(data)
-        self.carrier.wake(urgent=False)
-
-    def _owe(self, size: int, parts: int) -> bool:
-        """Count unsent bytes. Return False if the client gets no more: it leaves too much unread."""
-        if not self._closed:
-            self.unsent += size
-            self._gateway.owes(size)
-        if self._closed:
-            return False
-        if self.unsent > self._gateway.limits.client_output_bytes and (parts > 1 or self.unsent > size):
-            self.cut_off()
-            return False
-        return True
-
-    def outgoing(self) -> bytes:
-        """Return all messages and replies that can be sent, in order."""
-        if not self._queue and not self._pushed:
-            if self._ending:
-                self.carrier.end()
-            return b""
-        parts, self._pushed = self._pushed, []
-        while self._queue:
-            self._outstanding -= self._queue[0].take(parts)
-            if self._queue[0].unanswered:
-                break
-            self._queue.popleft()
-        return b"".join(parts)
-
-    def sent(self, size_bytes: int) -> None:
-        """Take more commands, since the system took replies."""
-        self._gateway.traffic.output_bytes += size_bytes
-        if not self._closed:
-            self.unsent -= size_bytes
-            self._gateway.owes(-size_bytes)
-            if self._items:
-                self._take_items()
-            if self._behind and not self._items and not self._is_blocked:
-                data, self._behind = self._behind, b""
-                self._parse(data)
-            if not self._items and len(self._behind) < READ_BYTES:
-                self.carrier.resume()
-
-    # --------------------------------------------------------------------------------------------------------- the end
-
-    def cut_off(self) -> None:
-        """Close the connection: the client leaves its replies unread."""
-        self._close()
-        self.carrier.end()
-        self._gateway.unread(self._client, self.unsent)
-
-    def _close(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self._gateway.left(self)
-
-    def finish(self) -> None:
-        """See `subscriptions.Output`."""
-        self._ending = True
-        self._items.clear()
-
-    def ended(self) -> None:
-        """Cancel the commands in flight, stop watching keys and hearing messages: the connection has ended."""
-        self._close()
-        self._subscriptions.end()
-        for pending in self._queue:
-            pending.leave(self._replica)
-        self._queue.clear()
-        for item in self._transactions.forget():
-            self._take(item, self._replica.now_us())
 
 
 class Gateway:

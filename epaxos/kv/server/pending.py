@@ -15,6 +15,9 @@ class Outlet(Interface):
     def replied(self, pending: Pending, commands: int, size: int) -> None:
         """Take note that `pending` has the replies to this many more commands."""
 
+    def strayed(self) -> None:
+        """Take note that a command may take effect after all replies are sent."""
+
 
 class Canceller(Interface):
     """The part of the replica that drops commands."""
@@ -48,6 +51,8 @@ class Pending:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
+        if isinstance(error, Unknown):
+            self._connection.strayed()
         self.settle(first, count, replies.failure(error) * count)
 
     def settle(self, first: int, count: int, data: bytes) -> None:
