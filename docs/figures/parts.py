@@ -20,7 +20,7 @@ _FIVE: Final = "compare --protocols all --leaders best --conflicts 0,25 --reads 
 _VIRTUAL: Final = "compare --backend virtual --leaders best"
 _SMALL: Final = "--protocols epaxos,raft --clients 1 --rate 4 --seconds 6 --seeds 2"
 _TINY: Final = "--clients 1 --seconds 1 --seeds 1"
-_HOT: Final = "--rate 3 --seconds 1"
+_HOT: Final = "--rate 3 --seconds 1 --seeds 1"
 
 PARTS: Final = {
     "latency": Part(True, f"{_FIVE} --etcd", _SMALL),
@@ -40,16 +40,16 @@ PARTS: Final = {
     "conflicts": Part(False, f"{_VIRTUAL} --conflicts 0,2,10,25,50,100 --seconds 4 --seeds 3", _TINY),
     "ycsb": Part(False, f"{_VIRTUAL} --workload all --seconds 8 --seeds 3", _TINY),
     "thirteen": Part(False, f"{_VIRTUAL} --matrix gcp13 --conflicts 0 --rate 0.5 --seconds 6 --seeds 3", _TINY),
-    "hot": Part(False, "contention --loads quarter,hot,zipf --seconds 3", _HOT),
+    "hot": Part(False, "contention --seeds 5 --systems epaxos,raft", _HOT),
     "hot-sites": Part(
         False,
-        "contention --loads hot --rate 25 --systems epaxos,raft"
+        "contention --rate 25 --systems epaxos,raft"
         " --matrix epaxos5 --matrix gcp5 --matrix tempo5 --matrix gryff5:3 --matrix gcp13:7",
         _HOT,
     ),
     "hot-faults": Part(
         False,
-        "contention --loads one-site,in-turn,death,freeze,slow-disk,skew,jump --rate 25 --systems epaxos,raft",
+        "contention --loads hot,one-site,in-turn,death,freeze,slow-disk,skew,jump --rate 25",
         _HOT,
     ),
 }
