@@ -182,10 +182,10 @@ class Replica:
         driver = pool = None  # they hold the old state, while the next incarnation loads its own
         return result_of(await self.ask_run(encode_run(self.secret, (command,))))
 
-    async def ask_run(self, run: bytes) -> bytes:
-        """Submit one packed command, and wait for its outcome."""
+    async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
+        """Submit one packed command, and wait for its outcome. With `stale` it reads the state here."""
         waiter = Proposal(1)
-        self._driver.put(Submit(waiter, next(self._streams), run, 1, self._deadline_us()))
+        (self.read_here if stale else self.submit)(waiter, next(self._streams), run, 1, self._deadline_us())
         try:
             await waiter.wait()
         except trio.Cancelled:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -11,6 +11,8 @@ import trio
 
 from epaxos.embedding.machine import array_of
 from epaxos.errors import Rejected, Unknown
+from epaxos.machines.opaque import opaque_query, result_of
+from epaxos.packing import encode_run
 from epaxos.replica import Replica
 from epaxos.sessions.session import Session, close_session
 from epaxos.sessions.stamps import NOT_KEPT, SessionId
@@ -52,7 +54,8 @@ class _Attempts:
 class Caller:
     """Sends the calls of one program to its replica."""
 
-    def __init__(self, replica: Replica, timeout_s: float) -> None:
+    def __init__(self, replica: Replica, timeout_s: float, *, reads_stale: bool = False) -> None:
+        self._read = self._read_stale if reads_stale else replica.read
         self.replica = replica
         self._timeout_s = timeout_s
         self._session: Session | None = None
@@ -64,7 +67,7 @@ class Caller:
         with trio.move_on_after(self._timeout_s):
             if writes:
                 return list(cbor2.loads(await self._write(command, keys, attempts)))
-            return list(cbor2.loads(await attempts.make(partial(self.replica.read, command, reads=keys))))
+            return list(cbor2.loads(await attempts.make(partial(self._read, command, reads=keys))))
         cause = attempts.last if isinstance(attempts.last, Rejected) else "is a majority up? See `epaxos status`"
         why = f"no result within {self._timeout_s:g} s ({cause})"
         raise Unknown(why) if attempts.may_have_applied else Rejected("deadline", why)
@@ -72,6 +75,10 @@ class Caller:
     async def ask_one(self, call: bytes, keys: Collection[bytes], writes: bool) -> Any:
         """As `ask`, for one call."""
         return (await self.ask([call], keys, writes))[0]
+
+    async def _read_stale(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
+        run = encode_run(self.replica.secret, [opaque_query(query, reads=reads)])
+        return result_of(await self.replica.ask_run(run, stale=True))
 
     async def _write(self, command: bytes, keys: Collection[bytes], attempts: _Attempts) -> bytes:
         while True:

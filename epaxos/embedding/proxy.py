@@ -52,6 +52,8 @@ def replicate(
     timeout_s: float = 30.0,
     admin: bool = True,
     join: bool = False,
+    read_replica: bool = False,
+    source: str | None = None,
     ignore_snapshot: bool = False,
     log: Log | logging.Logger | None = None,
     network: Network | None = None,
@@ -61,6 +63,9 @@ def replicate(
     With `with` its calls block, and may come from many threads. With `async with`, under asyncio or trio, they are
     awaited. A call takes effect once, and returns or raises as its method does. It is retried for `timeout_s`; then it
     raises Rejected if it had no effect, or Unknown. The other arguments and errors are those of `open_replica`.
+
+    At a `read_replica`, methods that read see the local state, which may be stale by any time. Methods that write raise
+    Rejected.
     """
     schema = schema_of(cls)
     if not (isinstance(timeout_s, int | float) and timeout_s > 0):
@@ -76,11 +81,13 @@ def replicate(
             data=data,
             admin=admin,
             join=join,
+            read_replica=read_replica,
+            source=source,
             ignore_snapshot=ignore_snapshot,
             log=log,
             network=network,
         ) as replica:
-            caller = Caller(replica, timeout_s)
+            caller = Caller(replica, timeout_s, reads_stale=read_replica)
             yield caller
             await caller.close()
 

@@ -67,12 +67,12 @@ class RestartingReplica(Replica):
             return [error] * len(commands)
         return await super()._ask_many(commands)
 
-    async def ask_run(self, run: bytes) -> bytes:
+    async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
         """As `Replica.ask_run`. A command that the last incarnation has not proposed goes to the next one."""
         while True:
             await self._serving()
             try:
-                return await super().ask_run(run)
+                return await super().ask_run(run, stale=stale)
             except Rejected as error:
                 if error.reason != "closed" or await super()._running() is not None:
                     raise

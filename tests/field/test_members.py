@@ -184,6 +184,10 @@ class Counter(epaxos.Replicated):
         self.count += 1
         return self.count
 
+    @epaxos.reads()
+    def get(self) -> int:
+        return self.count
+
 
 def test_embedded_replicas_change_by_methods_and_by_commands(operator: Operator, tmp_path: Path) -> None:
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
@@ -199,3 +203,20 @@ def test_embedded_replicas_change_by_methods_and_by_commands(operator: Operator,
         assert second.add() == 3
         with pytest.raises(epaxos.Rejected, match="closed"):
             epaxos.replica_of(first).barrier()
+
+
+def test_an_embedded_read_replica_that_the_file_lacks(operator: Operator, tmp_path: Path) -> None:
+    joining = epaxos.replicate(Counter, operator.configure("CA", "VA"), "VA", data=tmp_path / "VA", read_replica=True)
+    with ExitStack() as stack:
+        with epaxos.replicate(Counter, operator.configure("CA"), "CA", data=tmp_path / "CA") as voter:
+            reader = stack.enter_context(joining)
+            with pytest.raises(epaxos.Rejected, match="not a voter"):
+                reader.add()
+            assert voter.add() == 1
+            until(lambda: reader.get() == 1)
+            assert "VA: it is a read replica" in operator.type("epaxos status --at VA")
+            assert "did you mean VA" in operator.type("epaxos health --at VAA", 2)
+            operator.file.write_text(f"# mine\n{operator.file.read_text()}")
+            assert "comments of cluster.toml are not copied" in operator.type("epaxos members --toml")
+        assert reader.get() == 1
+        assert "no replica of the file answers" in operator.type("epaxos do PING --at VA", 2)
