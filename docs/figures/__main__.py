@@ -83,6 +83,7 @@ def figures(names: tuple[str, ...], resume: bool, render: bool, trial: Path | No
     (root / pages.RAW).mkdir(parents=True, exist_ok=True)
     chosen = [] if render else [part for name in names or PARTS for part in GROUPS.get(name, [name])]
     paths = {name: root / pages.RAW / f"{name}.json" for name in chosen}
+    commit = provenance()["commit"]  # before the raw results make the checkout differ from it
     for path in () if resume else paths.values():
         path.unlink(missing_ok=True)
     for number, (name, path) in enumerate(paths.items(), 1):
@@ -96,6 +97,7 @@ def figures(names: tuple[str, ...], resume: bool, render: bool, trial: Path | No
             click.echo(f"== {name}: {error}", err=True)
             failed.append(name)
             continue
+        result["provenance"]["commit"] = commit
         path.with_suffix(".new").write_text(json.dumps(result, separators=(",", ":")) + "\n", encoding="utf-8")
         path.with_suffix(".new").replace(path)
         click.echo(f"== {name} took {time.monotonic() - began_s:.0f} s")

@@ -192,7 +192,8 @@ def _contention(result: Result) -> Pieces:
         for load, systems in loads.items()
     ]
     yield Table(["matrix", "load", *(f"{name}, p50 / p99" for name in options["systems"])], rows, 2)
-    yield f"Open loop, {options['rate_per_s']:g} commands/s at each site for {options['seconds']:g} s."
+    seeds = "one seed" if options["seeds"] == 1 else f"medians of {options['seeds']} seeds"
+    yield f"Open loop, {options['rate_per_s']:g} commands/s at each site for {options['seconds']:g} s; {seeds}."
 
 
 def _failover(result: Result) -> Pieces:
