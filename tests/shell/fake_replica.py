@@ -37,7 +37,7 @@ class Submitted(NamedTuple):
 
 
 class FakeReplica:
-    """See `gateway.server.Replica`. With `holding`, nothing is answered before `answer` or `fail`."""
+    """See `connection.Replica`. With `holding`, nothing is answered before `answer` or `fail`."""
 
     secret = SECRET
     cluster_version = 3

@@ -19,7 +19,7 @@ from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.parse.items import Item, ParseLimits
 from epaxos.kv.parse.resp import Parser
-from epaxos.kv.server import gateway as server, sessions
+from epaxos.kv.server import sessions
 from epaxos.kv.server.gateway import Gateway, serve_clients
 from epaxos.kv.server.scripts import Scripts
 from epaxos.observe.log import Log
@@ -293,7 +293,7 @@ async def test_nothing_is_kept_of_bytes_behind_the_last_command(last: bytes, mon
             fed.append(data)
             return super().feed(data, limits)
 
-    monkeypatch.setattr(server, "Parser", Spy)
+    monkeypatch.setattr("epaxos.kv.server.connection.Parser", Spy)
     replica = FakeReplica(holding=True)
     async with connected(replica) as client:
         await client.send_all(request(b"GET", b"k") + last)

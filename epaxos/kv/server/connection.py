@@ -17,31 +17,102 @@ A single reply has no bound of its own: it is as long as the requested values. M
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol as Interface
+
+import trio
 
 from epaxos.command import operations
+from epaxos.config.cluster import Config
+from epaxos.config.limits import LimitsConfig
 from epaxos.engine.submission import NO_CLIENT, Waiter
+from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, Refused, Run, Step, Unheard
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
 from epaxos.kv.parse.resp import Parser, halts
 from epaxos.kv.server import context, local, permissions, sessions, stale
-from epaxos.kv.server.blocking import Waiting
+from epaxos.kv.server.blocking import Room, Waiting
 from epaxos.kv.server.pending import Pending
+from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.subscriptions import Subscription, Subscriptions
 from epaxos.kv.server.transaction import Transactions
 from epaxos.net.endpoint import READ_BYTES, Endpoint
-
-if TYPE_CHECKING:
-    from epaxos.kv.server.gateway import Gateway
+from epaxos.security.tls import Tls
 
 _PUBLISH: Final = int(Op.PUBLISH)
+
+
+class Replica(context.Host, sessions.Namer, Interface):
+    """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
+
+    config: Config
+    tls: Tls
+
+    def new_stream(self) -> int:
+        """Return a number for a connection. Conflicting commands of one stream take effect in order."""
+
+    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+        """See `submission.Submit`."""
+
+    def pool(self, waiter: Waiter, run: bytes) -> int:
+        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
+
+    def read_here(
+        self,
+        waiter: Waiter,
+        stream: int,
+        run: bytes,
+        count: int,
+        deadline_us: int,
+        aged: Callable[[int | None], None] = lambda age_ms: None,
+    ) -> None:
+        """See `submission.StaleRead`."""
+
+    def cancel(self, waiter: Waiter) -> None:
+        """See `submission.Cancel`."""
+
+    @property
+    def machine(self) -> object:
+        """The state machine. The key-value machine is a `Publisher`."""
+
+    @property
+    def cluster_version(self) -> int:
+        """The version whose features all replicas have enabled."""
+
+    def now_us(self) -> int:
+        """Return the time of the monotonic clock, which deadlines refer to."""
+
+    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
+        """See `endpoint.carry`. A replica carries all its connections together."""
+
+
+class Shared(Interface):
+    """What the connections of a replica share. `gateway.Gateway` explains each part."""
+
+    replica: Replica
+    limits: LimitsConfig
+    channels: Channels
+    room: Room
+    scripts: Scripts
+    traffic: context.Traffic
+
+    def parse_limits(self, client: context.Client) -> ParseLimits: ...
+
+    def answer(self, client: context.Client, item: Local) -> bytes: ...
+
+    def owes(self, size: int) -> None: ...
+
+    def left(self, connection: Connection) -> None: ...
+
+    def unread(self, client: context.Client, unsent_bytes: int) -> None: ...
+
+    def foreign(self, client: context.Client, word: bytes) -> None: ...
 
 
 class Connection(Endpoint):
     """One connection, and the commands that it has in flight."""
 
-    def __init__(self, gateway: Gateway, client: context.Client) -> None:
+    def __init__(self, gateway: Shared, client: context.Client) -> None:
         self._gateway = gateway
         self._replica = gateway.replica
         self._client = client

@@ -12,21 +12,19 @@ from typing import Final, Protocol as Interface, runtime_checkable
 
 import trio
 
-from epaxos.config.cluster import Address, Config
+from epaxos.config.cluster import Address
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.submission import Waiter
 from epaxos.kv import replies
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.parse.items import Local, ParseLimits
-from epaxos.kv.server import context, local, sessions
+from epaxos.kv.server import context, local
 from epaxos.kv.server.blocking import Room
-from epaxos.kv.server.connection import Connection
+from epaxos.kv.server.connection import Connection, Replica
 from epaxos.kv.server.scripts import Scripts
-from epaxos.net.endpoint import Carry, Endpoint, carry
+from epaxos.net.endpoint import Carry, carry
 from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
-from epaxos.security.tls import Tls
 from epaxos.security.users import Users
 
 KEEPALIVE_S: Final = 300
@@ -58,50 +56,6 @@ class Publisher(Interface):
 
     def script(self, name: bytes) -> bytes | None:
         """Return a stored script."""
-
-
-class Replica(context.Host, sessions.Namer, Interface):
-    """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
-
-    config: Config
-    tls: Tls
-
-    def new_stream(self) -> int:
-        """Return a number for a connection. Conflicting commands of one stream take effect in order."""
-
-    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
-        """See `submission.Submit`."""
-
-    def pool(self, waiter: Waiter, run: bytes) -> int:
-        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
-
-    def read_here(
-        self,
-        waiter: Waiter,
-        stream: int,
-        run: bytes,
-        count: int,
-        deadline_us: int,
-        aged: Callable[[int | None], None] = lambda age_ms: None,
-    ) -> None:
-        """See `submission.StaleRead`."""
-
-    def cancel(self, waiter: Waiter) -> None:
-        """See `submission.Cancel`."""
-
-    @property
-    def machine(self) -> object:
-        """The state machine. The key-value machine is a `Publisher`."""
-
-    @property
-    def cluster_version(self) -> int:
-        """The version whose features all replicas have enabled."""
-
-    def now_us(self) -> int:
-        """Return the time of the monotonic clock, which deadlines refer to."""
-
-    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
-        """See `endpoint.carry`. A replica carries all its connections together."""
 
 
 class Gateway:
