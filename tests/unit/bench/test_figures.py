@@ -37,10 +37,11 @@ def test_a_resumed_run_measures_only_the_missing_parts(tmp_path, monkeypatch):
         measured.append(name)
         if len(measured) == 2:
             raise EpaxosError("busy")
-        return {}
+        return {"provenance": {"commit": "of a checkout without its raw results+"}}
 
     monkeypatch.setattr(program, "measure", measure)
     monkeypatch.setattr(pages, "write", lambda _, results: written.append(list(results)))
     words = ["bench", "--trial", str(tmp_path)]
     assert [CliRunner().invoke(program.figures, words + more).exit_code for more in ([], ["--resume"])] == [1, 0]
     assert measured == [*GROUPS["bench"], "failover"] and written == [GROUPS["bench"]]
+    assert pages.read(tmp_path)["latency"]["provenance"]["commit"] == program.provenance()["commit"]
