@@ -53,6 +53,7 @@ class ExecutingSite(Site):
         "checkpoints",
         "fetched",
         "_exchange",
+        "_fetch_us",
         "_applier",
         "_learned",
         "_leaves",
@@ -87,6 +88,8 @@ class ExecutingSite(Site):
             note=self._note,
             save=self._save,
         )
+        self._fetch_us = NOW.mono_us
+        """The clock of snapshot transfers. It moves with their timeouts: a dead source is replaced only after some."""
         self._learned = False
         self._leaves: list[Said] = []
         """What leaves because of checkpoints."""
@@ -112,13 +115,14 @@ class ExecutingSite(Site):
 
     def _take(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and type(event.message) in ITS_MESSAGES:
-            self._exchange.hear(event.source, event.message, NOW.mono_us)
+            self._exchange.hear(event.source, event.message, self._fetch_us)
             return self._left()
         said = super().take(event)
         if isinstance(event, Resend):
-            self._exchange.tell(NOW.mono_us)
+            self._exchange.tell(self._fetch_us)
             if self.fetches:
-                self._exchange.seek(self.checkpoints.fetching.wake_us)
+                self._fetch_us = self.checkpoints.fetching.wake_us
+                self._exchange.seek(self._fetch_us)
         return said + self._left()
 
     def _effect(self, effect: Effect) -> list[Said]:
@@ -161,7 +165,7 @@ class ExecutingSite(Site):
     def _write(self) -> list[Said]:
         """Write a snapshot, or begin the next life with the state that was fetched. Returns what leaves then."""
         snapshots = self.checkpoints.snapshots
-        if self._exchange.install(NOW.mono_us):
+        if self._exchange.install(self._fetch_us):
             self.fetched += 1
             self._store(self.saves)
             return self._begin()
@@ -176,7 +180,7 @@ class ExecutingSite(Site):
     def _sync(self, upto: int) -> list[Said]:
         said = super()._sync(upto)
         if self.checkpoints.snapshots.durable(upto + 1):
-            self._exchange.kept(NOW.mono_us)
+            self._exchange.kept(self._fetch_us)
         return said + self._left()
 
     def _behind(self) -> int:
