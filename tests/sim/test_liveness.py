@@ -71,3 +71,9 @@ def test_no_fetched_state_is_lost_after_the_faults_have_ended() -> None:
 def test_a_cluster_that_never_logged_anything_comes_to_rest() -> None:
     result = run_seed(2683, protocol="paxos", n=5)
     assert result.instances == 0 and result.violations == ()
+
+
+def test_a_learner_that_restarts_during_a_fetch_does_not_wait_for_its_own_lease() -> None:
+    """The leased snapshot keeps its source from writing one that both voters of the next epoch have."""
+    result = run_seed(120_283, protocol="vr", n=3)
+    assert result.violations == () and result.installed > 1

@@ -84,6 +84,8 @@ class Supply:
         self._freshness = freshness
         self.held: dict[PeerId, _Held] = {}
         """The latest unanswered request of each peer."""
+        self._incarnations: dict[PeerId, int] = {}
+        """The newest of each peer that has pulled."""
         self._long: dict[PeerId, tuple[Pulled, bytes]] = {}
         """Answers with an SCC that is larger than the requester's window."""
         self._anchors: deque[tuple[int, int, Frontier]] = deque(maxlen=ANCHORS_MAX)
@@ -108,6 +110,9 @@ class Supply:
             return
         self._freshness.used(self._out.now)
         self._checkpoints.sent.release(peer, pull.checkpoint)
+        if pull.incarnation > self._incarnations.setdefault(peer, pull.incarnation):  # no transfer survives a restart
+            self._incarnations[peer] = pull.incarnation
+            self._checkpoints.sent.release(peer, NEVER)
         epoch = next((each for each in history.epochs if each.number == pull.epoch), None)
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
