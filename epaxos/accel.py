@@ -38,3 +38,11 @@ def summary() -> str:
     """Return one word for people: compiled, pure or mixed."""
     kinds = set(_chosen.values())
     return kinds.pop() if len(kinds) == 1 else "mixed" if kinds else "pure"
+
+
+def py_quick(cls: type[T]) -> type[T]:
+    """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled twin constructs it in C."""
+    return cls
+
+
+quick: Final = choose("values", "quick", py_quick)

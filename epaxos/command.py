@@ -37,6 +37,7 @@ import enum
 import struct
 from typing import Final, NamedTuple
 
+from epaxos.accel import quick
 from epaxos.errors import ProtocolError
 from epaxos.ids import BatchNumber
 
@@ -56,6 +57,7 @@ TIMED_HEADER: Final = struct.Struct("<BBHIIIHHI")
 RUN_HEADER: Final = struct.Struct("<II")
 ENTRY: Final = struct.Struct("<QIHBB")
 _ENTRY_BYTES: Final = ENTRY.size
+_HEADERS_BYTES: Final = HEADER.size + RUN_HEADER.size
 _FIRST_OP: Final = RUN_HEADER.size + ENTRY.size - 2
 
 READ: Final = 0x01
@@ -86,6 +88,7 @@ MAX_RUN_BYTES: Final = 1 << 26
 """The limits of the format. `Config.limits` has the smaller limits in force."""
 
 
+@quick
 class Entry(NamedTuple):
     """One key of one command, unpacked. `flags` never contains CONT, which the codec sets."""
 
@@ -133,7 +136,7 @@ def is_barrier(run: bytes, at: int = 0) -> bool:
 
 def has_one_key(run: bytes) -> bool:
     """True if the sound run has a single entry, which does not touch the whole state."""
-    return run.startswith(b"\1\0\0\0") and not run[_FIRST_OP + 1] & WHOLE
+    return run[0] == 1 and not run[1] and not run[_FIRST_OP + 1] & WHOLE
 
 
 def is_opening(run: bytes) -> bool:
@@ -155,19 +158,20 @@ class Batch:
 
     def __init__(self, data: bytes) -> None:
         """Parse the header of `data`. `packing.check_batch` checks the run behind it on receipt."""
-        if len(data) < HEADER.size + RUN_HEADER.size:
+        if len(data) < _HEADERS_BYTES:
             raise ProtocolError(f"batch of {len(data)} bytes is shorter than its header")
-        version, flags, origin, sessions, incarnation, number = HEADER.unpack_from(data)
-        time_ms = 0
-        if version >= TIMED_VERSION:
-            _, _, _, _, incarnation, low, high, time_low, time_high = TIMED_HEADER.unpack_from(data)
-            number, time_ms = high << 32 | low, time_high << 16 | time_low
+        if data[0] >= TIMED_VERSION:
+            version, flags, origin, entries, incarnation, low, high, ms_low, ms_high = TIMED_HEADER.unpack_from(data)
+            number, time_ms = high << 32 | low, ms_high << 16 | ms_low
+        else:
+            version, flags, origin, entries, incarnation, number = HEADER.unpack_from(data)
+            time_ms = 0
         if not VERSION <= version <= LAST_VERSION or flags:
             known = f"{VERSION} to {LAST_VERSION}"
             raise ProtocolError(f"batch version {version}, flags {flags}; this release knows {known}, flags 0")
         self.data = data
         self.name = BatchNumber(origin, incarnation, number)
-        self.engine_entries = sessions
+        self.engine_entries = entries
         self.time_ms = time_ms
 
     @classmethod

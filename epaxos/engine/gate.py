@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Iterator
+from typing import cast
 
 from epaxos.protocols.interface import NEVER, NEWEST, Decide, Save, Send, Timer
 from epaxos.storage.interface import WriteGroup
@@ -116,9 +117,10 @@ class Gate:
         self.wake_us = NEVER
         self._group += 1
         self._groups.append((self._group, self._mark, cursor))
-        puts = tuple((key, value) for key, value in records.items() if value is not None)
-        drops = tuple(key for key, value in records.items() if value is None)
-        return WriteGroup(puts=puts, drops=drops, mark=self._group)
+        drops = tuple([key for key, value in records.items() if value is None]) if None in records.values() else ()
+        for key in drops:
+            del records[key]
+        return WriteGroup(puts=tuple(cast("dict[bytes, bytes]", records).items()), drops=drops, mark=self._group)
 
 
 class Timers:

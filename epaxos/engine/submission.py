@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol as Interface
 
+from epaxos.accel import quick
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import PeerId
 
@@ -35,6 +36,7 @@ NO_CLIENT: Final[Waiter] = _NoClient()
 """For a run without a client."""
 
 
+@quick
 @dataclass(slots=True, unsafe_hash=True)  # nobody changes one; a frozen one takes three times as long to create
 class Submit:
     """Commands of one client: a run (see `command.py`) of `count` commands.
@@ -51,6 +53,7 @@ class Submit:
     singly: ClassVar[bool] = False
 
 
+@quick
 class SubmitSingly(Submit):
     """Commands whose replies do not show where they end. The waiter gets each in a call of its own."""
 

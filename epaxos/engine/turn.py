@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from epaxos.accel import quick
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import (
@@ -45,6 +46,7 @@ Input = (
 )
 
 
+@quick
 @dataclass(slots=True)
 class Turn:
     """What the shell does after a turn, in any order. The gate has held back what must wait."""

@@ -21,8 +21,8 @@ _BUCKETS: Final = ((MAX_VALUE.bit_length() - _SUB_BITS - 1) << _SUB_BITS) + 2 * 
 
 
 def _bucket(value: int) -> int:
-    shift = max(value.bit_length() - _SUB_BITS - 1, 0)
-    return (shift << _SUB_BITS) + (value >> shift)
+    shift = value.bit_length() - _SUB_BITS - 1
+    return (shift << _SUB_BITS) + (value >> shift) if shift > 0 else value
 
 
 def _bounds(bucket: int) -> tuple[int, int]:
@@ -60,10 +60,11 @@ class Histogram:
         """Count `value` `count` times. A negative one counts as 0."""
         if count <= 0:
             return
-        value = min(max(value, 0), MAX_VALUE)
+        if not self.low <= value <= self.high or not self.count:
+            value = min(max(value, 0), MAX_VALUE)
+            self.low = min(self.low, value) if self.count else value
+            self.high = max(self.high, value)
         self._counts[_bucket(value)] += count
-        self.low = min(self.low, value) if self.count else value
-        self.high = max(self.high, value)
         self.count += count
         self.total += value * count
 

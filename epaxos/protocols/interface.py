@@ -33,12 +33,14 @@ import enum
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import ClassVar, Final, NamedTuple, Protocol as Interface, Self
 
+from epaxos.accel import quick
 from epaxos.command import Batch, Payload
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import BatchNumber, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message, value
 
 
+@quick
 class Now(NamedTuple):
     """The time of an event, in integer microseconds."""
 

@@ -21,10 +21,12 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol as Interface, runtime_checkable
 
+from epaxos.accel import quick
 from epaxos.errors import StorageError
 from epaxos.storage.identity import Acquaintances, Owner, Past
 
 
+@quick
 @dataclass(frozen=True, slots=True)
 class WriteGroup:
     """Records to put and keys to delete (deletions after puts), and the mark that stands for them."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from epaxos.command import HEADER, Batch
@@ -227,7 +228,8 @@ class Seat:
                 piece.fail(effect.outcome)
 
     def _measure(self, samples: list[tuple[int, int]], outstanding: Outstanding) -> None:
-        samples.extend((self._out.now.mono_us - at_us, count) for at_us, count in outstanding.submitted.items())
+        for at_us, count in outstanding.submitted.items():
+            samples.append((self._out.now.mono_us - at_us, count))
 
     # -- execution
 
@@ -273,7 +275,7 @@ class Seat:
                 turn.froze |= checkpoints.freeze(groups[at:])
                 floor = checkpoints.floor
         turn.groups.extend(map(len, groups))
-        self.step(Executed(ids=tuple(id_ for group in groups for id_ in group)))
+        self.step(Executed(ids=tuple(chain.from_iterable(groups))))
         if floor is not None:
             self.step(Checkpoint(floor=floor))
 

@@ -75,6 +75,8 @@ class Forgetting:
     def proceed(self, executed: int) -> None:
         """Delete the next records, now that so many more ids have executed."""
         self.state.unregistered.tidy(PACE * executed)  # it gets few registrations, which would do that
+        if tuple(self._erased) == self.state.deleted:
+            return
         room = PACE * executed
         drops: list[bytes] = []
         for lane, deleted in enumerate(self.state.deleted):

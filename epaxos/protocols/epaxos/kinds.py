@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple
 
+from epaxos.accel import quick
 from epaxos.ids import ReplicaId
 
 IMMEDIATE: Final = 0
@@ -16,6 +17,7 @@ UNANIMOUS: Final = 2
 """As VOTED, with the core as order quorum. Equal answers decide without votes."""
 
 
+@quick
 class Plan(NamedTuple):
     """How a new instance is committed."""
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final
 
+from epaxos.accel import quick
 from epaxos.command import Batch
 from epaxos.errors import Rejected
 from epaxos.ids import EPOCH, InstanceId, ReplicaId, Vector, join
@@ -27,6 +28,7 @@ NEEDED_MAX: Final = 64
 """The most ids of a lane that are asked for at a time."""
 
 
+@quick
 @dataclass(slots=True)
 class _Open:
     read: Read

@@ -10,14 +10,14 @@ import enum
 import heapq
 import struct
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 import cbor2
 
 from epaxos import cbor
+from epaxos.accel import quick
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import EPOCH, MAX_SLOT, Ballot, Frontier, InstanceId, ReplicaId, Vector, Watermarks, join, zero
 from epaxos.messages import Message
@@ -67,6 +67,7 @@ class Own(enum.Enum):
     VALIDATION = "ValidateOK"
 
 
+@quick
 @dataclass(slots=True)
 class Leading:
     """What only the incarnation that submitted an instance knows of it."""
@@ -241,10 +242,6 @@ class Instance:
 
 _KEY: Final = struct.Struct(">cIHQ")
 _PHASES: Final = tuple(Phase)
-_HEAD: Final = b"\x8c" + cbor.dumps(RECORD_VERSION)
-"""The head of an array of twelve, and its first element."""
-_TAIL: Final = b"".join(map(cbor.dumps, (IMMEDIATE, 0, 0, ())))
-"""The last four fields of most records, and of all below cluster version 3."""
 
 
 def record_key(letter: bytes, id_: InstanceId) -> bytes:
@@ -258,16 +255,9 @@ def record_id(key: bytes) -> InstanceId:
     return InstanceId(epoch, slot, lane)
 
 
-@lru_cache(maxsize=4_096, typed=True)
-def _encoded(field: object) -> bytes:
-    """Encode one field. Most are small numbers, and a vector often stands in several records of an instance."""
-    return cbor.dumps(field)
-
-
 def encode_record(instance: Instance) -> bytes:
     """Return the record of an instance."""
-    tail = b"".join(map(_encoded, (instance.kind, instance.oq, 0, instance.tried))) if instance.oq else _TAIL
-    return b"".join((_HEAD, *map(_encoded, instance.durable_state()), tail))
+    return cbor.dumps((RECORD_VERSION, *instance.durable_state(), instance.kind, instance.oq, 0, instance.tried))
 
 
 def decode_record(id_: InstanceId, value: bytes, n: int) -> Instance:
@@ -461,6 +451,10 @@ class State:
 
     # -- effects
 
+    def others_than(self, peers: Container[ReplicaId]) -> tuple[ReplicaId, ...]:
+        """Return the rest of the peers."""
+        return tuple([peer for peer in self.others if peer not in peers])
+
     def save(self, instance: Instance, *, urgent: bool = True) -> int:
         """Log the current state of an instance, and return the mark."""
         self.mark += 1
@@ -541,8 +535,9 @@ class State:
         self, peers: tuple[ReplicaId, ...], instance: Instance, *, short: bool = False, patient: bool = False
     ) -> None:
         """Send the decision to `peers`. With `short` they hold the payload, and it is left out."""
-        payload = None if short and not instance.nop else instance.payload
-        self.send(peers, Commit(id=instance.id, payload=payload, dep=instance.dep), patient=patient)
+        if peers:
+            payload = None if short and not instance.nop else instance.payload
+            self.send(peers, Commit(id=instance.id, payload=payload, dep=instance.dep), patient=patient)
 
     # -- rest
 
