@@ -13,7 +13,8 @@ from dataclasses import field
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar, dataclass_transform
 
 from epaxos import cbor
-from epaxos.command import NOP, Batch, Payload
+from epaxos.accel import choose, quick
+from epaxos.command import NOP, Nop
 from epaxos.errors import ProtocolError
 from epaxos.ids import MAX_SLOT, InstanceId, Lane, Vector
 from epaxos.packing import check_batch
@@ -46,7 +47,7 @@ def value(cls: type[_T]) -> type[_T]:
     The type checker forbids changing one. The interpreter does not: a frozen dataclass costs more than twice as much to
     create, and thousands are created each second.
     """
-    return dataclasses.dataclass(slots=True, kw_only=True, unsafe_hash=True)(cls)
+    return quick(dataclasses.dataclass(slots=True, kw_only=True, unsafe_hash=True)(cls))
 
 
 class SlotRange(NamedTuple):
@@ -87,13 +88,17 @@ class Kind(NamedTuple):
     """(value from CBOR, cluster size) -> field"""
 
 
-def _integer(low: int, high: int) -> Callable[[Any, int], int]:
-    def load(value: Any, n: int) -> int:
-        if type(value) is not int or not low <= value <= high:
-            raise ProtocolError(f"{value!r:.40} is not an integer from {low} to {high}")
-        return value
+@dataclasses.dataclass(frozen=True, slots=True)
+class Integer:
+    """The `Kind.load` of the integers low … high."""
 
-    return load
+    low: int
+    high: int
+
+    def __call__(self, value: Any, n: int) -> int:
+        if type(value) is not int or not self.low <= value <= self.high:
+            raise ProtocolError(f"{value!r:.40} is not an integer from {self.low} to {self.high}")
+        return value
 
 
 def _array(value: Any, low: int, high: int, what: str) -> list[Any]:
@@ -102,8 +107,8 @@ def _array(value: Any, low: int, high: int, what: str) -> list[Any]:
     return value
 
 
-_slot = _integer(0, MAX_SLOT)
-_epoch = _integer(0, (1 << 32) - 1)
+_slot = Integer(0, MAX_SLOT)
+_epoch = Integer(0, (1 << 32) - 1)
 
 
 def _lane(value: Any, n: int) -> int:
@@ -161,7 +166,7 @@ def _load_quorum(value: Any, n: int) -> int:
 
 
 def _load_standing(value: Any, n: int) -> int:
-    return value if type(value) is bool else _integer(SCHEDULED, AHEAD)(value, n)
+    return value if type(value) is bool else Integer(SCHEDULED, AHEAD)(value, n)
 
 
 def _load_invalidators(value: Any, n: int) -> tuple[Invalidator, ...]:
@@ -171,27 +176,27 @@ def _load_invalidators(value: Any, n: int) -> tuple[Invalidator, ...]:
 
 ID = Kind("id", "[epoch, slot >= 1, lane < n]", _load_id)
 VECTOR = Kind("vector", "n slots", _load_vector)
-BALLOT = Kind("ballot", "u64", _integer(0, MAX_U64))
-TERM = Kind("term", "u64", _integer(0, MAX_U64))
-NUMBER = Kind("number", "u64", _integer(0, MAX_U64))
+BALLOT = Kind("ballot", "u64", Integer(0, MAX_U64))
+TERM = Kind("term", "u64", Integer(0, MAX_U64))
+NUMBER = Kind("number", "u64", Integer(0, MAX_U64))
 DATA = Kind("bytes", f"at most {MAX_PART_BYTES}", _load_data)
 SLOT = Kind("slot", "0 … 2^62-1", _slot)
 LANE = Kind("lane", "< n", _lane)
 EPOCH = Kind("epoch", "u32", _epoch)
-COUNT = Kind("count", f"0 … {MAX_REPLICAS}", _integer(0, MAX_REPLICAS))
+COUNT = Kind("count", f"0 … {MAX_REPLICAS}", Integer(0, MAX_REPLICAS))
 KINDS: Final = ("immediate", "voted", "unanimous")
-KIND = Kind("kind", "0 immediate, 1 voted, 2 unanimous", _integer(0, len(KINDS) - 1))
+KIND = Kind("kind", "0 immediate, 1 voted, 2 unanimous", Integer(0, len(KINDS) - 1))
 QUORUM = Kind("bitmap", "0, or a bit for each of a majority", _load_quorum)
 TIME_US = Kind("time", "microseconds, 0 … 2^62-1", _slot)
 TIMES_US = Kind("times", "n of them", _load_vector)
-LATE_US = Kind("lateness", "microseconds, i64", _integer(-(1 << 63), (1 << 63) - 1))
+LATE_US = Kind("lateness", "microseconds, i64", Integer(-(1 << 63), (1 << 63) - 1))
 TERMS = Kind("class terms", "[]", _load_empty)
 PHASES: Final = ("INIT", "PRE", "ACC", "COM")
-PHASE = Kind("phase", "0 INIT … 3 COM", _integer(0, len(PHASES) - 1))
+PHASE = Kind("phase", "0 INIT … 3 COM", Integer(0, len(PHASES) - 1))
 BOOL = Kind("boolean", "true or false", _load_bool)
 RANGES = Kind("ranges", f"1 … {MAX_RANGES} of [lane, first, last]", _load_ranges)
 INVALID = Kind("invalidators", f"0 … {MAX_INVALID} of [id, committed or 2 scheduled or 3 ahead]", _load_invalidators)
-PAYLOAD = Kind("payload", "0 absent, 1 NOP, 2 the batch after the array", _integer(0, 2))
+PAYLOAD = Kind("payload", "0 absent, 1 NOP, 2 the batch after the array", Integer(0, 2))
 _ABSENT, _NOP, _BATCH = 0, 1, 2
 
 
@@ -334,7 +339,7 @@ class Compacted(Message):
 # ------------------------------------------------------------------------------------------------------ the codec
 
 
-def encode(message: Message) -> tuple[bytes, bytes]:
+def py_encode(message: Message) -> tuple[bytes, bytes]:
     """Return the (CBOR array, raw payload or b"") of a message."""
     array: list[Any] = [message.code]
     raw = b""
@@ -352,7 +357,7 @@ def encode(message: Message) -> tuple[bytes, bytes]:
     return cbor.dumps(array), raw
 
 
-def decode(header: bytes, raw: bytes, n: int) -> Message | None:
+def py_decode(header: bytes, raw: bytes, n: int) -> Message | None:
     """Return the message in `header` (a CBOR array) and `raw`, for a cluster of `n` replicas.
 
     Returns None for an unknown hint. Raises ProtocolError with the wrong field for anything that `encode` does not
@@ -378,7 +383,7 @@ def decode(header: bytes, raw: bytes, n: int) -> Message | None:
             value = kind.load(item, n)
             if kind is PAYLOAD:
                 used = used or value == _BATCH
-                value = _payload(cls, value, raw)
+                value = check_batch(raw) if value == _BATCH else no_batch(cls, value)
         except ProtocolError as error:
             raise ProtocolError(f"{cls.__name__}.{name}: {error}") from None
         values[name] = value
@@ -387,10 +392,12 @@ def decode(header: bytes, raw: bytes, n: int) -> Message | None:
     return cls(**values)
 
 
-def _payload(cls: type[Message], tag: int, raw: bytes) -> Payload | None:
-    if tag == _BATCH:
-        check_batch(raw)
-        return Batch(raw)
+def no_batch(cls: type[Message], tag: int) -> Nop | None:
+    """Return what stands in place of a batch. Raises ProtocolError if this class of messages does not allow it."""
     if tag not in _TAGS[cls.__annotations__["payload"]]:
         raise ProtocolError(f"payload {('absent', 'NOP')[tag]} is not allowed here")
     return NOP if tag == _NOP else None
+
+
+encode = choose("codec", "encode", py_encode)
+decode = choose("codec", "decode", py_decode)

@@ -131,13 +131,13 @@ def py_check_run(run: bytes, at: int = 0) -> int:
     return commands
 
 
-def py_check_batch(data: bytes) -> int:
-    """Return the number of commands of an untrusted batch. Raises ProtocolError with the fault."""
+def py_check_batch(data: bytes) -> Batch:
+    """Return the batch in untrusted bytes. Raises ProtocolError with the fault."""
     batch = Batch(data)
-    commands = py_check_run(data, HEADER.size)
+    py_check_run(data, HEADER.size)
     if batch.engine_entries != py_count_engine_entries(data, HEADER.size):
         raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the run has others")
-    return commands
+    return batch
 
 
 # --------------------------------------------------------------------------------------------- packing and unpacking

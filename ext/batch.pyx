@@ -74,10 +74,10 @@ def check_run(bytes run not None, Py_ssize_t at=0):
 def check_batch(bytes data not None):
     """See `packing.py_check_batch`."""
     batch = Batch(data)
-    cdef int64_t commands = checked(data, BATCH_HEADER)
+    checked(data, BATCH_HEADER)
     if batch.engine_entries != engine_entries(framed(data, BATCH_HEADER)):
         raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the run has others")
-    return commands
+    return batch
 
 
 # ------------------------------------------------------------------------------------------- packing and unpacking

@@ -23,6 +23,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
+from epaxos.accel import choose
 from epaxos.checksum import crc32
 from epaxos.errors import ProtocolError
 from epaxos.messages import MAX_HEADER_BYTES, Message, encode
@@ -62,12 +63,13 @@ class Control(NamedTuple):
     token: int
 
 
-def encode_frame(message: Message) -> bytes:
+def py_encode_frame(message: Message, checksum: bool = False) -> bytes:
     """The frame of `message`, the same for every peer. Raises ValueError when its header is longer than the format."""
     header, raw = encode(message)
     if len(header) > MAX_HEADER_BYTES:
         raise ValueError(f"{type(message).__name__} needs a header of {len(header)} bytes; {MAX_HEADER_BYTES} fit")
-    return PREFIX.pack(PREFIX.size - LENGTH_BYTES + len(header) + len(raw), len(header)) + header + raw
+    frame = PREFIX.pack(PREFIX.size - LENGTH_BYTES + len(header) + len(raw), len(header)) + header + raw
+    return with_checksum(frame) if checksum else frame
 
 
 def encode_control(kind: int, token: int) -> bytes:
@@ -88,7 +90,17 @@ def with_checksum(data: bytes) -> bytes:
 def verify(data: bytes | memoryview, what: str) -> None:
     """Raise ProtocolError unless `data` is a result of `with_checksum`."""
     if crc32(data) != _RESIDUE:
-        raise ProtocolError(f"{what} fails its checksum: the network, a proxy or faulty memory has changed it")
+        raise garbled(what)
+
+
+def garbled(what: str) -> ProtocolError:
+    """Return the error for a wrong checksum."""
+    return ProtocolError(f"{what} fails its checksum: the network, a proxy or faulty memory has changed it")
+
+
+def unfit(length: int, header_bytes: int, max_bytes: int) -> ProtocolError:
+    """Return the error for a frame that is too long, or too short for its header."""
+    return ProtocolError(f"a frame of {length} bytes with a header of {header_bytes}; {max_bytes} are allowed")
 
 
 def control(frame: Frame) -> Control:
@@ -101,7 +113,7 @@ def control(frame: Frame) -> Control:
     return found
 
 
-class FrameReader:
+class PyFrameReader:
     """Cuts a stream of bytes into frames. Holds at most one unfinished frame of `max_bytes`."""
 
     def __init__(self, max_bytes: int, *, checksums: bool = False) -> None:
@@ -147,12 +159,14 @@ class FrameReader:
     def _prefix(self, data: bytes, at: int) -> tuple[int, int]:
         length, header_bytes = PREFIX.unpack_from(data, at)
         if not PREFIX.size - LENGTH_BYTES + header_bytes <= length <= self._max_bytes - LENGTH_BYTES:
-            raise ProtocolError(
-                f"a frame of {length} bytes with a header of {header_bytes}; {self._max_bytes} are allowed"
-            )
+            raise unfit(length, header_bytes, self._max_bytes)
         return length, header_bytes
 
     @property
     def unfinished(self) -> bool:
         """Would the end of the stream here cut a frame in two?"""
         return bool(self._pieces)
+
+
+encode_frame = choose("frames", "encode_frame", py_encode_frame)
+FrameReader = choose("frames", "FrameReader", PyFrameReader)

@@ -20,7 +20,7 @@ class Inbox:
         """`ring` is called when something was put, and nothing waited before."""
         self._max_messages = max_messages
         self._max_bytes = max_bytes
-        self._held = False
+        self.is_held = False
         self._inputs: list[Input] = []
         self._bytes = 0
         self._ring = ring
@@ -36,23 +36,24 @@ class Inbox:
     def take(self) -> list[Input]:
         """Return everything since the last call. Links that waited for room go on."""
         inputs, self._inputs, self._bytes = self._inputs, [], 0
-        self._go_on()
+        if self._waiting:
+            self._go_on()
         return inputs
 
     def hold(self, held: bool) -> None:
         """Keep links waiting whatever room there is, or let them go on. The engine decides that in each turn."""
-        self._held = held
+        self.is_held = held
         self._go_on()
 
     def _go_on(self) -> None:
-        if self._waiting and not self._held:
+        if not self.is_held:
             waiting, self._waiting = self._waiting, []
             for go_on in waiting:
                 go_on()
 
     def is_full(self) -> bool:
         """True while links should not be read."""
-        return len(self._inputs) >= self._max_messages or self._bytes >= self._max_bytes or self._held
+        return len(self._inputs) >= self._max_messages or self._bytes >= self._max_bytes or self.is_held
 
     def call_with_room(self, go_on: Callable[[], None]) -> None:
         """Call `go_on` when the engine has taken what waits here, and may take more."""

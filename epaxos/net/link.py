@@ -20,15 +20,17 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import PeerEpoch
 from epaxos.ids import ReplicaId
+from epaxos.messages import Message
 from epaxos.net.encrypted import transport
 from epaxos.net.endpoint import BROKEN, CLOSED, Carry, carry, reason, remote_address
 from epaxos.net.frames import (
+    CHECKSUM_BYTES,
     EPOCH,
     IN_USE,
     LATER_SINCE,
     MEMORY_FULL,
     Control,
-    with_checksum,
+    encode_frame,
 )
 from epaxos.net.greeting import Greeting, Refused, greet
 from epaxos.net.handshake import Hello, version
@@ -113,13 +115,13 @@ class Links:
         self._complaints: dict[tuple[str, str], tuple[str, int]] = {}
         witness.version.changed = self._tell_version
 
-    def send(self, peers: Iterable[ReplicaId], frame: bytes) -> None:
-        """Queue one frame for some peers. Never waits; it may be lost."""
+    def send(self, peers: Iterable[ReplicaId], message: Message) -> None:
+        """Queue one message for some peers. Never waits; it may be lost."""
         now = now_us() if self._delays_us else 0
-        checked = with_checksum(frame)
+        checked = encode_frame(message, True)
         for id_ in peers:
             peer = self._peers[id_]
-            peer.outbox.put(now, checked if peer.checksums else frame)
+            peer.outbox.put(now, checked if peer.checksums else checked[:-CHECKSUM_BYTES])
 
     def tell_memory(self, is_full: bool) -> None:
         """Tell all peers, now and on each new link, whether this replica is at its memory limit."""

@@ -137,21 +137,23 @@ class Hearing(Endpoint):
         self._peer.words += 1
         for frame in self._reader.feed(data):
             self._take(frame)
-        self.read_bytes = READ_BYTES + min(self._reader.lacks_bytes, 16 * READ_BYTES)
+        lacks_bytes = self._reader.lacks_bytes
+        self.read_bytes = READ_BYTES + min(lacks_bytes, 16 * READ_BYTES) if lacks_bytes else READ_BYTES
         if self._inbox.is_full():
             self._listen(False)
             self.carrier.hold()
             self._inbox.call_with_room(self._go_on)
 
     def _take(self, frame: Frame) -> None:
-        if frame.header:
+        header, raw = frame
+        if header:
             roster = self._roster
-            message = decode(frame.header, frame.raw, roster.n if self._epoch == roster.epoch else 0)
+            message = decode(header, raw, roster.n if self._epoch == roster.epoch else 0)
             if message is not None and not self._version.is_rising:
-                self._inbox.put(Receive(peer=self._peer.id, message=message, epoch=self._epoch), len(frame.raw))
+                self._inbox.put(Receive(peer=self._peer.id, message=message, epoch=self._epoch), len(raw))
             return
-        if frame.raw.startswith(REPORT):
-            self._tell(Report.decode(frame.raw[len(REPORT) :]))
+        if raw.startswith(REPORT):
+            self._tell(Report.decode(raw[len(REPORT) :]))
             return
         found = control(frame)
         if found.kind == EPOCH:

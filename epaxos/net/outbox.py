@@ -51,10 +51,12 @@ class Outbox:
         self._wake()
 
     def take(self, now_us: int, max_bytes: int) -> bytes:
-        """The frames that are due, as one piece of `max_bytes` or little more; empty when there are none."""
+        """The frames that are due, as one piece of at most `max_bytes` or one frame; empty when there are none."""
         due: list[bytes] = []
         size = 0
-        while self._frames and self._frames[0][0] <= now_us and size < max_bytes:
+        while self._frames and self._frames[0][0] <= now_us:
+            if due and size + len(self._frames[0][1]) > max_bytes:  # joining would copy a large frame
+                break
             frame = self._frames.popleft()[1]
             due.append(frame)
             size += len(frame)

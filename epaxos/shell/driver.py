@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from typing import Final
 
 import trio
@@ -27,14 +27,13 @@ from epaxos.errors import Rejected, StateFetched, StorageError
 from epaxos.machines.durable import MachineDatabase
 from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
 from epaxos.machines.opaque import OpaqueMachine
-from epaxos.net.frames import encode_frame
 from epaxos.net.handshake import JOINED, MAX_NAME_CHARS, Hello, fingerprint
 from epaxos.net.inbox import Inbox
 from epaxos.net.link import LinkLimits, Links
 from epaxos.net.loop import Loop
 from epaxos.net.nursery import bare_nursery
 from epaxos.net.roster import NOBODY, Roster
-from epaxos.net.signal import WALL, wall_us
+from epaxos.net.signal import WALL
 from epaxos.net.tcp import LOOKUP_US, Network, TcpNetwork
 from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
@@ -51,12 +50,14 @@ from epaxos.shell.readiness import Readiness
 from epaxos.shell.restored import apply_backup, promote_members
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.interface import Mounted, Pollable, Room
+from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
 
 ROOM_EVERY_S: Final = 1.0
 """How often the free space of the disk is measured between commits. Too long: other programs use up the reserve."""
 REPLAY_SLICE_S: Final = 0.01
 """How long the replay keeps other tasks waiting."""
+REST_US: Final = 10_000
+"""For this long after a turn, only an input or a timer causes another. Half a frame, for example, needs none."""
 
 
 class Driver:
@@ -121,18 +122,22 @@ class Driver:
         self.links.report, self.links.reported = self.membership.report, self.membership.look
         self.changes = Changes(self.membership, self._inbox.put)
         self.readiness = Readiness(config, self.engine, self.membership, self.store, log)
-        WALL.set(WALL.get())  # trio finds a value faster than a default
-        self._clock = trio.lowlevel.current_clock()
+        self._wall_us = WALL.get()
+        self.clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
         self.is_closed = False
         self.is_busy = False
         """True if commands wait for the next turn."""
+        self._backlog_bytes_max = self.store.backlog_bytes_max
         self._backlog_percent = 0
         """As the engine was last told."""
         self._room: Room | None = None
         """The same."""
         self._cluster_version = FIRST_VERSION
         """The same."""
+        self._wake_us: int | None = None
+        """As the last turn said."""
+        self._rests_until_us = 0
         self._delivered = 0
         """The highest cursor of the log that is durable."""
         self.readers = trio.lowlevel.ParkingLot()
@@ -140,7 +145,7 @@ class Driver:
 
     def now_us(self) -> int:
         """The monotonic clock that deadlines are counted on."""
-        return round(self._clock.current_time() * 1_000_000)
+        return round(self.clock.current_time() * 1_000_000)
 
     def put(self, submit: Submit) -> None:
         """Queue commands for the next turn, or reject them if the replica has closed."""
@@ -204,26 +209,38 @@ class Driver:
         """One turn of the engine, and what it asks for; when to call again at the latest."""
         self._look_around(inputs)
         began_us = self.now_us()
-        turn = self.engine.turn(Now(began_us, wall_us()), inputs)
+        if not inputs and began_us < self._rests_until_us:
+            return self._wake_us
+        turn = self.engine.turn(Now(began_us, self._wall_us()), inputs)
+        self._wake_us = wake_us = turn.wake_us
+        self._rests_until_us = began_us + REST_US if wake_us is None or wake_us > began_us + REST_US else wake_us
         if turn.froze:
             self.metrics.paused(self.now_us() - began_us)
         if turn.entered is not None:
             self.links.enter(turn.entered)
             self.membership.entered(turn.entered)
         for peers, message in turn.sends:
-            self.links.send(peers, encode_frame(message))
-        self._inbox.hold(turn.peers_wait)
-        self._observe(turn)
+            self.links.send(peers, message)
+        if turn.peers_wait != self._inbox.is_held:
+            self._inbox.hold(turn.peers_wait)
+        if turn.groups or turn.executions or turn.commits or turn.notes or turn.delivered > self._delivered:
+            self._observe(turn)
         if turn.write is not None:
-            with suppress(StorageError):  # it is in `failure` too, and `_watch_disk` raises it
-                self.store.write(turn.write)
+            self._write(turn.write)
         if turn.ends:
             raise StateFetched("this replica fetched a snapshot: its peers had compacted the commands that it missed")
-        return turn.wake_us
+        return wake_us
+
+    def _write(self, group: WriteGroup) -> None:
+        try:
+            self.store.write(group)
+        except StorageError:
+            if self.store.failure is None:  # otherwise `_watch_disk` raises it
+                raise
 
     def _look_around(self, inputs: list[Input]) -> None:
         """Have the engine told first what has changed: the disk's backlog and space, memory, the cluster version."""
-        percent = 100 * self.store.backlog_bytes // self.store.backlog_bytes_max
+        percent = 100 * self.store.backlog_bytes // self._backlog_bytes_max
         if percent != self._backlog_percent:
             self._backlog_percent = percent
             inputs.insert(0, Backlog(percent))

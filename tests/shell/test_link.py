@@ -122,7 +122,7 @@ class Node:
         network.serve(me, self.links.accept)
 
     def send(self, peer: ReplicaId, message: Message) -> None:
-        self.links.send((peer,), encode_frame(message))
+        self.links.send((peer,), message)
 
     async def until(self, kind: type[T], count: int = 1) -> list[T]:
         """Wait until `count` inputs of that kind have come, and take them from `seen`."""
@@ -381,7 +381,7 @@ async def test_a_peer_that_stops_reading_costs_a_bounded_queue(
     network.wire("CA", "VA").stall()
     frame = encode_frame(nack(1))
     for _ in range(2 * QUEUE_BYTES // len(frame)):
-        ca.links.send((VA,), frame)
+        ca.links.send((VA,), nack(1))
     await settle()
     assert ca.links.status()["VA"]["queue_bytes"] <= QUEUE_BYTES
     assert ca.links.status()["VA"]["dropped"] > 0

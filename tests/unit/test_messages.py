@@ -331,3 +331,22 @@ def test_every_kind_of_field_is_tested() -> None:
 def test_the_largest_part_of_a_snapshot_fits_into_a_frame() -> None:
     part = messages.Part(number=MAX_U64, part=MAX_U64, parts=MAX_U64, data=bytes(MAX_PART_BYTES))
     assert encode_frame(part)
+
+
+def decoded(twin, header, raw):
+    try:
+        return repr(twin(header, raw, N))
+    except ProtocolError as error:
+        return str(error)
+
+
+@given(data=st.data())
+def test_both_twins_encode_alike_and_decode_any_field_alike(data: st.DataObject) -> None:
+    message = data.draw(st.sampled_from(CLASSES).flatmap(any_of))
+    header, raw = encode(message)
+    assert (header, raw) == messages.py_encode(message)
+    assert decoded(decode, header, raw) == decoded(messages.py_decode, header, raw) == repr(message)
+    array = cbor.loads(header)
+    edge = st.sampled_from([-1, 0, 1, 2, N, 1 << 32, MAX_SLOT, MAX_SLOT + 1, 1 << 63, (1 << 64) - 1, True, None])
+    array[data.draw(st.integers(0, len(array) - 1))] = data.draw(edge | st.lists(edge, min_size=3, max_size=N))
+    assert decoded(decode, cbor.dumps(array), raw) == decoded(messages.py_decode, cbor.dumps(array), raw)

@@ -149,7 +149,8 @@ def test_decoding_undoes_encoding(twin: Any, commands: list[Command]) -> None:
 def test_a_batch_is_read_in_place(twin: Any, run: bytes) -> None:
     data, at = Batch.of(NAME, run, twin.count_engine_entries(run)).data, HEADER.size
     assert twin.count_engine_entries(data, at) == PURE.count_engine_entries(run)
-    assert twin.check_batch(data) == twin.check_run(data, at) == twin.check_run(run)
+    assert twin.check_batch(data) == Batch(data)
+    assert twin.check_run(data, at) == twin.check_run(run)
     assert twin.decode_run(data, at) == twin.decode_run(run)
     assert twin.count_commands(data, at) == twin.count_commands(run)
     assert twin.read_mask(data, at) == twin.read_mask(run)
@@ -223,7 +224,7 @@ def test_a_batch_header_of_another_version_is_refused(twin: Any) -> None:
 def test_a_batch_announces_its_engine_entries(twin: Any) -> None:
     for run, own in ((packing.barrier_run(b"payload"), 1), (packed((0, 0, SESSION_OP, 0), (0, 0, 1, CONT)), 1)):
         assert twin.count_engine_entries(run) == own
-        assert twin.check_batch(Batch.of(NAME, run, own).data) == 1
+        assert twin.check_batch(Batch.of(NAME, run, own).data).engine_entries == own
         with pytest.raises(ProtocolError, match="announces 0 engine entries"):
             twin.check_batch(Batch.of(NAME, run).data)
 

@@ -19,9 +19,11 @@ from epaxos.net.frames import (
     Control,
     Frame,
     FrameReader,
+    PyFrameReader,
     control,
     encode_control,
     encode_frame,
+    py_encode_frame,
     with_checksum,
 )
 from epaxos.packing import encode_run
@@ -124,3 +126,26 @@ def test_no_frame_with_a_flipped_bit_comes_out() -> None:
         flipped[bit // 8] ^= 1 << bit % 8
         with contextlib.suppress(ProtocolError):
             assert FrameReader(4096, checksums=True).feed(bytes(flipped)) == []
+
+
+def read(reader, pieces):
+    """Return all that a reader shows of these pieces. Only its error counts, since no frame is used after one."""
+    try:
+        return [(reader.feed(piece), reader.lacks_bytes, reader.unfinished) for piece in pieces]
+    except ProtocolError as error:
+        return str(error)
+
+
+@given(
+    checksums=st.booleans(),
+    cuts=st.lists(st.integers(0, 400), max_size=12),
+    flips=st.lists(st.tuples(st.integers(0, 200), st.integers(1, 255)), max_size=2),
+)
+def test_both_twins_write_the_same_frames_and_read_any_stream_alike(checksums, cuts, flips):
+    frames = [encode_frame(each, checksums) for each in MESSAGES]
+    assert frames == [py_encode_frame(each, checksums) for each in MESSAGES]
+    stream = bytearray(b"".join(frames))
+    for at, bits in flips:
+        stream[at % len(stream)] ^= bits
+    pieces = [bytes(stream[start:end]) for start, end in itertools.pairwise([0, *sorted(cuts), len(stream)])]
+    assert read(FrameReader(300, checksums=checksums), pieces) == read(PyFrameReader(300, checksums=checksums), pieces)
