@@ -1,7 +1,7 @@
 # cython: boundscheck=False, wraparound=False
 """The compiled twin of `PureWorker` in `epaxos/storage/syncer.py`. It works without the interpreter lock."""
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_GET_SIZE
 from libc.errno cimport EINTR, EIO, errno
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free, realloc
@@ -30,6 +30,10 @@ cdef extern from "<unistd.h>" nogil:
     int fdatasync(int)
 
 
+cdef enum:
+    WRITE_BYTES = 1 << 16  # as in syncer.py
+
+
 cdef struct Write:
     const char *data
     size_t size
@@ -39,6 +43,7 @@ cdef struct Write:
 cdef struct Queue:
     Write *writes
     size_t count
+    size_t whole  # the calls of `write` that they belong to
     size_t room
 
 
@@ -73,17 +78,17 @@ cdef class Worker:
         pthread_mutex_destroy(&self._lock)
         free(self._queue.writes)
 
-    def write(self, off_t offset, bytes data):
+    def write(self, off_t offset, tuple parts not None):
         cdef Write *grown
         cdef size_t room
         cdef bint full = False
-        cdef Write one
-        one.data = PyBytes_AS_STRING(data)
-        one.size = PyBytes_GET_SIZE(data)
-        one.offset = offset
+        cdef Write *one
+        for part in parts:  # nothing may raise under the lock
+            if not PyBytes_CheckExact(part):
+                raise TypeError(f"a part of a write is bytes, not {type(part).__name__}")
         pthread_mutex_lock(&self._lock)
-        if self._queue.count == self._queue.room:
-            room = 2 * self._queue.room + 64
+        if self._queue.count + len(parts) > self._queue.room:
+            room = 2 * self._queue.room + len(parts) + 64
             grown = <Write *> realloc(self._queue.writes, room * sizeof(Write))
             if grown == NULL:
                 full = True
@@ -91,8 +96,12 @@ cdef class Worker:
                 self._queue.writes = grown
                 self._queue.room = room
         if not full:
-            self._queue.writes[self._queue.count] = one
-            self._queue.count += 1
+            for part in parts:
+                one = &self._queue.writes[self._queue.count]
+                one[0] = Write(PyBytes_AS_STRING(part), PyBytes_GET_SIZE(part), offset)
+                offset += one.size
+                self._queue.count += 1
+            self._queue.whole += 1
         pthread_mutex_unlock(&self._lock)
         pthread_cond_signal(&self._changed)  # behind the lock, which the thread takes when it wakes
         if full:
@@ -123,7 +132,7 @@ cdef class Worker:
         cdef int64_t took_us
         cdef int error = 0
         taken.writes = NULL
-        taken.count = taken.room = 0
+        taken.count = taken.whole = taken.room = 0
         while error == 0:
             pthread_mutex_lock(&self._lock)
             while self._queue.count == 0 and not self._ending:
@@ -135,8 +144,8 @@ cdef class Worker:
             took_us = now_us()
             error = self._sync(&taken)
             took_us = now_us() - took_us
-            self._count(taken.count, took_us, error)
-            taken.count = 0
+            self._count(taken.whole, took_us, error)
+            taken.count = taken.whole = 0
             if error == 0:
                 write(self._wake_fd, &one, sizeof(one))
         free(taken.writes)
@@ -159,7 +168,7 @@ cdef class Worker:
         for at in range(taken.count):
             one = taken.writes[at]
             while one.size:
-                written = pwrite(self._fd, one.data, one.size, one.offset)
+                written = pwrite(self._fd, one.data, min(one.size, <size_t>WRITE_BYTES), one.offset)
                 if written < 0:
                     if errno == EINTR:
                         continue

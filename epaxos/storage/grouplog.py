@@ -19,20 +19,25 @@ from __future__ import annotations
 import copy
 import struct
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from epaxos.accel import choose, quick
 from epaxos.checksum import crc32
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
 from epaxos.storage.interface import WriteGroup
+from epaxos.storage.records import group_bytes
 
 PAGE_BYTES: Final = 4096
 """What a disk writes at once. A smaller page would be read before it is written."""
 
-SHARE_MAX: Final = 0.25
-"""While a group that takes a larger part of the ring is kept, the ring is larger. So there is room for the next group,
-whichever one is kept last."""
+GROUPS_MIN: Final = 4
+"""The ring grows to this many times the largest group that it keeps. So there is room for the next group, whichever one
+is kept last."""
+
+LARGE_BYTES: Final = 1 << 15
+"""From this size on, copying a value costs more than a system call for it."""
 
 Records = dict[bytes, bytes | None]
 """Key -> value; None deletes."""
@@ -64,14 +69,22 @@ class Position(NamedTuple):
 _POSITION: Final = struct.Struct("<QQ")
 
 
+@quick
 class Placed(NamedTuple):
     """A group as it is to be written."""
 
     offset: int
-    data: bytes
+    parts: Sequence[bytes]
+    """Its bytes, one part after the other. A large value is a part of its own, and is not copied."""
     sequence: int
 
+    @property
+    def data(self) -> bytes:
+        """Its bytes in one piece."""
+        return b"".join(self.parts)
 
+
+@quick
 class _Kept(NamedTuple):
     """The place of a group."""
 
@@ -96,23 +109,25 @@ class GroupLog:
 
     def place(self, group: WriteGroup, sequence: int, synced: int) -> Placed | None:
         """Return the group with its place; None while there is no room."""
-        size_bytes = _size_bytes(group, self._page_bytes)
-        self.size_bytes = max(self.size_bytes, _ring_bytes(size_bytes))
+        used_bytes = _HEAD.size + _ENTRY.size * (len(group.puts) + len(group.drops)) + group_bytes(group)
+        pages = -(-used_bytes // self._page_bytes)
+        size_bytes = pages * self._page_bytes
+        if size_bytes * GROUPS_MIN > self.size_bytes:
+            self.size_bytes = size_bytes * GROUPS_MIN
         offset = self._room(size_bytes)
         if offset is None:
             return None
         self._kept.append(_Kept(sequence, offset, size_bytes))
         self.used_bytes += size_bytes
         self._at = offset + size_bytes
-        head = _HEAD.pack(0, size_bytes // self._page_bytes, self.life, sequence, synced)
-        return Placed(offset, _encode(head, group, size_bytes), sequence)
+        return Placed(offset, encode_group(group, size_bytes, pages, self.life, sequence, synced), sequence)
 
     def free(self, upto: int) -> None:
         """Let groups up to sequence `upto` be written over, but for the newest of them, which proves how far it got."""
         kept = self._kept
         while len(kept) > 1 and kept[1].sequence <= upto:
             self.used_bytes -= kept.popleft().size_bytes
-        self.size_bytes = max([self._least_bytes, *(_ring_bytes(group.size_bytes) for group in kept)])
+        self.size_bytes = max([self._least_bytes, *(group.size_bytes * GROUPS_MIN for group in kept)])
 
     def copy(self) -> GroupLog:
         """Return a log with the same groups in their places."""
@@ -129,21 +144,11 @@ class GroupLog:
         return 0 if size_bytes <= begin else None
 
 
-def _ring_bytes(group_bytes: int) -> int:
-    """Return the least size of a ring that holds a group of that size."""
-    return int(group_bytes / SHARE_MAX)
-
-
-def _size_bytes(group: WriteGroup, page_bytes: int) -> int:
-    """Return what the group takes in the log: whole pages."""
-    size_bytes = _HEAD.size + _ENTRY.size * (len(group.puts) + len(group.drops)) + sum(map(len, group.drops))
-    for key, value in group.puts:
-        size_bytes += len(key) + len(value)
-    return -(-size_bytes // page_bytes) * page_bytes
-
-
-def _encode(head: bytes, group: WriteGroup, size_bytes: int) -> bytes:
-    parts = [head[_CRC_BYTES:]]
+def py_encode_group(
+    group: WriteGroup, size_bytes: int, pages: int, life: int, sequence: int, synced: int
+) -> list[bytes]:
+    """Return `Placed.parts` of a group that takes `size_bytes` in the log."""
+    parts = [_HEAD.pack(0, pages, life, sequence, synced)[_CRC_BYTES:]]
     for key, value in group.puts:
         parts += (_ENTRY.pack(len(key), len(value)), key, value)
     for key in group.drops:
@@ -152,7 +157,18 @@ def _encode(head: bytes, group: WriteGroup, size_bytes: int) -> bytes:
     crc = 0
     for part in parts:
         crc = crc32(part, crc)
-    return b"".join([crc.to_bytes(_CRC_BYTES, "little"), *parts])
+    joined: list[bytes] = []
+    small = [crc.to_bytes(_CRC_BYTES, "little")]
+    for part in parts:
+        if len(part) < LARGE_BYTES:
+            small.append(part)
+        else:
+            joined += b"".join(small), part
+            small = []
+    return [*joined, b"".join(small)]
+
+
+encode_group = choose("records", "encode_group", py_encode_group)
 
 
 # ------------------------------------------------------------------------------------------------------ after a crash

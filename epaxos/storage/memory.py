@@ -210,9 +210,10 @@ class MemoryDisk(Store):
         self._put({key: value})
 
     def _write_log(self, placed: Placed) -> None:
-        end = placed.offset + len(placed.data)
+        data = placed.data
+        end = placed.offset + len(data)
         self._log.extend(bytes(max(0, end - len(self._log))))
-        self._log[placed.offset : end] = placed.data
+        self._log[placed.offset : end] = data
 
     def _commit(self, *, at_once: bool = False) -> None:
         """End the commit of the table that is under way, and begin the next one when there is need for it."""

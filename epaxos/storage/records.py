@@ -11,6 +11,7 @@ from typing import Final
 
 import lmdb
 
+from epaxos.accel import choose
 from epaxos.checksum import crc32
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
@@ -39,6 +40,11 @@ def check_group(group: WriteGroup, newest_mark: int) -> int:
     """
     if group.mark <= newest_mark:
         raise ValueError(f"mark {group.mark} after mark {newest_mark}: marks grow from group to group")
+    return group_bytes(group)
+
+
+def py_group_bytes(group: WriteGroup) -> int:
+    """Return the size of the keys and values of `group`. Raises ValueError for a key that is out of bounds."""
     size_bytes = 0
     for key, value in group.puts:
         check_key(key)
@@ -47,6 +53,9 @@ def check_group(group: WriteGroup, newest_mark: int) -> int:
         check_key(key)
         size_bytes += len(key)
     return size_bytes
+
+
+group_bytes = choose("records", "group_bytes", py_group_bytes)
 
 
 def frame(key: bytes, value: bytes) -> bytes:

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, Self
 
 import trio
 
+from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.grouplog import GroupLog, Position, Records
 from epaxos.storage.interface import LiveStore, Room, SyncCounters, WriteGroup
@@ -45,7 +46,10 @@ BACKLOG_BYTES_MAX: Final = 1 << 28
 GROUP_BYTES: Final = 256
 """What a waiting group is reckoned to cost beyond its keys and values, so that the bounds hold for empty ones too."""
 
+_NOTHING_NEW: Final = contextlib.suppress(BlockingIOError)
 
+
+@quick
 class _Waiting(NamedTuple):
     """A group that is not durable."""
 
@@ -146,8 +150,8 @@ class StagedStore(LiveStore):
 
     def _begin(self, before_use: Callable[[], None]) -> None:
         """Begin a life: an empty group in the log, then its position in the table."""
-        offset, data, _ = self._stages.open()
-        self._wal.write(offset, data)
+        offset, parts, _ = self._stages.open()
+        self._wal.write(offset, parts)
         while not self._wal.synced():
             self._wait()
         sync_directory(self._path)
@@ -284,7 +288,7 @@ class StagedStore(LiveStore):
 
     def _note(self) -> None:
         """Take the news of either stage."""
-        with contextlib.suppress(BlockingIOError):  # nothing new
+        with _NOTHING_NEW:
             os.eventfd_read(self._wake_fd)
         self._advance()
 
@@ -313,8 +317,8 @@ class StagedStore(LiveStore):
         if not (self._stages.is_waiting or at_once):
             return
         try:
-            for offset, data, _ in self._stages.place():
-                self._wal.write(offset, data)
+            for offset, parts, _ in self._stages.place():
+                self._wal.write(offset, parts)
             records = self._stages.take(at_once=at_once)
             if records is not None:
                 self._handed = self._table.take(records)

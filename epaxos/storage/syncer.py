@@ -15,6 +15,10 @@ from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos import accel
 
+WRITE_BYTES: Final = 1 << 16
+"""The most for one system call. Linux caches a file in units as large as its first writes, and each later sync of one
+page walks through its whole unit."""
+
 
 class Progress(NamedTuple):
     """How far the thread has got."""
@@ -31,8 +35,8 @@ class Progress(NamedTuple):
 class Worker(Interface):
     """What runs in the thread."""
 
-    def write(self, offset: int, data: bytes) -> None:
-        """Queue a write. `data` must live until it is on the disk."""
+    def write(self, offset: int, parts: tuple[bytes, ...]) -> None:
+        """Queue a write of one or more parts. They must live until they are on the disk."""
 
     def end(self) -> None:
         """Have `run` return once everything queued is synced."""
@@ -50,15 +54,15 @@ class PureWorker:
     def __init__(self, fd: int, wake_fd: int) -> None:
         self._fd = fd
         self._wake_fd = wake_fd
-        self._queue: deque[tuple[int, bytes]] = deque()
+        self._queue: deque[tuple[int, tuple[bytes, ...]]] = deque()
         self._changed = threading.Condition()
         self._ending = False
         self._progress = Progress(0, 0, 0, 0)
 
-    def write(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, parts: tuple[bytes, ...]) -> None:
         """As `Worker.write`."""
         with self._changed:
-            self._queue.append((offset, data))
+            self._queue.append((offset, parts))
             self._changed.notify()
 
     def end(self) -> None:
@@ -84,15 +88,15 @@ class PureWorker:
             if not self._progress.error:
                 os.eventfd_write(self._wake_fd, 1)
 
-    def _sync(self, queued: deque[tuple[int, bytes]]) -> None:
+    def _sync(self, queued: deque[tuple[int, tuple[bytes, ...]]]) -> None:
         """Write everything, then sync once."""
         began_ns = time.monotonic_ns()
         synced, syncs, max_sync_us, _ = self._progress
         try:
-            for offset, data in queued:
-                view = memoryview(data)
+            for offset, parts in queued:
+                view = memoryview(b"".join(parts))
                 while view:
-                    written = os.pwrite(self._fd, view, offset)
+                    written = os.pwrite(self._fd, view[:WRITE_BYTES], offset)
                     view, offset = view[written:], offset + written
             os.fdatasync(self._fd)
         except OSError as error:
@@ -118,15 +122,15 @@ class Syncer:
         self._worker: Worker = worker(fd, wake_fd)  # type: ignore[call-arg]  # a protocol says nothing of __init__
         self._on_error = on_error
         self._released = 0
-        self._held: deque[bytes] = deque()
+        self._held: deque[tuple[bytes, ...]] = deque()
         """What the worker may still read from."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
 
-    def write(self, offset: int, data: bytes) -> None:
-        """Queue a write."""
-        self._held.append(data)
-        self._worker.write(offset, data)
+    def write(self, offset: int, *parts: bytes) -> None:
+        """Queue a write of one or more parts."""
+        self._held.append(parts)
+        self._worker.write(offset, parts)
 
     def progress(self) -> Progress:
         """Return how far it has got."""

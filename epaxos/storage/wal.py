@@ -10,7 +10,7 @@ import contextlib
 import errno
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -35,7 +35,7 @@ class WalFile:
         self._directory = file.parent
         self._wake_fd = wake_fd
         self._on_lost_writes = on_lost_writes
-        self._unsynced: deque[tuple[int, bytes]] = deque()
+        self._unsynced: deque[tuple[int, Sequence[bytes]]] = deque()
         self._synced = 0
         self._earlier_synced = self._earlier_syncs = self._earlier_max_us = 0
         """The progress of the threads that found the disk full."""
@@ -49,14 +49,14 @@ class WalFile:
             self._syncer = Syncer(self._fd, wake_fd, on_error=self._failed)
             self._held = held.pop_all()
 
-    def write(self, offset: int, data: bytes) -> None:
-        """Queue a write."""
-        end = offset + len(data)
+    def write(self, offset: int, parts: Sequence[bytes]) -> None:
+        """Queue one write of these parts."""
+        end = offset + sum(map(len, parts))
         if end > self._size_bytes:
             self._size_bytes = -(-end // AHEAD_BYTES) * AHEAD_BYTES
-            data = data.ljust(self._size_bytes - offset, b"\0")
-        self._unsynced.append((offset, data))
-        self._syncer.write(offset, data)
+            parts = (*parts, bytes(self._size_bytes - end))
+        self._unsynced.append((offset, parts))
+        self._syncer.write(offset, *parts)
 
     def synced(self) -> int:
         """Return the number of writes that are durable."""
@@ -80,8 +80,8 @@ class WalFile:
         self._syncer = Syncer(self._fd, self._wake_fd, on_error=self._failed)
         self._earlier_synced, self._earlier_syncs, self._earlier_max_us = progress
         self.failure, self.is_full = None, False
-        for offset, data in self._unsynced:
-            self._syncer.write(offset, data)
+        for offset, parts in self._unsynced:
+            self._syncer.write(offset, *parts)
 
     def close(self) -> None:
         """Return when all writes are durable, or have failed."""

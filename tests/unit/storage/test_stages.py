@@ -8,9 +8,18 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.errors import StorageError
-from epaxos.storage.grouplog import GroupLog, Placed, Position, groups, unapplied
+from epaxos.storage.grouplog import (
+    LARGE_BYTES,
+    GroupLog,
+    Placed,
+    Position,
+    encode_group,
+    groups,
+    py_encode_group,
+    unapplied,
+)
 from epaxos.storage.memory import MemoryDisk
-from epaxos.storage.records import END_OF_KEYS
+from epaxos.storage.records import END_OF_KEYS, group_bytes, py_group_bytes
 from epaxos.storage.stages import FEW_KEYS, POSITION, Layer
 from epaxos.testing.conformance import group
 
@@ -45,6 +54,20 @@ def test_many_lives_of_a_disk_keep_exactly_the_prefix_asked_for(seed: int) -> No
         before = contents(disk)
         assert before == states[kept]
         assert disk.reached == reached + kept
+
+
+@given(
+    sizes=st.lists(st.sampled_from((0, 1, 70, LARGE_BYTES - 1, LARGE_BYTES, 50_000)), max_size=5), drops=st.booleans()
+)
+def test_both_twins_encode_a_group_alike_and_copy_no_large_value(sizes: list[int], drops: bool) -> None:
+    puts = [(b"k%d" % at, random.Random(at).randbytes(size)) for at, size in enumerate(sizes)]
+    written = group(1, puts, [b"gone"] * drops)
+    assert group_bytes(written) == py_group_bytes(written)
+    pages = sum(sizes) // PAGE + 2
+    parts = encode_group(written, pages * PAGE, pages, 7, 3, 2)
+    assert b"".join(parts) == b"".join(py_encode_group(written, pages * PAGE, pages, 7, 3, 2))
+    assert list(groups(b"".join(parts), 7, PAGE)) == [(3, 2, dict(puts) | dict.fromkeys(written.drops))]
+    assert {id(value) for _, value in puts if len(value) >= LARGE_BYTES} <= set(map(id, parts))
 
 
 def placed(log: GroupLog, number: int, synced: int = 0, size_bytes: int = 10) -> Placed:

@@ -41,7 +41,7 @@ def test_writes_are_on_the_disk_in_order_once_they_are_counted(
         seen.append(thread.progress().synced)
     assert seen == sorted(seen)
     assert 1 <= thread.progress().syncs <= 500
-    thread.write(0, b"the last")
+    thread.write(0, b"the", b"", b" last")
     thread.close()
     assert thread.progress().synced == 501
     assert os.pread(fd, 10_000, 0) == b"the last01" + b"".join(b"%010d" % number for number in range(3, 500, 2))
