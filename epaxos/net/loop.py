@@ -21,6 +21,7 @@ import trio
 from epaxos.errors import ProtocolError
 from epaxos.net.encrypted import TlsStream
 from epaxos.net.endpoint import CLOSED, Carrier, Endpoint, carry, reason
+from epaxos.net.sockets import read_each, write_each
 
 EVENTS_MAX: Final = 1024
 """Descriptors that are served at once; the others are next."""
@@ -50,13 +51,15 @@ class Loop:
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
         """By descriptor: what takes its events."""
+        self._sockets: dict[int, _Socket] = {}
+        self._clock = trio.lowlevel.current_clock()
         self.talkative: list[_Socket] = []
         """Connections that may have something to send."""
         self.crowd: deque[_Socket] = deque()
         """Connections that have something to send that is not urgent."""
-        self._delayed: set[_Socket] = set()
-        """Connections that have something to send later."""
-        self._asleep = False
+        self.delayed: dict[_Socket, int] = {}
+        """Connections that have something to send later, and when."""
+        self.is_asleep = False
         self._again = False
         """Something was put behind the last turn."""
         self._events: list[tuple[int, int]] = []
@@ -77,8 +80,8 @@ class Loop:
 
     def rouse(self) -> None:
         """End the sleep of `run`, if it sleeps."""
-        if self._asleep:
-            self._asleep = False
+        if self.is_asleep:
+            self.is_asleep = False
             os.eventfd_write(self._bell, 1)
 
     def _rung(self, events: int) -> None:
@@ -97,22 +100,22 @@ class Loop:
                     if alarm.deadline == -math.inf:
                         await trio.lowlevel.checkpoint()
                         continue
-                    self._asleep = True
+                    self.is_asleep = True
                     try:
                         await trio.lowlevel.wait_readable(self._epoll)
                     finally:
-                        self._asleep = False
+                        self.is_asleep = False
 
     def wait(self, deadline_s: float) -> None:
         """Wait for something to read or write, for the next `step`. Return at `deadline_s` or sooner."""
-        wait_s = 0 if deadline_s == -math.inf else max(0, min(deadline_s - trio.current_time(), WAIT_MAX_S))
-        self._events = self._epoll.poll(wait_s, EVENTS_MAX)
+        wait_s = deadline_s - self._clock.current_time()
+        self._events = self._epoll.poll(0 if wait_s < 0 else min(WAIT_MAX_S, wait_s), EVENTS_MAX)
 
     def step(self, turn: Turn) -> float:
         """Take what has arrived, call `turn` and send. Return when to go on at the latest: -inf is now."""
         self._serve()
         wake_us = turn()
-        due_us = self._send()
+        due_us = self._send() if self.talkative or self.crowd or self.delayed else None
         if self.talkative or self.crowd or self._again:
             return -math.inf
         if due_us is not None and (wake_us is None or due_us < wake_us):
@@ -124,48 +127,51 @@ class Loop:
         for _ in range(READS_MAX):
             if not self._events:
                 break
+            readable = []
             for fd, events in self._events:
-                handler = self._handlers.get(fd)
-                if handler is not None:  # an event before it may have ended it
-                    handler(events)
+                socket = self._sockets.get(fd)
+                if socket is not None:
+                    if events == select.EPOLLIN or socket.notice(events):
+                        readable.append(socket)
+                elif fd in self._handlers:  # an event before it may have ended it
+                    self._handlers[fd](events)
+            if readable:
+                for at, data in enumerate(read_each(readable)):
+                    readable[at].take(data)
             self._events = self._epoll.poll(0, EVENTS_MAX)
         self._again = False
 
     def _send(self) -> int | None:
         """Let every connection send that has something to; return when the next one will have."""
-        if self._delayed:
-            self.talkative += self._delayed
-            self._delayed.clear()
+        if self.delayed:
+            self.talkative += self.delayed
+            self.delayed.clear()
         talkative, self.talkative = self.talkative, []
-        for _ in range(min(CROWD, len(self.crowd))):
+        for _ in range(min(CROWD, len(self.crowd)) if self.crowd else 0):
             talkative.append(self.crowd.popleft())
             talkative[-1].leave_crowd()
-        for socket in talkative:
-            socket.send()
-            if socket.due_us is not None:
-                self._delayed.add(socket)
-        if not self._delayed:
-            return None
-        return min((socket.due_us for socket in self._delayed if socket.due_us is not None), default=None)
-
-    def watch(self, fd: int, handler: Callable[[int], None]) -> None:
-        """Call `handler` with the events of a descriptor from now on, first of all when there is something to read."""
-        self._epoll.register(fd, select.EPOLLIN)
-        self._handlers[fd] = handler
-
-    def forget(self, fd: int) -> None:
-        """Call its handler no more."""
-        del self._handlers[fd]
-        self._epoll.unregister(fd)
+        sending = list(dict.fromkeys(talkative))
+        while sending := [socket for socket in sending if socket.fetch()]:
+            results = write_each(sending)
+            sending = [socket for at, socket in enumerate(sending) if socket.wrote(results[at])]
+        return min(self.delayed.values()) if self.delayed else None
 
     @contextlib.contextmanager
     def watching(self, fd: int, handler: Callable[[int], None]) -> Iterator[None]:
-        """Watch a descriptor while the block lasts."""
-        self.watch(fd, handler)
+        """Call `handler` with the events of a descriptor while the block lasts, when there is something to read."""
+        self._epoll.register(fd, select.EPOLLIN)
+        self._handlers[fd] = handler
         try:
             yield
         finally:
-            self.forget(fd)
+            del self._handlers[fd]
+            self._epoll.unregister(fd)
+
+    def forget(self, socket: _Socket) -> None:
+        """Serve a socket no more."""
+        del self._sockets[socket.fd]
+        self.delayed.pop(socket, None)
+        self._epoll.unregister(socket.fd)
 
     def expect(self, fd: int, events: int) -> None:
         """Change which events of a descriptor are of interest."""
@@ -178,7 +184,8 @@ class Loop:
         if not isinstance(stream, trio.SocketStream):
             return await carry(stream, endpoint, rest)
         socket = endpoint.carrier = _Socket(self, stream.socket.fileno(), endpoint)
-        self.watch(socket.fd, socket.ready)
+        self._epoll.register(socket.fd, select.EPOLLIN)
+        self._sockets[socket.fd] = socket
         try:
             if rest:
                 socket.take(rest)
@@ -193,21 +200,19 @@ class _Socket(Carrier):
     """One connected socket."""
 
     __slots__ = (
-        "ended", "due_us", "fd", "why", "_crowded", "_endpoint", "_expected", "_loop", "_open", "_rest", "_woken",
-        "_half_closed",
+        "ended", "endpoint", "fd", "unsent", "why", "_crowded", "_expected", "_loop", "_open", "_woken", "_half_closed",
     )  # fmt: skip
 
     def __init__(self, loop: Loop, fd: int, endpoint: Endpoint) -> None:
         self.fd = fd
         self.ended = trio.Event()
         self.why = ""
-        self.due_us: int | None = None
         self._loop = loop
-        self._endpoint = endpoint
+        self.endpoint = endpoint
         self._expected = select.EPOLLIN
         self._open = True
         self._half_closed = False
-        self._rest: bytes | memoryview = b""
+        self.unsent: bytes | memoryview = b""
         """What the endpoint gave and the system has not taken yet."""
         self._woken = False
         self._crowded = False
@@ -223,7 +228,8 @@ class _Socket(Carrier):
         else:
             self._crowded = True
             self._loop.crowd.append(self)
-        self._loop.rouse()
+        if self._loop.is_asleep:
+            self._loop.rouse()
 
     def leave_crowd(self) -> None:
         """Take note that it sends now."""
@@ -243,8 +249,7 @@ class _Socket(Carrier):
         if self._open:
             self._open = False
             self.why = why
-            self.due_us = None
-            self._loop.forget(self.fd)  # at once: its end would wake the loop until the waiting task has run
+            self._loop.forget(self)  # at once: its end would wake the loop until the waiting task has run
             self.ended.set()
 
     def _expect(self, events: int) -> None:
@@ -252,32 +257,27 @@ class _Socket(Carrier):
             self._expected = events
             self._loop.expect(self.fd, events)
 
-    def ready(self, events: int) -> None:
-        """The system has something for this socket, or room, or it is broken."""
+    def notice(self, events: int) -> bool:
+        """Take note that the system has room, or something to read, or an error. Return True for the last two."""
         if events & select.EPOLLOUT:
             self._expect(self._expected & ~select.EPOLLOUT)
             self.wake()
-        if events & ~select.EPOLLOUT:  # also of a connection that is held: nothing can be sent on a broken one
-            try:
-                data = os.read(self.fd, self._endpoint.read_bytes)
-            except BlockingIOError:
-                return
-            except OSError as error:
-                self.end(reason(error))
-                return
-            self.take(data)
+        return bool(events & ~select.EPOLLOUT)  # also for one that is held: nothing can be sent on a broken one
 
-    def take(self, data: bytes) -> None:
-        """Hand on what arrived."""
+    def take(self, data: bytes | OSError) -> None:
+        """Hand on the result of a read."""
         if not self._open:
             return
-        if not data:
+        if not isinstance(data, bytes):
+            if not isinstance(data, BlockingIOError):
+                self.end(reason(data))
+        elif not data:
             self._end_input()
-            return
-        try:
-            self._endpoint.received(data)
-        except ProtocolError as error:
-            self.end(reason(error))
+        else:
+            try:
+                self.endpoint.received(data)
+            except ProtocolError as error:
+                self.end(reason(error))
 
     def _end_input(self) -> None:
         if self._half_closed:  # only a broken connection is reported again
@@ -285,26 +285,25 @@ class _Socket(Carrier):
         else:
             self._half_closed = True
             self.hold()
-            self._endpoint.input_ended()
+            self.endpoint.input_ended()
 
-    def send(self) -> None:
-        """Write what there is to send, until the system takes no more."""
+    def fetch(self) -> bool:
+        """Ask the endpoint for bytes, unless some are left. Return True if there are any to write."""
         self._woken = False
-        self.due_us = None
-        while self._open:
-            if not self._rest:
-                data = self._endpoint.outgoing()
-                if not data:
-                    self.due_us = self._endpoint.due_us
-                    return
-                self._rest = data
-            try:
-                size_bytes = os.write(self.fd, self._rest)
-            except BlockingIOError:
-                self._expect(self._expected | select.EPOLLOUT)
-                return
-            except OSError as error:
-                self.end(reason(error))
-                return
-            self._rest = memoryview(self._rest)[size_bytes:] if size_bytes < len(self._rest) else b""
-            self._endpoint.sent(size_bytes)
+        if self._open and not self.unsent:
+            self.unsent = self.endpoint.outgoing()
+            if not self.unsent and self._open and (due_us := self.endpoint.due_us) is not None:
+                self._loop.delayed[self] = due_us
+        return self._open and len(self.unsent) > 0
+
+    def wrote(self, result: int | OSError) -> bool:
+        """Take the result of a write. Return True if the system may take more."""
+        if isinstance(result, int):
+            self.unsent = memoryview(self.unsent)[result:] if result < len(self.unsent) else b""
+            self.endpoint.sent(result)
+            return True
+        if isinstance(result, BlockingIOError):
+            self._expect(self._expected | select.EPOLLOUT)
+        else:
+            self.end(reason(result))
+        return False

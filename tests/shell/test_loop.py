@@ -162,13 +162,15 @@ async def test_what_arrives_while_others_are_read_shares_their_turn():
             read.append(os.eventfd_read(first))
             os.eventfd_write(second, 2)
 
-        loop.watch(first, take_first)
-        loop.watch(second, lambda _: read.append(os.eventfd_read(second)))
-        loop.watch(endless, lambda _: None)
-        for each in (first, endless):
-            os.eventfd_write(each, 1)
-        loop.wait(-math.inf)
-        loop.step(lambda: turns.append(read.copy()))
+        with (
+            loop.watching(first, take_first),
+            loop.watching(second, lambda _: read.append(os.eventfd_read(second))),
+            loop.watching(endless, lambda _: None),
+        ):
+            for each in (first, endless):
+                os.eventfd_write(each, 1)
+            loop.wait(-math.inf)
+            loop.step(lambda: turns.append(read.copy()))
         assert turns == [[1, 2]]
 
 

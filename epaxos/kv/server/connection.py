@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol as Interface
+from typing import Final, Protocol as Interface, TypeGuard
 
 import trio
 
@@ -114,6 +114,7 @@ class Connection(Endpoint):
 
     def __init__(self, gateway: Shared, client: context.Client) -> None:
         self._gateway = gateway
+        self._limits, self._traffic = gateway.limits, gateway.traffic
         self._replica = gateway.replica
         self._client = client
         self._stream = self._own_stream = self._replica.new_stream()
@@ -149,7 +150,7 @@ class Connection(Endpoint):
 
     def received(self, data: bytes) -> None:
         """Take every complete command for whose replies there is room."""
-        self._gateway.traffic.input_bytes += len(data)
+        self._traffic.input_bytes += len(data)
         if self._ending:  # drop the bytes; if they stayed unread, closing the connection could cost its last replies
             return
         if (self._blocking and self._is_blocked) or self._behind:
@@ -177,25 +178,32 @@ class Connection(Endpoint):
         return self._is_blocked or self._client.subscriptions > 0
 
     def _parse(self, data: bytes) -> None:
-        self._items.extend(self._parser.feed(data, self._gateway.parse_limits(self._client)))
-        self._take_items()
+        items = self._parser.feed(data, self._gateway.parse_limits(self._client))
+        now_us = self._client.active_us = self._replica.now_us()
+        is_idle = not (self._outstanding or self.unsent or self._items or self._ending)
+        if len(items) == 1 and is_idle and self._is_plain(items[0]):
+            self._take_run(items[0], now_us)  # most clients send one command at a time
+        else:
+            self._items.extend(items)
+            self._take_items(now_us)
+
+    def _is_plain(self, item: Item) -> TypeGuard[Run]:
+        """True for commands that need nothing but to be submitted."""
+        return type(item) is Run and self._client.is_free and not self._transactions.is_open
 
     @property
     def _is_blocked(self) -> bool:
         return self._blocking is not None and self._blocking.unanswered > 0
 
-    def _take_items(self) -> None:
+    def _take_items(self, now_us: int) -> None:
         """Take parsed commands. Stop reading if there is no room for more."""
-        limits, now_us = self._gateway.limits, self._replica.now_us()
-        self._client.active_us = now_us
+        limits = self._limits
         while self._items and not self._ending and not (self._blocking and self._is_blocked):
             if self._outstanding >= limits.pipeline_commands or self.unsent >= limits.client_reply_bytes:
                 self.carrier.hold()
                 return
             item = self._items.popleft()
-            if not self._queue and not self._has_strays:
-                self._stream = self._own_stream
-            if isinstance(item, Run) and self._client.is_free and not self._transactions.is_open:
+            if self._is_plain(item):
                 self._take_run(item, now_us)
                 continue
             parse_limits = self._gateway.parse_limits(self._client)
@@ -286,11 +294,11 @@ class Connection(Endpoint):
         self._has_strays = True
 
     def _deadline_us(self, now_us: int) -> int:
-        return now_us + self._gateway.limits.request_timeout_ms * 1_000
+        return now_us + self._limits.request_timeout_ms * 1_000
 
     def _pend(self, now_us: int, pending: Pending) -> Pending:
         """Let the client get these replies after those to its earlier commands."""
-        self._gateway.traffic.count(pending.commands, now_us)
+        self._traffic.count(pending.commands, now_us)
         self._queue.append(pending)
         self._outstanding += pending.commands
         return pending
@@ -319,7 +327,7 @@ class Connection(Endpoint):
             self._gateway.owes(size)
         if self._closed:
             return False
-        if self.unsent > self._gateway.limits.client_output_bytes and (parts > 1 or self.unsent > size):
+        if self.unsent > self._limits.client_output_bytes and (parts > 1 or self.unsent > size):
             self.cut_off()
             return False
         return True
@@ -336,16 +344,19 @@ class Connection(Endpoint):
             if self._queue[0].unanswered:
                 break
             self._queue.popleft()
+        if not self._queue and not self._has_strays:
+            self._stream = self._own_stream
         return b"".join(parts)
 
     def sent(self, size_bytes: int) -> None:
         """Take more commands, since the system took replies."""
-        self._gateway.traffic.output_bytes += size_bytes
+        self._traffic.output_bytes += size_bytes
         if not self._closed:
             self.unsent -= size_bytes
             self._gateway.owes(-size_bytes)
             if self._items:
-                self._take_items()
+                self._client.active_us = self._replica.now_us()
+                self._take_items(self._client.active_us)
             if self._behind and not self._items and not self._is_blocked:
                 data, self._behind = self._behind, b""
                 self._parse(data)

@@ -1,0 +1,48 @@
+"""Reading and writing many sockets in a row.
+
+A system call leaves the CPU's caches cold for the interpreter. So the loop makes all calls together, and handles their
+results afterwards. No socket may block.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Final, Protocol as Interface
+
+from epaxos.accel import choose
+from epaxos.net.endpoint import Endpoint
+
+
+class Socket(Interface):
+    """What is needed of a socket."""
+
+    fd: int
+    endpoint: Endpoint
+    unsent: bytes | memoryview
+
+
+def py_read_each(sockets: Sequence[Socket]) -> list[bytes | OSError]:
+    """Read up to `endpoint.read_bytes` from each socket. Return for each the bytes, or the error."""
+    results: list[bytes | OSError] = []
+    for socket in sockets:
+        try:
+            results.append(os.read(socket.fd, socket.endpoint.read_bytes))
+        except OSError as error:
+            results.append(error.with_traceback(None))
+    return results
+
+
+def py_write_each(sockets: Sequence[Socket]) -> list[int | OSError]:
+    """Write `unsent` of each socket once. Return for each how many bytes the system took, or the error."""
+    results: list[int | OSError] = []
+    for socket in sockets:
+        try:
+            results.append(os.write(socket.fd, socket.unsent))
+        except OSError as error:
+            results.append(error.with_traceback(None))
+    return results
+
+
+read_each: Final = choose("sockets", "read_each", py_read_each)
+write_each: Final = choose("sockets", "write_each", py_write_each)
