@@ -17,7 +17,7 @@ from epaxos.engine.executed import LogEntry
 from epaxos.engine.submission import StaleRead, Submit, SubmitSingly, Waiter
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.machines.interface import BatchMachine, StateMachine
-from epaxos.machines.opaque import opaque_command, opaque_query, outcome_of, result_of
+from epaxos.machines.opaque import opaque_command, opaque_query, outcomes_of, result_of
 from epaxos.net.endpoint import Endpoint
 from epaxos.packing import barrier_run, encode_run
 from epaxos.sessions.session import Session, open_session
@@ -41,6 +41,7 @@ class Replica:
         self.config = driver.config
         self._log_id = driver.witness.me.disk
         self.tls = driver.tls
+        self._clock = driver.clock
         self._opaque = isinstance(driver.machine, StateMachine)
         self._attached: Driver | None = driver
         """None between two incarnations."""
@@ -83,7 +84,7 @@ class Replica:
 
     def now_us(self) -> int:
         """The monotonic clock that deadlines are counted on."""
-        return self._driver.now_us()
+        return round(self._clock.current_time() * 1_000_000)
 
     def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
@@ -134,7 +135,7 @@ class Replica:
         if not self._opaque:
             raise TypeError(_NOT_OPAQUE)
         packed = [opaque_command(command, writes=keys) for command, keys in commands]
-        return [outcome_of(each) if isinstance(each, bytes) else each for each in await self._ask_many(packed)]
+        return outcomes_of(await self._ask_many(packed))
 
     async def append(self, payload: bytes, *, key: bytes | None = None) -> None:
         """Add an entry to a plain log. Raises as `propose`.
@@ -173,13 +174,13 @@ class Replica:
         if not self._opaque:
             raise TypeError(_NOT_OPAQUE)
         driver = self._attached
-        if driver is not None and not driver.is_closed and (pool := driver.pools.find(command, self._streams)):
-            outcome = await pool.ask(command)
+        if driver is not None and not driver.is_closed and (leave := driver.pools.join(command, self._streams)):
+            outcome: Outcome = await trio.lowlevel.wait_task_rescheduled(leave)
             if isinstance(outcome, bytes):
                 return result_of(outcome)
             if isinstance(outcome, Unknown) or outcome.reason != "closed":  # otherwise the next incarnation may take it
                 raise outcome
-        driver = pool = None  # they hold the old state, while the next incarnation loads its own
+        driver = leave = None  # they hold the old state, while the next incarnation loads its own
         return result_of(await self.ask_run(encode_run(self.secret, (command,))))
 
     async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:

@@ -8,6 +8,7 @@ from epaxos.command import HEADER, Batch
 from epaxos.engine.admission import Admission
 from epaxos.engine.applier import Applier
 from epaxos.engine.batching.pieces import Outstanding, Piece
+from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import MachineError, Unknown
 from epaxos.packing import cut_run, writing_run
 
@@ -34,23 +35,29 @@ class Answers:
         self._answer(outstanding.pieces, outstanding.batch, self._applier.read)
 
     def _answer(self, pieces: list[Piece], batch: Batch, run: Callable[[Batch, list[int]], list[bytes]]) -> None:
-        spans = [span for piece in pieces for span in piece.spans()]
+        spans = list(map(Piece.spans, pieces))
+        counts: list[int] = []
+        for _, of_piece in spans:
+            counts += of_piece
         try:
-            replies = run(batch, [count for _, _, count in spans])
+            replies = run(batch, counts)
         except MachineError:
             _tell_unknown(pieces)
             raise
+        assert len(replies) == len(counts), "the machine gives one reply for each span"
         if self._applier.unanswered:
-            self._answer_partly(spans, batch, replies)
-        else:
-            for (piece, first, count), data in zip(spans, replies, strict=True):
-                if piece.waiter is not None:
-                    piece.waiter.reply(first, count, data)
-        for piece in pieces:
+            self._answer_partly(pieces, batch, replies)
+            return
+        each = iter(replies)
+        for at, piece in enumerate(pieces):
+            reply = (NO_CLIENT if piece.waiter is None else piece.waiter).reply
+            for first, count in zip(*spans[at]):  # noqa: B905  # a keyword would cost more than a reply
+                reply(first, count, next(each))
             piece.waiter = None
 
-    def _answer_partly(self, spans: list[tuple[Piece, int, int]], batch: Batch, replies: list[bytes]) -> None:
+    def _answer_partly(self, pieces: list[Piece], batch: Batch, replies: list[bytes]) -> None:
         """Answer the commands that have a reply, and queue the others again."""
+        spans = [(piece, *span) for piece in pieces for span in zip(*piece.spans(), strict=True)]
         unanswered = {(each.span, each.at): each.offset for each in self._applier.unanswered}
         number = 0
         for span, ((piece, base, count), data) in enumerate(zip(spans, replies, strict=True)):
@@ -65,6 +72,8 @@ class Answers:
                     self._ask_again(piece, base + at, batch, number + at)
                 first, start = at + 1, offset
             number += count
+        for piece in pieces:
+            piece.waiter = None
 
     def _answer_each(self, pieces: list[Piece], batch: Batch) -> None:
         """Answer the commands one by one: the session table may have refused some."""

@@ -11,14 +11,15 @@ from itertools import islice
 from typing import Final
 
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
-from epaxos.errors import MachineError, Refused
+from epaxos.errors import EpaxosError, MachineError, Refused
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks, StateMachine, has_snapshots
 from epaxos.packing import payloads, read_mask
 
 OPAQUE_OP: Final = 0x01
 """The operation of every opaque command. Its bytes have the meaning."""
 _ESCAPE: Final = bytes.fromhex("ff9e1b6c52d047a8b3f4e60d7a21c985")
-"""Begins a reply that is not simply the result. Other results have no header: stored session tables hold them so."""
+"""Begins a reply that is not simply the result. Other results have no header: stored session tables hold them so.
+Nearly all sort before it, which is the cheapest test."""
 _REFUSAL: Final = _ESCAPE + b"-"
 _RESULT: Final = _ESCAPE + b"+"
 
@@ -32,7 +33,7 @@ def opaque_command(command: bytes, *, reads: Iterable[bytes] = (), writes: Itera
     if not isinstance(command, bytes):
         raise TypeError(f"a command is bytes, not {type(command).__name__}")
     if reads == () and isinstance(writes, (tuple, list)) and len(writes) == 1 and type(writes[0]) is bytes:
-        return (tuple.__new__(Entry, (OPAQUE_OP, 0, writes[0], command)),)  # the usual case, at a fifth of the cost
+        return (Entry(OPAQUE_OP, 0, writes[0], command),)  # the usual case, at a fifth of the cost
     written = _keys("writes", writes)
     read = [key for key in _keys("reads", reads) if key not in written]
     touched = [(0, key) for key in written] + [(READ, key) for key in read] or [(WHOLE, b"")]
@@ -62,7 +63,11 @@ def reply_of(machine: StateMachine, command: bytes) -> bytes:
         result = machine.apply(command)
     except Refused as error:
         return _refusal(error)
-    return _RESULT + result if type(result) is bytes and result.startswith(_ESCAPE) else result
+    return _escaped(result) if type(result) is bytes else result
+
+
+def _escaped(result: bytes) -> bytes:
+    return _RESULT + result if result.startswith(_ESCAPE) else result
 
 
 def _refusal(error: Exception) -> bytes:
@@ -71,14 +76,20 @@ def _refusal(error: Exception) -> bytes:
 
 def result_of(reply: bytes) -> bytes:
     """Return the result in a reply. Raises Refused if it is a refusal."""
-    outcome = outcome_of(reply)
+    if reply < _ESCAPE:
+        return reply
+    outcome = _outcome_of(reply)
     if isinstance(outcome, Refused):
         raise outcome
     return outcome
 
 
-def outcome_of(reply: bytes) -> bytes | Refused:
-    """Return the result or the refusal in a reply."""
+def outcomes_of(replies: Iterable[bytes | EpaxosError]) -> list[bytes | EpaxosError]:
+    """Return the result or the refusal in each reply. Errors stay as they are."""
+    return [_outcome_of(each) if isinstance(each, bytes) and each >= _ESCAPE else each for each in replies]
+
+
+def _outcome_of(reply: bytes) -> bytes | Refused:
     return Refused(reply[len(_REFUSAL) :].decode()) if reply.startswith(_REFUSAL) else reply.removeprefix(_RESULT)
 
 
@@ -87,6 +98,7 @@ class OpaqueMachine(BatchMachine):
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
+        self._name = type(machine).__name__
         self.snapshot_version = machine.snapshot_version
         if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < 1 << 31:
             raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
@@ -95,12 +107,7 @@ class OpaqueMachine(BatchMachine):
         commands = payloads(batch.data, HEADER.size)
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
-        left = iter(commands)
-        try:
-            replies = list(map(self._apply, left, read_mask(batch.data, HEADER.size)))
-        except MachineError as error:
-            error.position = len(commands) - len(list(left)) - 1
-            raise
+        replies = self._apply(commands, read_mask(batch.data, HEADER.size))
         if spans.count(1) == len(spans) == len(replies):
             return replies
         each = iter(replies)
@@ -114,22 +121,32 @@ class OpaqueMachine(BatchMachine):
 
     def freeze(self) -> Frozen:
         if not has_snapshots(self.machine):
-            raise MachineError(
-                f"{type(self.machine).__name__} lacks `save` or `load`, so the log grows without a bound"
-            )
+            raise MachineError(f"{self._name} lacks `save` or `load`, so the log grows without a bound")
         return FrozenChunks(self.machine.frozen_view())
 
-    def _apply(self, command: bytes, is_query: int) -> bytes:
-        try:
-            reply = reply_of(self.machine, command)
-            if type(reply) is bytes:
-                return reply
-            failure = MachineError(f"{type(self.machine).__name__}.apply returned {type(reply).__name__}, not bytes")
-        except MachineError as error:
+    def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
+        """Return the reply to each command. `queries` has a byte for each: 1 if it only reads."""
+        apply, replies = self.machine.apply, list[bytes]()
+        for command in commands:
+            try:
+                result = apply(command)
+                if type(result) is not bytes:
+                    raise MachineError(f"{self._name}.apply returned {type(result).__name__}, not bytes")
+                replies.append(result if result < _ESCAPE else _escaped(result))
+            except Refused as error:
+                replies.append(_refusal(error))
+            except Exception as error:  # noqa: BLE001  # raised again, unless it is a query
+                replies.append(self._failed(error, len(replies), is_query=bool(queries[len(replies)])))
+        return replies
+
+    def _failed(self, error: Exception, position: int, *, is_query: bool) -> bytes:
+        """Return the refusal of a query that has raised. Raises MachineError for any other command."""
+        if isinstance(error, MachineError):
             failure = error
-        except Exception as error:  # noqa: BLE001  # raised below, unless it is a query
-            failure = MachineError(f"{type(self.machine).__name__}.apply raised {type(error).__name__}: {error}")
+        else:
+            failure = MachineError(f"{self._name}.apply raised {type(error).__name__}: {error}")
             failure.__cause__ = error
         if is_query:
             return _refusal(failure)
+        failure.position = position
         raise failure

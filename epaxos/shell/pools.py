@@ -10,7 +10,8 @@ import math
 from collections.abc import Callable, Iterator
 from copy import copy
 from functools import partial
-from typing import Final
+from types import MethodType
+from typing import Final, TypeVar
 
 import trio
 from outcome import Value
@@ -38,14 +39,8 @@ class TaskPool:
         self._tasks: list[trio.lowlevel.Task] = []
         """In the order of the submitted run."""
 
-    async def ask(self, command: Command) -> Outcome:
-        """Add a command, and wait for its outcome."""
-        task = trio.lowlevel.current_task()
-        self.commands[task] = command
-        outcome: Outcome = await trio.lowlevel.wait_task_rescheduled(partial(self._abort, task))
-        return outcome
-
-    def _abort(self, task: trio.lowlevel.Task, raise_cancel: object) -> trio.lowlevel.Abort:
+    def leave(self, task: trio.lowlevel.Task, raise_cancel: object) -> trio.lowlevel.Abort:
+        """Forget a task that is cancelled."""
         del self.commands[task]
         if self._tasks and not self.commands:
             self._cancel(self)
@@ -93,6 +88,9 @@ class RunPool:
             waiter.fail(0, 1, error)
 
 
+_Pool = TypeVar("_Pool", TaskPool, RunPool)
+
+
 class Pools:
     """The pools of the next turn."""
 
@@ -109,17 +107,22 @@ class Pools:
         commands_max = min(limits.batch_commands, limits.pending_commands // 64)
         self._size = min(commands_max, limits.batch_bytes // (2 * POOLED_BYTES_MAX))
 
-    def find(self, command: Command, streams: Iterator[int]) -> TaskPool | None:
-        """Return the pool for a command, or None if it goes alone: by its keys, its size or its caller's deadline."""
+    def join(self, command: Command, streams: Iterator[int]) -> Callable[[object], trio.lowlevel.Abort] | None:
+        """Add a command of the current task, which is rescheduled with the outcome. Return its abort function.
+
+        Return None if the command must go alone: by its keys, its size or its caller's deadline.
+        """
         _, flags, key, payload = command[0]
         if len(command) > 1 or flags & WHOLE or len(key) + len(payload) > POOLED_BYTES_MAX:
             return None
         pool = self._of_tasks.get(flags)
         if pool is None or len(pool.commands) >= self._size:
-            pool = self._of_tasks[flags] = TaskPool(next(streams), trio.current_time() + self._timeout_s, self._cancel)
-            self.waiting.append(pool)
-            self._wake()
-        return pool if trio.current_effective_deadline() > pool.deadline_s else None
+            pool = self._of_tasks[flags] = self._open(partial(TaskPool, cancel=self._cancel), streams)
+        if trio.current_effective_deadline() <= pool.deadline_s:
+            return None
+        task = trio.lowlevel.current_task()
+        pool.commands[task] = command
+        return MethodType(pool.leave, task)
 
     def add(self, waiter: Waiter, run: bytes, streams: Iterator[int]) -> int:
         """Add a packed command and return the stream of its pool, or 0 if it goes alone: by its keys or its size."""
@@ -128,12 +131,16 @@ class Pools:
         reads = keys_read(run)
         pool = self._of_runs.get(reads)
         if pool is None or len(pool.commands) >= self._size:
-            pool = self._of_runs[reads] = RunPool(next(streams), trio.current_time() + self._timeout_s)
-            self.waiting.append(pool)
-            self._wake()
+            pool = self._of_runs[reads] = self._open(RunPool, streams)
         pool.commands.append(run)
         pool.waiters.append(waiter)
         return pool.stream
+
+    def _open(self, make: Callable[[int, float], _Pool], streams: Iterator[int]) -> _Pool:
+        pool = make(next(streams), trio.current_time() + self._timeout_s)
+        self.waiting.append(pool)
+        self._wake()
+        return pool
 
     def take(self) -> list[SubmitSingly]:
         """Close the pools, and return their submissions."""

@@ -8,7 +8,7 @@ given to the machine alone, as by `check_machine`.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from random import Random
@@ -144,9 +144,12 @@ class _Watched(OpaqueMachine):
         self._invariant = invariant
         self._past: list[Proposal] = []
 
-    def _apply(self, command: bytes, is_query: int) -> bytes:
+    def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
+        return list(map(self._check, commands))
+
+    def _check(self, command: bytes) -> bytes:
         try:
-            reply = super()._apply(command, False)
+            (reply,) = super()._apply([command], b"\0")
             if self._invariant is not None:
                 self._past.append(Proposal(command, frozenset(), frozenset()))
                 demand(self._invariant, self.machine, self._past)

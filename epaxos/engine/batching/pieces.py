@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import compress, groupby, pairwise
 from typing import Final
 
+from epaxos.accel import quick
 from epaxos.command import Batch
 from epaxos.engine.key_window import Keys
 from epaxos.engine.submission import Submit, Waiter
@@ -74,24 +75,25 @@ class Piece:
         """Its position among all submitted commands."""
         return self.order, self.numbers[0]
 
-    def spans(self) -> list[tuple[Piece, int, int]]:
-        """Return (this piece, first, count) for each call of its waiter."""
+    def spans(self) -> tuple[Sequence[int], Sequence[int]]:
+        """Return the arguments `first` of all calls of its waiter, and their `count`."""
         numbers = self.numbers
         if self.singly:
-            return [(self, number, 1) for number in numbers]
+            return numbers, (1,) * self.count
         if type(numbers) is range:
-            return [(self, numbers.start, self.count)]
-        gaps = [at for at in range(1, self.count) if numbers[at] - numbers[at - 1] > 1]
-        return [(self, numbers[at], end - at) for at, end in pairwise((0, *gaps, self.count))]
+            return (numbers.start,), (self.count,)
+        begins = [at for at in range(self.count) if not at or numbers[at] - numbers[at - 1] > 1]
+        return [numbers[at] for at in begins], [end - at for at, end in pairwise((*begins, self.count))]
 
     def fail(self, error: Rejected | Unknown) -> None:
         """Tell the waiter, once."""
         waiter, self.waiter = self.waiter, None
         if waiter is not None:
-            for _, first, count in self.spans():
+            for first, count in zip(*self.spans(), strict=True):
                 waiter.fail(first, count, error)
 
 
+@quick
 @dataclass(slots=True, eq=False)
 class Outstanding:
     """A batch of this replica that has not been answered."""

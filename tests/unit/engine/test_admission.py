@@ -70,6 +70,10 @@ def submit(
     return waiter
 
 
+def spans(outstanding):
+    return [span for piece in outstanding.pieces for span in zip(*piece.spans(), strict=True)]
+
+
 def keys(outstanding: Outstanding) -> list[bytes]:
     return [entry.key for command in decode_run(outstanding.batch.data, HEADER.size) for entry in command]
 
@@ -88,7 +92,7 @@ def test_what_arrives_in_one_turn_becomes_one_batch_in_order() -> None:
         submit(adm, write(key))
     (outstanding,) = adm.close(0)
     assert keys(outstanding) == [b"a", b"b", b"c"]
-    assert [span[1:] for piece in outstanding.pieces for span in piece.spans()] == [(0, 1)] * 3
+    assert spans(outstanding) == [(0, 1)] * 3
 
 
 def test_with_enough_batches_under_way_commands_gather_until_they_are_old() -> None:
@@ -116,10 +120,10 @@ def test_entangled_commands_wait_a_moment_and_then_go_apart() -> None:
     submit(adm, write(b"cold"), write(b"hot"), write(b"cool"))
     (clean,) = adm.close(0)
     assert keys(clean) == [b"cold", b"cool"]
-    assert [span[1:] for piece in clean.pieces for span in piece.spans()] == [(0, 1), (2, 1)]
+    assert spans(clean) == [(0, 1), (2, 1)]
     assert adm.wake_us == 1_000
     (hot,) = adm.close(1_000)
-    assert keys(hot) == [b"hot"] and [span[1:] for piece in hot.pieces for span in piece.spans()] == [(1, 1)]
+    assert keys(hot) == [b"hot"] and spans(hot) == [(1, 1)]
     assert adm.commands == 0 and adm.bytes == 0
 
 
@@ -366,7 +370,7 @@ def test_a_full_disk_refuses_the_writes_of_a_run_and_takes_its_reads() -> None:
     (outstanding,) = adm.close(0)
     assert waiter.failures == [(2, 2, full)]
     assert keys(outstanding) == [b"a", b"b", b"f"]
-    assert [span[1:] for piece in outstanding.pieces for span in piece.spans()] == [(0, 2), (4, 1)]
+    assert spans(outstanding) == [(0, 2), (4, 1)]
     assert adm.commands == adm.bytes == 0
 
 
