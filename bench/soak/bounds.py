@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from epaxos.bench.soak.options import MB
 from epaxos.config.limits import LimitsConfig
+from epaxos.engine.checkpoints import interval_bytes
 
 
 def disk_bytes(limits: LimitsConfig, state_bytes: int, missed_bytes: int) -> int:
     """Return the bound of a data directory. `missed_bytes` is the most that was written during one fault."""
     retained_bytes = max(limits.log_bytes, min(limits.away_bytes, missed_bytes))
-    interval_bytes = max(limits.checkpoint_bytes, state_bytes)
-    return round(1.25 * (2 * state_bytes + 2 * interval_bytes + retained_bytes)) + 100 * MB
+    grown_bytes = interval_bytes(limits.checkpoint_bytes, state_bytes, are_large=True)
+    return round(1.25 * (2 * state_bytes + 2 * grown_bytes + retained_bytes)) + 100 * MB
 
 
 def memory_bytes(limits: LimitsConfig, state_bytes: int) -> int:

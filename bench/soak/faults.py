@@ -16,6 +16,7 @@ from epaxos.bench.soak.data import CheckFailed
 from epaxos.bench.soak.options import MB, SoakOptions
 from epaxos.bench.soak.workload import Workload
 from epaxos.config.limits import LimitsConfig
+from epaxos.engine.checkpoints import interval_bytes
 from epaxos.engine.leases import LEASE_US
 from epaxos.protocols.registry import PROTOCOLS
 
@@ -105,7 +106,7 @@ async def _kill_all(scene: Scene, plan: Plan) -> AsyncIterator[None]:
 async def _absence(scene: Scene, plan: Plan) -> AsyncIterator[None]:
     """Kill a replica, and write until the others have compacted the log that it needs."""
     limits = LimitsConfig(**scene.options.limits)
-    interval_bytes = max(limits.checkpoint_bytes, round(scene.options.state_mb * MB))
+    grown_bytes = interval_bytes(limits.checkpoint_bytes, round(scene.options.state_mb * MB), are_large=True)
 
     async def checkpoints(field: str) -> list[int]:
         return [(await scene.cluster.status(site))["checkpoints"][field] for site in plan.others]
@@ -113,11 +114,11 @@ async def _absence(scene: Scene, plan: Plan) -> AsyncIterator[None]:
     async with _kill(scene, plan):
         yield
         last = max(await checkpoints("executed"))
-        most_bytes = max(limits.away_bytes, limits.log_bytes) + INTERVALS_MAX * interval_bytes
+        most_bytes = max(limits.away_bytes, limits.log_bytes) + INTERVALS_MAX * grown_bytes
         before_bytes, leased_until_s = scene.workload.written_bytes, trio.current_time() + 1.5 * LEASE_US / 1e6
         while min(await checkpoints("compacted")) <= last:
             if scene.workload.written_bytes - before_bytes < most_bytes:
-                await scene.workload.flood(plan.others, interval_bytes // 4)
+                await scene.workload.flood(plan.others, grown_bytes // 4)
             elif trio.current_time() < leased_until_s:  # peers retain the log for a replica that has just fetched
                 await trio.sleep(1)
             else:

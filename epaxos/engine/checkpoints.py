@@ -4,7 +4,8 @@ A checkpoint is a Barrier with a payload of its own. It conflicts with every com
 or behind it at all replicas alike. The state behind its group is therefore the same everywhere.
 
 1. A replica proposes one when the log has grown by `limits.checkpoint_bytes` since the last, or by the size of the last
-   snapshot if that is more. Replicas differ in how much they wait for, so that usually only one proposes.
+   snapshot if that is more. Large commands get more room. Replicas differ in how much they wait for, so that
+   usually only one proposes.
 2. Where it executes, each replica freezes its state and writes it to its disk as a snapshot (`snapshots.py`).
 3. Once that is durable, the replica tells the others its number and its hash (`keepers.py`).
 4. What a majority keeps, the protocol forgets (`Forget`, D8). Its records go later (`Delete`): consumers of the log may
@@ -45,6 +46,11 @@ from epaxos.storage.interface import Room
 
 RANKS: Final = 4
 """A replica waits for this part more of growth for each one that comes before it."""
+LARGE_BYTES: Final = 512
+"""Commands of this size on average are replayed several times as fast as small ones, byte for byte."""
+LARGE_INTERVALS: Final = 4
+LARGE_SNAPSHOTS: Final = 8
+"""So their log grows by the lesser of so many `limits.checkpoint_bytes` and so many sizes of the snapshot."""
 STALE_SHARE: Final = 8
 """A peer gets a new snapshot if the log after the last exceeds this part of its size, and `limits.checkpoint_bytes`."""
 LEASED_BYTES: Final = 1 << 30
@@ -53,6 +59,12 @@ PACKED_SINCE: Final = 3
 """The cluster version from which on snapshots have packed parts, a checksum and a snapshot version."""
 DELETED_SINCE: Final = 2
 """The cluster version from which on the log is deleted. 0.1.0 cannot start on a part of it, nor fetch a snapshot."""
+
+
+def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: bool) -> int:
+    """Return how much the log grows between two checkpoints, with small or with large commands."""
+    large_bytes = min(LARGE_INTERVALS * checkpoint_bytes, LARGE_SNAPSHOTS * snapshot_bytes)
+    return max(checkpoint_bytes, snapshot_bytes, large_bytes if are_large else 0)
 
 
 class Checkpoints:
@@ -182,19 +194,27 @@ class Checkpoints:
 
     def is_due(self) -> bool:
         """True if this replica should propose one now. It then counts as proposed."""
-        if self._me is None:
+        since_bytes = self._proposed_bytes or (self.marks[-1].logged_bytes if self.marks else 0)
+        is_early = self._applier.logged_bytes - since_bytes < self._limits.checkpoint_bytes
+        if self._me is None or (is_early and not self.is_wanted):
             return False
-        interval = max(self._limits.checkpoint_bytes, self._snapshot_bytes())
-        if self._proposed_bytes:  # that one became a NOP, or is still under way
-            due_bytes = self._proposed_bytes + interval
-        else:
-            since_bytes = self.marks[-1].logged_bytes if self.marks else 0
-            due_bytes = since_bytes + interval + (self._me - self.number) % self._n * interval // RANKS
+        interval = self._interval_bytes()
+        due_bytes = since_bytes + interval
+        if not self._proposed_bytes:  # otherwise that one became a NOP, or is still under way
+            due_bytes += (self._me - self.number) % self._n * interval // RANKS
         if not self.is_wanted and (self._applier.logged_bytes < due_bytes or self.lags):
             return False
         self.is_wanted = False
         self._proposed_bytes = self._applier.logged_bytes
         return True
+
+    def _interval_bytes(self) -> int:
+        head = self.snapshots.head
+        if head is None:
+            return self._limits.checkpoint_bytes
+        commands = self._applier.commands - head.commands
+        are_large = self._applier.logged_bytes - head.marks[-1].logged_bytes >= LARGE_BYTES * commands
+        return interval_bytes(self._limits.checkpoint_bytes, head.size_bytes, are_large=are_large)
 
     def refresh(self, head: Head) -> bool:
         """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected."""

@@ -39,21 +39,21 @@ def plain_parts(chunks: Iterable[bytes]) -> Cut:
 def packed_parts(chunks: Iterable[bytes], full_bytes: int) -> Cut:
     """Pack chunks into parts. A part is complete with `full_bytes`, or at the largest size."""
     full_bytes = min(full_bytes, MAX_PART_BYTES - _PIECE.size)
-    part = bytearray(_PACKED)
+    part, size = [_PACKED], len(_PACKED)
     for chunk in chunks:
         at, ends = 0, False
         while not ends:
-            piece = chunk[at : at + MAX_PART_BYTES - len(part) - _PIECE.size]
+            piece = chunk[at : at + MAX_PART_BYTES - size - _PIECE.size]
             at += len(piece)
             ends = at == len(chunk)
-            part += _PIECE.pack(ends, len(piece))
-            part += piece
+            part += _PIECE.pack(ends, len(piece)), piece
+            size += _PIECE.size + len(piece)
             complete = None
-            if len(part) >= full_bytes:
-                complete, part = bytes(part), bytearray(_PACKED)
+            if size >= full_bytes:
+                complete, part, size = b"".join(part), [_PACKED], len(_PACKED)
             yield _PIECE.size + len(piece), complete
-    if part != _PACKED:
-        yield 0, bytes(part)
+    if len(part) > 1:
+        yield 0, b"".join(part)
 
 
 def chunks_of(parts: Iterable[bytes]) -> Iterator[bytes]:

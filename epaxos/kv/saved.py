@@ -93,19 +93,22 @@ def save_records(found: list[Record]) -> Iterator[bytes]:
     return _chunks(len(found), (_record(key, kind, content) for key, kind, content in found))
 
 
-def _record(key: bytes, kind: int, content: bytes) -> bytes:
+def _record(key: bytes, kind: int, content: bytes | memoryview) -> bytes:
     return _RECORD.pack(kind, len(key), len(content)) + key + content
 
 
 def _chunks(count: int, packed: Iterable[bytes]) -> Iterator[bytes]:
-    pending = bytearray(_HEAD.pack(_MAGIC, count))
+    pieces: list[bytes | memoryview] = [_HEAD.pack(_MAGIC, count)]
+    room = CHUNK_BYTES - _HEAD.size
     for record in packed:
-        pending += record
-        while len(pending) >= CHUNK_BYTES:
-            yield bytes(pending[:CHUNK_BYTES])
-            del pending[:CHUNK_BYTES]
-    if pending:
-        yield bytes(pending)
+        rest = record if len(record) < room else memoryview(record)
+        while len(rest) >= room:
+            yield b"".join((*pieces, rest[:room]))
+            pieces, rest, room = [], rest[room:], CHUNK_BYTES
+        pieces.append(rest)
+        room -= len(rest)
+    if room < CHUNK_BYTES:
+        yield b"".join(pieces)
 
 
 class FrozenStore:
@@ -180,9 +183,9 @@ def _cut(key: bytes, value: Value | Mark) -> Iterator[bytes]:
     yield _record(key, kind, part)
 
 
-def _parts(value: Value | Mark) -> Iterator[bytes]:
+def _parts(value: Value | Mark) -> Iterator[bytes | memoryview]:
     if isinstance(value, bytes):
-        yield from (value[at : at + PART_BYTES] for at in range(0, len(value) or 1, PART_BYTES))
+        yield from (memoryview(value)[at : at + PART_BYTES] for at in range(0, len(value) or 1, PART_BYTES))
         return
     part = bytearray()
     for word in _members(value):

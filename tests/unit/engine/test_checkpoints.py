@@ -21,7 +21,7 @@ from epaxos.protocols.interface import Install, Now, Receive, Save
 from epaxos.sessions.stamps import Ended, SessionId, end_run
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk
-from epaxos.testing.byhand import SECRET, ByHand, append
+from epaxos.testing.byhand import SECRET, ByHand, append, set_
 
 PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 SMALL = {"checkpoint_bytes": 4_000, "log_bytes": 0}
@@ -61,6 +61,17 @@ def test_disks_stop_growing_and_a_restart_applies_only_what_is_behind_the_snapsh
     works(cluster, 9, first=800)
     cluster.heal()
     assert len(states(cluster)) == 1
+
+
+@pytest.mark.parametrize(("value_bytes", "keys", "least", "most"), [(50, 80, 1, 2), (1_000, 8, 4, 6), (1_000, 1, 1, 2)])
+def test_large_commands_get_more_log_between_checkpoints_unless_the_state_is_tiny(value_bytes, keys, least, most):
+    cluster = ByHand(1, checkpoint_bytes=10_000)
+    checkpoints = cluster.sites[0].engine.checkpoints
+    for number in range(400):
+        cluster.submit(0, set_(f"k{number % keys}", "v" * value_bytes))
+        cluster.wait(100_000)
+    before, last = list(checkpoints.marks)[-2:]
+    assert least * 10_000 <= last.logged_bytes - before.logged_bytes < most * 10_000
 
 
 def misses(cluster: ByHand, commands: int) -> None:
