@@ -150,7 +150,19 @@ _ROWS: Final = (
         "a-commit-without-its-batch",
         "every-batch-twice",
         "a Commit repeats a batch of any size",
-        ("epaxos.protocols.epaxos.lead", "> REPEATED_BYTES_MAX", "< 0"),
+        ("epaxos.protocols.epaxos.lead", "<= REPEATED_BYTES_MAX", ">= 0"),
+    ),
+    (
+        "an-accept-without-its-batch",
+        "voted-without-a-batch",
+        "an Accept gets a vote although its batch is unknown",
+        ("epaxos.protocols.epaxos.vote", "if payload is None:  # its", "if False:  # its"),
+    ),
+    (
+        "an-accept-without-its-batch",
+        "never-the-batch-again",
+        "the repetition of an Accept omits the batch too",
+        ("epaxos.protocols.epaxos.vote", "instance.abal, payload=payload,", "instance.abal, payload=None,"),
     ),
     (
         "a-peer-at-its-memory-limit",

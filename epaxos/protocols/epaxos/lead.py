@@ -16,15 +16,15 @@ from epaxos.ids import EPOCH, BatchNumber, InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import scheduled, vote
 from epaxos.protocols.epaxos.contention import Contention
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, Plan, bitmap, members
-from epaxos.protocols.epaxos.messages import SCHEDULED_SINCE, PreAccept, PreAcceptOK
+from epaxos.protocols.epaxos.messages import SCHEDULED_SINCE, SHORT_ACCEPT_SINCE, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.state import Instance, Leading, Own, Phase, State
 from epaxos.protocols.interface import ClearTimer, Credit, Scheduled, SetTimer, Settle
 
 HOLD_US: Final = 10_000_000
 """The longest time for which a replica that catches up starts no new instances."""
 REPEATED_BYTES_MAX: Final = 512
-"""The largest batch that a Commit repeats for a peer whose answer to PreAccept is still on its way. Repeating a larger
-one would double the traffic to every replica outside the quorum. A peer that lacks the batch queries it."""
+"""The largest batch that Accept and Commit repeat for a peer whose answer to PreAccept is still on its way. Repeating a
+larger one would double the traffic to every replica outside the quorum. A peer that lacks the batch queries it."""
 SILENT: Final = "silent"
 """With an id, the timer at which the coordinator recovers a scheduled instance."""
 THRIFT: Final = "thrift"
@@ -157,7 +157,7 @@ class Lead:
         if state.now.mono_us < self._generous_until_us or state.now.version < SCHEDULED_SINCE:
             return state.others
         chosen = tuple(sorted(state.peers.near, key=lambda p: (p in self._laggards, state.peers.rtt_us[p]))[:needed])
-        leading.skipped = tuple(peer for peer in state.others if peer not in chosen)
+        leading.skipped = state.others_than(chosen)
         state.effects.append(SetTimer(timer=THRIFT, at_us=state.now.mono_us + THRIFT_US))
         return chosen
 
@@ -254,15 +254,23 @@ class Lead:
     def _go_slow(self, instance: Instance, leading: Leading) -> None:
         """Send Accept at ballot 0 for the union of the answers. This closes the fast path (I6)."""
         assert instance.batch is not None
-        vote.propose(self.state, instance, 0, instance.batch, reduce(join, leading.acks.values()))
+        holders = self._holders(instance) if self.state.now.version >= SHORT_ACCEPT_SINCE else ()
+        vote.propose(self.state, instance, 0, instance.batch, reduce(join, leading.acks.values()), holders)
 
     def spread(self, instance: Instance, *, patient: bool = False) -> None:
         """Send the decision to all peers, without the payload to those that hold it."""
-        holders = instance.lead.holders if instance.lead is not None else frozenset()
-        if instance.lead is not None and instance.batch is not None and len(instance.batch.data) > REPEATED_BYTES_MAX:
-            holders = holders | (set(self.state.others) - self.state.peers.suspected - set(instance.lead.skipped))
-        self.state.tell(tuple(p for p in self.state.others if p in holders), instance, short=True, patient=patient)
-        self.state.tell(tuple(p for p in self.state.others if p not in holders), instance, patient=patient)
+        holders = self._holders(instance)
+        self.state.tell(holders, instance, short=True, patient=patient)
+        self.state.tell(self.state.others_than(holders), instance, patient=patient)
+
+    def _holders(self, instance: Instance) -> tuple[ReplicaId, ...]:
+        """Return the peers that have the batch of an instance, or will have a large one before the next message."""
+        state, leading = self.state, instance.lead
+        if leading is None:
+            return ()
+        if instance.batch is None or len(instance.batch.data) <= REPEATED_BYTES_MAX:
+            return tuple([peer for peer in state.others if peer in leading.holders])
+        return state.others_than({*state.peers.suspected, *leading.skipped} - leading.holders)
 
     # -- what becomes of it
 

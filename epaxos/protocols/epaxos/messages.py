@@ -39,6 +39,7 @@ from epaxos.messages import (
 
 SCHEDULED_SINCE: Final = 3
 """The cluster version that brought scheduled instances."""
+SHORT_ACCEPT_SINCE: Final = 3
 
 
 @message(1)
@@ -68,11 +69,12 @@ class PreAcceptOK(Message):
 
 @message(3)
 class Accept(Message):
-    """Owner of the ballot (the coordinator at ballot 0) to all: vote for this value."""
+    """Owner of the ballot (the coordinator at ballot 0) to all: vote for this value. From cluster version 3 on, the
+    coordinator leaves the batch out for a receiver that holds it."""
 
     id: InstanceId = wire(ID)
     ballot: Ballot = wire(BALLOT)
-    payload: Payload = wire(PAYLOAD)
+    payload: Payload | None = wire(PAYLOAD)
     dep: Vector = wire(VECTOR)
 
 

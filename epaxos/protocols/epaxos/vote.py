@@ -17,10 +17,13 @@ def owner(instance: Instance, ballot: Ballot, n: int) -> ReplicaId:
     return ballot_owner(ballot, n) if ballot else instance.id.lane
 
 
-def propose(state: State, instance: Instance, ballot: Ballot, payload: Payload, dep: Vector) -> None:
-    """Vote for an own proposal and send Accept, which leaves once this vote is durable."""
+def propose(
+    state: State, instance: Instance, ballot: Ballot, payload: Payload, dep: Vector, holders: tuple[ReplicaId, ...] = ()
+) -> None:
+    """Vote for an own proposal and send Accept, which leaves once this vote is durable. `holders` have the batch."""
     _vote(state, instance, ballot, payload, dep)
-    state.send(state.others, Accept(id=instance.id, ballot=ballot, payload=payload, dep=dep))
+    state.send(holders, Accept(id=instance.id, ballot=ballot, payload=None, dep=dep))
+    state.send(state.others_than(holders), Accept(id=instance.id, ballot=ballot, payload=payload, dep=dep))
 
 
 def unasked(state: State, instance: Instance, batch: Batch, dep: Vector) -> None:
@@ -62,10 +65,13 @@ def on_accept(state: State, peer: ReplicaId, message: Accept) -> Instance | None
     if message.ballot < instance.bal:
         state.send((peer,), Nack(id=instance.id, ballot=instance.bal))
         return None
+    payload = instance.batch if message.payload is None else message.payload
+    if payload is None:  # its PreAccept was lost, and a recovery needs the batch of a vote. A repetition has it.
+        return None
     if instance.phase is Phase.ACC and instance.abal == message.ballot:
         state.send(state.others, _vote_message(instance))
     else:
-        _vote(state, instance, message.ballot, message.payload, message.dep)
+        _vote(state, instance, message.ballot, payload, message.dep)
         state.send(state.others, _vote_message(instance))
     # the proposer logged its own vote before the Accept left, so the Accept counts as that vote
     _count(instance, message.ballot, message.payload is NOP, message.dep, peer)

@@ -124,9 +124,9 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 _EPAXOS + "vote",
-                "        _vote(state, instance, message.ballot, message.payload, message.dep)\n"
+                "        _vote(state, instance, message.ballot, payload, message.dep)\n"
                 "        state.send(state.others, _vote_message(instance))",
-                "        _vote(state, instance, message.ballot, message.payload, message.dep)\n"
+                "        _vote(state, instance, message.ballot, payload, message.dep)\n"
                 "        state.send(state.others, _vote_message(instance), 0)",
             ),
         ),

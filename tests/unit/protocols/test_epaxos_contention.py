@@ -7,7 +7,7 @@ import pytest
 from epaxos.engine.submission import Version
 from epaxos.protocols.epaxos import cores
 from epaxos.protocols.epaxos.kinds import members
-from epaxos.protocols.epaxos.messages import PreAccept
+from epaxos.protocols.epaxos.messages import Accept, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.peers import AVOID_US, Peers
 from epaxos.protocols.interface import PeerDown, PeerUp
 from epaxos.testing.byhand import ByHand, append
@@ -111,3 +111,14 @@ def test_a_thrifty_batch_goes_to_the_nearest_peer_unless_that_was_too_slow() -> 
         assert [flight.target for flight in cluster.pick(PreAccept)] == [expected]
         cluster.wait(20_000)
         cluster.heal(2 * SECOND_US)
+
+
+@pytest.mark.parametrize(("version", "is_repeated"), [(2, True), (3, False)])
+def test_accept_omits_the_batch_only_where_all_releases_understand_that(version: int, is_repeated: bool) -> None:
+    cluster = ByHand(3)
+    cluster.turn(0, Version(version))
+    cluster.submit(1, append("k", "y"))
+    cluster.submit(0, append("k", "x" * 600))
+    cluster.pass_on(PreAccept, source=0)
+    cluster.pass_on(PreAcceptOK, source=1)
+    assert [flight.message.payload is not None for flight in cluster.pick(Accept)] == [is_repeated] * 2

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.command import Payload
+from epaxos.command import NOP, Payload
 from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import Accept, AcceptOK
@@ -20,20 +20,27 @@ class OneProposal(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._proposals: dict[tuple[InstanceId, Ballot], tuple[Payload, Vector, Life]] = {}
+        self._proposals: dict[tuple[InstanceId, Ballot], tuple[Payload | None, Vector, Life]] = {}
         self._votes: dict[tuple[InstanceId, Ballot], tuple[bool, Vector, Life]] = {}
 
     def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, Accept):
             key = message.id, message.ballot
             payload, dep, where = self._proposals.setdefault(key, (message.payload, message.dep, life))
-            if payload != message.payload or dep != message.dep:
+            if not _is_same(payload, message.payload) or dep != message.dep:
                 raise self.no(
                     f"{message.id} at ballot {message.ballot}: {message.payload} {message.dep} from {life},"
                     f" {payload} {dep} from {where}"
                 )
+            if payload is None:
+                self._proposals[key] = message.payload, dep, where
         elif isinstance(message, AcceptOK):
             key = message.id, message.ballot
             nop, dep, where = self._votes.setdefault(key, (message.nop, message.dep, life))
             if nop != message.nop or dep != message.dep:
                 raise self.no(f"votes for {message.id} at ballot {message.ballot} differ between {life} and {where}")
+
+
+def _is_same(one: Payload | None, other: Payload | None) -> bool:
+    """An absent payload stands for the batch of the id, never for a NOP."""
+    return one == other or (None in (one, other) and NOP not in (one, other))

@@ -17,7 +17,7 @@ from epaxos.protocols.epaxos.messages import (
     Validate,
     ValidateOK,
 )
-from epaxos.protocols.epaxos.state import Instance, Phase
+from epaxos.protocols.epaxos.state import Instance, Phase, record_key
 from epaxos.testing.checkers.record import Life
 from epaxos.testing.invariants.common.disks import DurableWords
 from epaxos.testing.invariants.epaxos.stored import stored
@@ -32,9 +32,12 @@ class DurableInstances(DurableWords):
         replicas = self.record.replicas()
         if not replicas or not peers:
             return
-        record = stored(replicas[life.replica].disk, _about(message), len(replicas))
+        disk = replicas[life.replica].disk
+        record = stored(disk, _about(message), len(replicas))
         if record is None or not (record.phase is Phase.COM or _supports(record, message)):
             raise self.no(f"{life} sends {message}, and its disk does not hold what that rests on")
+        if isinstance(message, AcceptOK) and not message.nop and disk.get(record_key(b"c", message.id)) is None:
+            raise self.no(f"{life} sends {message}, and its disk does not hold the batch")
 
 
 def _about(message: Any) -> InstanceId:
