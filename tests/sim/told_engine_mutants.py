@@ -153,6 +153,18 @@ _ROWS: Final = (
         ("epaxos.protocols.epaxos.lead", "<= REPEATED_BYTES_MAX", ">= 0"),
     ),
     (
+        "a-thrifty-read",
+        "a-thrifty-read-for-ever",
+        "a thrifty read never goes to the other peers",
+        ("epaxos.protocols.epaxos.protocol", "self.reads.widen()", "pass"),
+    ),
+    (
+        "a-thrifty-read",
+        "a-thrifty-read-asks-too-few",
+        "a thrifty read asks one peer less than a majority needs",
+        ("epaxos.protocols.epaxos.reads", "state.quorums.slow - 1", "state.quorums.slow - 2"),
+    ),
+    (
         "an-accept-without-its-batch",
         "voted-without-a-batch",
         "an Accept gets a vote although its batch is unknown",

@@ -16,8 +16,9 @@ from epaxos.ids import EPOCH, BatchNumber, InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import scheduled, vote
 from epaxos.protocols.epaxos.contention import Contention
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, Plan, bitmap, members
-from epaxos.protocols.epaxos.messages import SCHEDULED_SINCE, SHORT_ACCEPT_SINCE, PreAccept, PreAcceptOK
+from epaxos.protocols.epaxos.messages import SHORT_ACCEPT_SINCE, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.state import Instance, Leading, Own, Phase, State
+from epaxos.protocols.epaxos.thrift import Thrift
 from epaxos.protocols.interface import ClearTimer, Credit, Scheduled, SetTimer, Settle
 
 HOLD_US: Final = 10_000_000
@@ -29,9 +30,6 @@ SILENT: Final = "silent"
 """With an id, the timer at which the coordinator recovers a scheduled instance."""
 THRIFT: Final = "thrift"
 """The timer at which a thrifty PreAccept goes to the other peers too."""
-THRIFT_US: Final = 10_000
-GENEROUS_US: Final = 1_000_000
-"""For how long after that every PreAccept goes to all."""
 
 
 class Lead:
@@ -53,9 +51,7 @@ class Lead:
         """Batches that the engine may still propose."""
         self._held_us: int | None = None
         """Since when this replica starts no new instances, or None."""
-        self._generous_until_us = 0
-        self._laggards: set[ReplicaId] = set()
-        """The peers that were last too slow for a thrifty PreAccept."""
+        self._thrift = Thrift(state, THRIFT)
         self._again: deque[tuple[Batch, int]] = deque()
         self._deadlines: dict[BatchNumber, int] = {}
 
@@ -151,15 +147,10 @@ class Lead:
 
         The others save a sync, and learn the batch from its Commit.
         """
-        state, needed = self.state, self.state.quorums.fast - 1
-        if len(self.open) > 1 or len(state.peers.near) <= needed or leading.plan.oq or self.contention.overlaps:
-            return state.others
-        if state.now.mono_us < self._generous_until_us or state.now.version < SCHEDULED_SINCE:
-            return state.others
-        chosen = tuple(sorted(state.peers.near, key=lambda p: (p in self._laggards, state.peers.rtt_us[p]))[:needed])
-        leading.skipped = state.others_than(chosen)
-        state.effects.append(SetTimer(timer=THRIFT, at_us=state.now.mono_us + THRIFT_US))
-        return chosen
+        state = self.state
+        if len(self.open) == 1 and not leading.plan.oq and not self.contention.overlaps:
+            leading.skipped = self._thrift.skipped(state.quorums.fast - 1)
+        return state.others_than(leading.skipped)
 
     def _fresh_id(self) -> InstanceId:
         """Return the next unused slot of the own lane. A slot that others have recovered as a gap is used up (S19)."""
@@ -341,9 +332,8 @@ class Lead:
             leading = instance.lead
             if leading is not None and leading.skipped and leading.lead0 and instance.phase is Phase.PRE:
                 state.send(leading.skipped, self._preaccept(instance))
-                self._laggards = {p for p in state.others if p not in leading.skipped and p not in leading.acks}
+                self._thrift.overdue(state.others_than({*leading.skipped, *leading.acks}))
                 leading.skipped = ()
-                self._generous_until_us = state.now.mono_us + GENEROUS_US
 
     def retransmit(self) -> None:
         """Send unanswered messages again, after a round trip and then ever more rarely."""

@@ -38,7 +38,7 @@ from epaxos.protocols.epaxos.messages import (
     Waiting,
 )
 from epaxos.protocols.epaxos.query import Query
-from epaxos.protocols.epaxos.reads import Reads
+from epaxos.protocols.epaxos.reads import READ_THRIFT, Reads
 from epaxos.protocols.epaxos.recover import Recoverer, on_waiting
 from epaxos.protocols.epaxos.salvage import salvage
 from epaxos.protocols.epaxos.state import Instance, Own, Phase, State
@@ -185,6 +185,9 @@ class EPaxos(Protocol):
             return
         if event.timer == THRIFT:
             self.lead.widen()
+            return
+        if event.timer == READ_THRIFT:
+            self.reads.widen()
             return
         assert isinstance(event.timer, tuple)
         what, id_, *ballot = event.timer

@@ -22,10 +22,13 @@ from epaxos.errors import Rejected
 from epaxos.ids import EPOCH, InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos.messages import ReadDeps, ReadDepsOK
 from epaxos.protocols.epaxos.state import State
+from epaxos.protocols.epaxos.thrift import Thrift
 from epaxos.protocols.interface import NOTHING, Read, Serve, Settle
 
 NEEDED_MAX: Final = 64
 """The most ids of a lane that are asked for at a time."""
+READ_THRIFT: Final = "read thrift"
+"""The timer at which a thrifty read goes to the other peers too."""
 
 
 @quick
@@ -37,6 +40,8 @@ class _Open:
     """The peers that have not answered."""
     sent_us: int
     resent: int = 0
+    skipped: tuple[ReplicaId, ...] = ()
+    """The peers that a thrifty read has not asked."""
 
 
 class Reads:
@@ -48,6 +53,7 @@ class Reads:
         """By the incarnation and number of the batch. An answer to an earlier incarnation is older than the read."""
         self._awaited = state.zero
         """The join of all results."""
+        self._thrift = Thrift(state, READ_THRIFT)
 
     def copy(self, state: State) -> Reads:
         """Return the same role over the copy of its state."""
@@ -56,11 +62,21 @@ class Reads:
         return twin
 
     def ask(self, read: Read) -> None:
-        """Ask all peers. The read gets a `Serve` once a slow quorum has answered."""
+        """Ask the peers. The read gets a `Serve` once a slow quorum has answered."""
         state = self.state
         asked = self._open[read.batch.name[1:]] = _Open(read, self._dep(read.batch), state.others, state.now.mono_us)
-        self._send(asked, asked.silent)
+        if len(self._open) == 1:
+            asked.skipped = self._thrift.skipped(state.quorums.slow - 1)
+        self._send(asked, state.others_than(asked.skipped))
         self._weigh(asked)
+
+    def widen(self) -> None:
+        """Send a thrifty read that is still open to the peers that were skipped."""
+        for asked in self._open.values():
+            if asked.skipped:
+                self._send(asked, asked.skipped)
+                self._thrift.overdue(peer for peer in asked.silent if peer not in asked.skipped)
+                asked.skipped = ()
 
     def _dep(self, batch: Batch) -> Vector:
         return join(self.state.index.conflicts(batch), self.state.floor)

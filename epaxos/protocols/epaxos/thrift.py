@@ -1,0 +1,45 @@
+"""Thrifty requests: a lone one among near peers goes only to as many as it needs. The others save a wake-up.
+
+Safety does not depend on it, since any message may be lost. The caller sets a timer, and then asks the rest too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from epaxos.ids import ReplicaId
+from epaxos.protocols.epaxos.messages import SCHEDULED_SINCE
+from epaxos.protocols.epaxos.state import State
+from epaxos.protocols.interface import SetTimer
+
+THRIFT_US: Final = 10_000
+"""After this time a thrifty request goes to the other peers too."""
+GENEROUS_US: Final = 1_000_000
+"""For how long after that every request goes to all."""
+
+
+class Thrift:
+    """Chooses the peers for one kind of request."""
+
+    def __init__(self, state: State, timer: str) -> None:
+        self._state = state
+        self._timer = timer
+        self._generous_until_us = 0
+        self._laggards: frozenset[ReplicaId] = frozenset()
+        """The peers that were last too slow."""
+
+    def skipped(self, needed: int) -> tuple[ReplicaId, ...]:
+        """Return the peers that a request for `needed` answers skips. If there are any, the timer is set."""
+        state, peers = self._state, self._state.peers
+        if len(peers.near) <= needed or state.now.mono_us < self._generous_until_us:
+            return ()
+        if state.now.version < SCHEDULED_SINCE:
+            return ()
+        state.effects.append(SetTimer(timer=self._timer, at_us=state.now.mono_us + THRIFT_US))
+        return state.others_than(sorted(peers.near, key=lambda p: (p in self._laggards, peers.rtt_us[p]))[:needed])
+
+    def overdue(self, laggards: Iterable[ReplicaId]) -> None:
+        """Take note that these peers were asked, and have not answered in time."""
+        self._laggards = frozenset(laggards)
+        self._generous_until_us = self._state.now.mono_us + GENEROUS_US
