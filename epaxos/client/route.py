@@ -120,7 +120,10 @@ class Route:
         """
         data = encode(words)
         for asked in range(1, len(self._places) + 2):
-            link = await self._connecting.result()
+            await trio.lowlevel.checkpoint_if_cancelled()
+            link = self._link
+            if link is None or link.lost:  # the lock lets one task through at a time, so each would send alone
+                link = await self._connecting.result()
             outcome = await link.ask(data, blocks=blocks)
             refused = isinstance(outcome, Rejected) and outcome.reason in ITS_OWN
             unclear = isinstance(outcome, Unknown) and not isinstance(outcome, Applied)

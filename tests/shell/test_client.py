@@ -225,6 +225,17 @@ async def test_tasks_share_the_connection_without_waiting_for_one_another(cluste
         assert [outcome.value for outcome in outcomes] == [b"a", b"b", b"c"]
 
 
+async def test_commands_of_tasks_that_are_ready_together_leave_together(cluster: Cluster) -> None:
+    runs = cluster.sites["CA"].replica.submitted
+    async with cluster.client("CA") as client:
+        await client.set("first", 1)
+        before = len(runs)
+        async with trio.open_nursery() as nursery:
+            for number in range(200):
+                nursery.start_soon(client.set, f"k{number}", number)
+    assert len(runs) - before <= 3
+
+
 async def test_many_tasks_at_once(cluster: Cluster) -> None:
     results: list[int] = []
 
