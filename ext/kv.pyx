@@ -37,6 +37,7 @@ from layout cimport (
     entry_count,
     entry_end,
     entry_table,
+    load_u32,
     prefetch,
     run_body,
 )
@@ -150,6 +151,7 @@ cdef tuple command_of(const Walk *walk, uint32_t first, uint32_t end):
 
 include "replies.pxi"
 include "containers.pxi"
+include "transactions.pxi"
 
 
 # ------------------------------------------------------------------------------------------------------- the machine
@@ -386,11 +388,25 @@ cdef class Kv:
             return self.mset(walk, first, end, out)
         if op == SETEX and end == first + 1 and self.set_until(at, out):
             return 0
+        if op == EXEC and self.transact(walk, first, end, out):
+            return 0
         if op == SWEEP and self.is_bare(walk, first, end):  # `end_written` has done it
             return say(out, b"+OK\r\n", 5)
         if out == NULL and end == first + 1 and walk.table[first].flags & READ and op in READING:
             return 0
         return self.run_pure(walk, first, end, out)
+
+    cdef bint transact(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:
+        """Run a transaction of simple commands. For any other, do nothing and return False."""
+        cdef Py_ssize_t count = simple_commands(walk, first, end), number
+        cdef uint32_t at = first + 1, entries
+        if count:
+            say_number(out, c"*", count)
+        for number in range(1, count + 1):
+            entries = queued_entries(part(walk, first), number)
+            self.command(walk, at, at + entries, out)
+            at += entries
+        return count > 0
 
     cdef inline bint is_long(self, const Walk *walk, uint32_t first, uint32_t end) noexcept:
         """True if a reply with the strings of these keys may count against the budget, which `run_pure` keeps."""

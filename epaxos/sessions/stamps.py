@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 import cbor2
 
 from epaxos import cbor
+from epaxos.accel import quick
 from epaxos.command import HEADER, READ, SESSION_OP, SESSION_OPEN_OP, Command, Entry
 from epaxos.errors import ProtocolError, Rejected
 from epaxos.packing import barrier_run, encode_run, end_entries
@@ -83,6 +84,7 @@ def check_number(number: int, first: int = 1) -> int:
     return number
 
 
+@quick
 class Stamp(NamedTuple):
     """What makes a command one of a session."""
 
@@ -145,7 +147,7 @@ def mark_of(command: Command) -> Stamp | Opening | None:
         return Opening(SessionId.of_key(last.key), last.payload == _FIFO)
     if last.op == SESSION_OP and len(last.payload) == _STAMP.size:
         number, floor = _STAMP.unpack(last.payload)
-        return tuple.__new__(Stamp, (SessionId.of_key(last.key), number, floor, not last.flags & READ))  # twice as fast
+        return Stamp(SessionId.of_key(last.key), number, floor, not last.flags & READ)
     return None
 
 

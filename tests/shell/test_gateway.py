@@ -17,7 +17,7 @@ import trio.testing
 from epaxos.command import READ
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.kv.parse.items import Item, ParseLimits
+from epaxos.kv.parse.items import Item, Local, ParseLimits
 from epaxos.kv.parse.resp import Parser
 from epaxos.kv.server import sessions
 from epaxos.kv.server.gateway import Gateway, serve_clients
@@ -428,11 +428,11 @@ async def test_a_call_of_a_session_writes_what_it_reads(kind: list[bytes]) -> No
     """It could not be proposed again if it found an ended key."""
     replica, limits = FakeReplica(), ParseLimits.of(LIMITS)
     scripts = Scripts(replica.secret, replica.kv.script)
-    opened = sessions.ask([b"epaxos", b"session", b"open", *kind], replica, limits, scripts, Users().anonymous)
+    user = Users().anonymous
+    (opened,) = sessions.ask([Local([b"epaxos", b"session", b"open", *kind])], replica, limits, scripts, user)
     assert isinstance(opened, sessions.Asked) and opened.reply is not None
     handle = opened.reply.split(b"\r\n")[1]
-    asked = sessions.ask(
-        [b"epaxos", b"call", handle, b"1", b"0", b"mget", b"a", b"b"], replica, limits, scripts, Users().anonymous
-    )
+    call = Local([b"epaxos", b"call", handle, b"1", b"0", b"mget", b"a", b"b"])
+    (asked,) = sessions.ask([call], replica, limits, scripts, user)
     assert isinstance(asked, sessions.Asked)
     assert [entry.flags & READ for entry in decode_run(asked.run)[0][:2]] == [0, 0]

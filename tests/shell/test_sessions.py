@@ -164,6 +164,16 @@ async def test_the_copies_of_a_call_are_one_whatever_the_dialect(
         assert replies == [b"*1\r\n$1\r\na\r\n"] * 2
 
 
+async def test_pipelined_calls_keep_their_order_around_wrong_ones_and_copies(alone: Config, tmp_path: Path) -> None:
+    async with stream(alone, tmp_path) as client:
+        await client.send_all(b"EPAXOS SESSION OPEN FIFO\r\n")
+        handle = (await receive(client, 4 + 8)).split(b"\r\n")[1]
+        calls = [b"1 0 INCR k", b"2 0 INCR k", b"1 0 INCR k", b"3 0 NOPE", b"9 0 INCR k", b"3 0 APPEND k 0"]
+        await client.send_all(b"".join(b"EPAXOS CALL %b %b\r\n" % (handle, call) for call in calls) + b"GET k\r\n")
+        replies = (await receive(client, 0, b"$2\r\n20\r\n")).split(b"\r\n")
+    assert [reply[:13] for reply in replies[:6]] == [b":1", b":2", b":1", b"-ERR unknown ", b"-REJECTED out", b":2"]
+
+
 async def receive(client: trio.abc.Stream, size: int, end: bytes = b"\r\n") -> bytes:
     """At least so many bytes, up to such an end."""
     data = b""

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from epaxos._version import VERSION
-from epaxos.accel import choose
+from epaxos.accel import choose, quick
 from epaxos.command import OPTION_4, Command, Entry
 from epaxos.errors import MachineError
 from epaxos.kv import replies
@@ -74,6 +74,7 @@ class Misfit(Exception):
     """The words of a command are none that this release proposes."""
 
 
+@quick
 class Call(NamedTuple):
     """One command in its parts."""
 

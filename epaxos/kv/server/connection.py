@@ -25,6 +25,7 @@ import trio
 from epaxos.command import operations
 from epaxos.config.cluster import Config
 from epaxos.config.limits import LimitsConfig
+from epaxos.config.security import UserConfig
 from epaxos.engine.submission import NO_CLIENT, Waiter
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
@@ -179,6 +180,7 @@ class Connection(Endpoint):
 
     def _parse(self, data: bytes) -> None:
         items = self._parser.feed(data, self._gateway.parse_limits(self._client))
+        self.read_bytes = READ_BYTES if self._parser.held < READ_BYTES // 2 else 4 * READ_BYTES  # a large value
         now_us = self._client.active_us = self._replica.now_us()
         is_idle = not (self._outstanding or self.unsent or self._items or self._ending)
         if len(items) == 1 and is_idle and self._is_plain(items[0]):
@@ -206,6 +208,12 @@ class Connection(Endpoint):
             if self._is_plain(item):
                 self._take_run(item, now_us)
                 continue
+            if self._client.is_free and (whole := self._transactions.take_whole(item, self._items)):
+                reply, commands, steps = whole
+                self._pend(now_us, Pending(self, commands, self._client.dialect)).settle(0, commands, reply)
+                for each in steps:
+                    self._take(each, now_us)
+                continue
             parse_limits = self._gateway.parse_limits(self._client)
             for admitted in local.admit(self._client, item):
                 queued, reads_here = self._transactions.scripts, self._client.reads_here
@@ -221,14 +229,9 @@ class Connection(Endpoint):
     def _take(self, item: Step, now_us: int) -> None:
         user = self._client.user
         if isinstance(item, Local) and user and sessions.is_of_sessions(item):
-            parse_limits = self._gateway.parse_limits(self._client)
-            asked = sessions.ask(item.args, self._replica, parse_limits, self._gateway.scripts, user)
-            if isinstance(asked, sessions.Asked):
-                call = sessions.Call(self, self._client.dialect, asked.reply)
-                self._submit(asked.run, 1, self._pend(now_us, call), now_us)
-                return
-            item = asked
-        elif isinstance(item, Local) and user and stale.is_stale_read(item):
+            self._take_sessions(item, user, now_us)
+            return
+        if isinstance(item, Local) and user and stale.is_stale_read(item):
             found = stale.ask(item.args, self._replica.secret, self._gateway.parse_limits(self._client), user)
             if isinstance(found, Run):
                 reader = stale.Aged(self, 1, self._client.dialect)
@@ -264,6 +267,20 @@ class Connection(Endpoint):
         self._ending = isinstance(item, Broken) or (isinstance(item, Local) and item.args[0].lower() == b"quit")
         reply = item.reply if isinstance(item, Refused | Broken) else self._gateway.answer(self._client, item)
         pending.settle(0, 1, reply)
+
+    def _take_sessions(self, item: Local, user: UserConfig, now_us: int) -> None:
+        """Take a command of sessions. Calls that follow a call share its submission."""
+        limits, items = self._gateway.parse_limits(self._client), [item]
+        while sessions.is_call(item) and self._items and len(items) < limits.run_commands:
+            if not sessions.is_call(following := self._items[0]):
+                break
+            items.append(following)
+            self._items.popleft()
+        for asked in sessions.ask(items, self._replica, limits, self._gateway.scripts, user):
+            if isinstance(asked, Refused):
+                self._take(asked, now_us)
+            else:
+                self._order([(asked.run, sessions.Call(self, asked, self._client.dialect))], now_us)
 
     def _take_run(self, item: Run, now_us: int) -> None:
         client = self._client

@@ -14,18 +14,18 @@ above the incarnation, and can use no others.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple, Protocol as Interface
+from typing import Final, NamedTuple, Protocol as Interface, TypeGuard
 
-from epaxos.command import writing
+from epaxos.command import ENTRY, MAX_ENTRIES, RUN_HEADER, Command, writing
 from epaxos.config.security import UserConfig
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
 from epaxos.kv.keyspace.numbers import parse_i64
-from epaxos.kv.parse.commands import plan, too_large, wrong_arity
+from epaxos.kv.parse.commands import packed_bytes, plan, too_large, wrong_arity
 from epaxos.kv.parse.encode import NOT_AN_INTEGER, SYNTAX_ERROR
-from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.kv.parse.items import Blocking, Foreign, Item, Local, ParseLimits, Refused
 from epaxos.kv.server import permissions
 from epaxos.kv.server.pending import Outlet, Pending
 from epaxos.kv.server.scripts import Scripts
@@ -52,22 +52,22 @@ class Namer(Interface):
 
 
 class Asked(NamedTuple):
-    """One command to be replicated."""
+    """Commands to be replicated."""
 
     run: bytes
-    reply: bytes | None
+    commands: int = 1
+    reply: bytes | None = None
     """The reply after the command was applied, or None for the command's own."""
 
 
 class Call(Pending):
-    """The `Waiter` of one command for a session."""
+    """The `Waiter` of commands for sessions."""
 
     __slots__ = ("_own_reply",)
 
-    def __init__(self, connection: Outlet, dialect: int, own_reply: bytes | None) -> None:
-        """`own_reply` is `Asked.reply`."""
-        super().__init__(connection, 1, dialect)
-        self._own_reply = own_reply
+    def __init__(self, connection: Outlet, asked: Asked, dialect: int) -> None:
+        super().__init__(connection, asked.commands, dialect)
+        self._own_reply = asked.reply
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
@@ -75,7 +75,7 @@ class Call(Pending):
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        self.settle(first, count, replies.failure(error, in_session=True))
+        self.settle(first, count, replies.failure(error, in_session=True) * count)
 
 
 def is_of_sessions(item: Local) -> bool:
@@ -84,13 +84,34 @@ def is_of_sessions(item: Local) -> bool:
     return len(args) > 1 and args[0].lower() == b"epaxos" and args[1].lower() in (b"session", b"call")
 
 
+def is_call(item: Item) -> TypeGuard[Local]:
+    """True for `EPAXOS CALL`."""
+    return type(item) is Local and is_of_sessions(item) and item.args[1].lower() == b"call"
+
+
 def ask(
-    args: Sequence[bytes], replica: Namer, limits: ParseLimits, scripts: Scripts, user: UserConfig
-) -> Asked | Refused:
-    """Return the command to replicate, or the reply to a wrong one."""
-    if args[1].lower() == b"session":
-        return _session(args, replica, user)
-    return _call(args, replica, limits, scripts, user)
+    items: Sequence[Local], replica: Namer, limits: ParseLimits, scripts: Scripts, user: UserConfig
+) -> Iterator[Asked | Refused]:
+    """Yield the commands to replicate and the replies to wrong ones, in order. Several `items` are all calls."""
+    if not is_call(items[0]):
+        yield _session(items[0].args, replica, user)
+        return
+    bytes_max = min(limits.run_bytes - RUN_HEADER.size, MAX_ENTRIES * ENTRY.size)
+    commands: list[Command] = []
+    size = 0
+    for item in items:
+        found = _call(item.args, limits, scripts, user)
+        its_bytes = bytes_max if isinstance(found, Refused) else packed_bytes(found)  # a refusal ends the run
+        if commands and size + its_bytes > bytes_max:
+            yield Asked(encode_run(replica.secret, commands), len(commands))
+            commands, size = [], 0
+        if isinstance(found, Refused):
+            yield found
+        else:
+            commands.append(found)
+            size += its_bytes
+    if commands:
+        yield Asked(encode_run(replica.secret, commands), len(commands))
 
 
 def handle_of(session: SessionId, *, fifo: bool) -> str:
@@ -107,16 +128,14 @@ def _session(args: Sequence[bytes], replica: Namer, user: UserConfig) -> Asked |
         if not user.is_free:
             session = session._replace(incarnation=user.tag << _TAG_SHIFT | session.incarnation)
         handle = handle_of(session, fifo=word is not None)
-        return Asked(open_run(replica.secret, session, fifo=word is not None), replies.bulk(handle.encode()))
+        return Asked(open_run(replica.secret, session, fifo=word is not None), 1, replies.bulk(handle.encode()))
     if what == b"close" and word is not None:
         found = _parse_handle(word, user)
-        return found if isinstance(found, Refused) else Asked(end_run([Ended(found[0], None)]), replies.OK)
+        return found if isinstance(found, Refused) else Asked(end_run([Ended(found[0], None)]), 1, replies.OK)
     return Refused(SYNTAX_ERROR)
 
 
-def _call(
-    args: Sequence[bytes], replica: Namer, limits: ParseLimits, scripts: Scripts, user: UserConfig
-) -> Asked | Refused:
+def _call(args: Sequence[bytes], limits: ParseLimits, scripts: Scripts, user: UserConfig) -> Command | Refused:
     if len(args) < 6:
         return Refused(wrong_arity("epaxos|call"))
     found = _parse_handle(args[2], user)
@@ -140,7 +159,7 @@ def _call(
         command = stamped(writing(planned), Stamp(found[0], number, floor, fifo=found[1]))
     except Rejected as error:
         return Refused(replies.failure(error))
-    return too_large(command, limits) or Asked(encode_run(replica.secret, [command]), None)
+    return too_large(command, limits) or command
 
 
 def _parse_handle(word: bytes, user: UserConfig) -> tuple[SessionId, bool] | Refused:

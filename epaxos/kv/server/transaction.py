@@ -8,10 +8,11 @@ nothing if a mark is missing.
 from __future__ import annotations
 
 import secrets
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, TypeGuard
 
-from epaxos.command import MAX_ENTRIES, READ, WHOLE, Command, Entry
+from epaxos.command import MAX_ENTRIES, READ, WHOLE, Command, Entry, count_entries
 from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import pack_words
@@ -106,6 +107,21 @@ class Transactions:
             self._lost = True
             return (item,)
         return (self._keep(item),)
+
+    def take_whole(self, item: Item, following: deque[Item]) -> tuple[bytes, int, Sequence[Step]] | None:
+        """Take MULTI, one run and EXEC at once, as clients send them, if `item` is that MULTI.
+
+        Return the replies before that of EXEC, their number, and the steps of EXEC.
+        """
+        if len(following) < 2 or not _says(item, b"multi") or self._queue is not None:
+            return None
+        run, last = following[0], following[1]
+        if type(run) is not Run or not _says(last, b"exec") or count_entries(run.run) > MAX_QUEUED:
+            return None
+        following.popleft()
+        following.popleft()
+        self._queue, self._lost = [*decode_run(run.run)], False
+        return _OK.reply + _QUEUED.reply * run.commands, 1 + run.commands, self._exec(last)
 
     def forget(self) -> list[Step]:
         """Drop the transaction and the watched keys. Return the step that removes the marks of the keys."""
@@ -210,6 +226,10 @@ class Transactions:
                 return None
             answered.append(reply)
         return answered
+
+
+def _says(item: Item, name: bytes) -> TypeGuard[Local]:
+    return type(item) is Local and item.args[0].lower() == name
 
 
 def _size(item: Command | Local) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import importlib.util
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from epaxos.errors import MachineError, ProtocolError, StorageError
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands import hashes
 from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
 from epaxos.kv.machine import Kv, PyKv
@@ -291,7 +293,17 @@ ENTRIES = st.one_of(
     st.builds(Entry, st.just(Op.SET), SET_FLAGS, KEYS, PAYLOADS),
     st.builds(Entry, st.just(Op.INCRBY), st.just(0), KEYS, INCREMENTS),
 )
-COMMANDS = st.lists(ENTRIES, min_size=1, max_size=4).map(tuple)
+PLAIN = st.lists(ENTRIES, min_size=1, max_size=4).map(tuple)
+WRITES = st.sampled_from(
+    ["SET a 1", "SET a x NX", "SETNX b 2", "INCR a", "APPEND a x", "DEL a b", "MSET a 1 b 2", "HSET a f v", "SADD b m"]
+    + ["LPUSH a 1 2", "RPUSH b 3", "SET b 1 GET"]
+).map(command)
+TRANSACTIONS = st.builds(
+    partial(exec_command, Op.EXEC, Op.WATCH, bytes(16)),
+    st.sampled_from([[], [], [b"a"]]),
+    st.lists(WRITES, min_size=1, max_size=5) | st.lists(WRITES | PLAIN, min_size=1, max_size=3),
+)
+COMMANDS = PLAIN | TRANSACTIONS
 
 
 @given(st.lists(st.lists(COMMANDS, min_size=1, max_size=8), min_size=1, max_size=4))
