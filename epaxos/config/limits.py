@@ -317,8 +317,8 @@ class LimitsConfig:
     checkpoint_bytes: int = _limit(
         32 * _MIB,
         Range(64 << 10, 1 << 46, "bytes"),
-        bounds="how much the log grows between two checkpoints; at least by the size of the last snapshot, and up to "
-        "four times as much with commands of 512 bytes or more",
+        bounds="how much the log grows between two checkpoints; at least by the size of the last snapshot. Unless this "
+        "is below the default, commands of 512 bytes or more get eight times the snapshot, up to 128 MiB",
         too_small="checkpoints are frequent, and commands in flight during one take an extra round trip",
         too_large="more disk and memory, and slower restarts: the commands after the last snapshot are replayed",
     )

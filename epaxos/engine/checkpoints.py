@@ -34,7 +34,7 @@ from epaxos.engine.marks import Mark, executed_at, floor_of
 from epaxos.engine.pace import Pace
 from epaxos.engine.room import Shortage, advice, shortage
 from epaxos.engine.snapshots import CONDITION, HEADS, Condition, Head, Snapshots, heads_record
-from epaxos.engine.submission import Limits
+from epaxos.engine.submission import DEFAULT_LIMITS, Limits
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, PeerId
@@ -48,9 +48,9 @@ RANKS: Final = 4
 """A replica waits for this part more of growth for each one that comes before it."""
 LARGE_BYTES: Final = 512
 """Commands of this size on average are replayed several times as fast as small ones, byte for byte."""
-LARGE_INTERVALS: Final = 4
 LARGE_SNAPSHOTS: Final = 8
-"""So their log grows by the lesser of so many `limits.checkpoint_bytes` and so many sizes of the snapshot."""
+LARGE_INTERVAL_BYTES: Final = 1 << 27
+"""So their log may grow to so many snapshots, up to this size, unless `limits.checkpoint_bytes` is lowered."""
 STALE_SHARE: Final = 8
 """A peer gets a new snapshot if the log after the last exceeds this part of its size, and `limits.checkpoint_bytes`."""
 LEASED_BYTES: Final = 1 << 30
@@ -63,8 +63,9 @@ DELETED_SINCE: Final = 2
 
 def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: bool) -> int:
     """Return how much the log grows between two checkpoints, with small or with large commands."""
-    large_bytes = min(LARGE_INTERVALS * checkpoint_bytes, LARGE_SNAPSHOTS * snapshot_bytes)
-    return max(checkpoint_bytes, snapshot_bytes, large_bytes if are_large else 0)
+    is_spaced = are_large and checkpoint_bytes >= DEFAULT_LIMITS.checkpoint_bytes
+    spaced_bytes = min(LARGE_INTERVAL_BYTES, LARGE_SNAPSHOTS * snapshot_bytes) if is_spaced else 0
+    return max(checkpoint_bytes, snapshot_bytes, spaced_bytes)
 
 
 class Checkpoints:

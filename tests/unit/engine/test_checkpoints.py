@@ -7,10 +7,12 @@ from collections.abc import Iterable
 import pytest
 
 from epaxos.command import NOP, Batch
+from epaxos.engine import checkpoints
 from epaxos.engine.keepers import Keepers
 from epaxos.engine.marks import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
 from epaxos.engine.parts import PART_BYTES
 from epaxos.engine.snapshots import HEADS, PARTS_END, Snapshots, heads_record, part_key
+from epaxos.engine.submission import Limits
 from epaxos.errors import LogTruncated, MachineError, StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks
@@ -63,15 +65,23 @@ def test_disks_stop_growing_and_a_restart_applies_only_what_is_behind_the_snapsh
     assert len(states(cluster)) == 1
 
 
-@pytest.mark.parametrize(("value_bytes", "keys", "least", "most"), [(50, 80, 1, 2), (1_000, 8, 4, 6), (1_000, 1, 1, 2)])
-def test_large_commands_get_more_log_between_checkpoints_unless_the_state_is_tiny(value_bytes, keys, least, most):
+@pytest.mark.parametrize(("value_bytes", "keys", "least", "most"), [(50, 80, 1, 2), (1_000, 8, 4, 5), (1_000, 1, 1, 2)])
+def test_large_commands_get_more_log_unless_the_state_is_tiny(monkeypatch, value_bytes, keys, least, most):
+    monkeypatch.setattr(checkpoints, "DEFAULT_LIMITS", Limits(checkpoint_bytes=10_000))
+    monkeypatch.setattr(checkpoints, "LARGE_INTERVAL_BYTES", 40_000)
     cluster = ByHand(1, checkpoint_bytes=10_000)
-    checkpoints = cluster.sites[0].engine.checkpoints
     for number in range(400):
         cluster.submit(0, set_(f"k{number % keys}", "v" * value_bytes))
         cluster.wait(100_000)
-    before, last = list(checkpoints.marks)[-2:]
+    before, last = list(cluster.sites[0].engine.checkpoints.marks)[-2:]
     assert least * 10_000 <= last.logged_bytes - before.logged_bytes < most * 10_000
+
+
+@pytest.mark.parametrize(
+    ("setting_mib", "snapshot_mib", "mib"), [(32, 8, 64), (32, 50, 128), (32, 200, 200), (16, 8, 16)]
+)
+def test_the_log_of_large_commands_follows_the_snapshot_or_a_lowered_limit(setting_mib, snapshot_mib, mib):
+    assert checkpoints.interval_bytes(setting_mib << 20, snapshot_mib << 20, are_large=True) == mib << 20
 
 
 def misses(cluster: ByHand, commands: int) -> None:
