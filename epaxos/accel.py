@@ -41,7 +41,7 @@ def summary() -> str:
 
 
 def py_quick(cls: type[T]) -> type[T]:
-    """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled twin constructs it in C."""
+    """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled twin makes it cheaper."""
     return cls
 
 

@@ -542,13 +542,14 @@ cdef class GraphExecutor(Lanes):
         return lot
 
     cdef Node next(self, Node node):
-        cdef uint32_t targets = 2 + node.count
+        cdef uint32_t targets = 2 + node.count, at
         cdef bint write = False
         cdef int parts
         cdef Row *row
         cdef void *found
         while node.step < targets:
-            row = self.target(node, (node.hint + node.step) % targets, &write)
+            at = node.hint + node.step  # both are below `targets`, and a division would cost more than the lookup
+            row = self.target(node, at if at < targets else at - targets, &write)
             if row != NULL and has_conflict(row, write):
                 parts = 2 * self.n if write else self.n
                 while node.part < parts:

@@ -3,6 +3,9 @@
 
 The generated constructors are Python functions, and a call with keywords builds a dictionary for them. This one stores
 the arguments. It leaves every wrong call to the generated one, which has the words for the error.
+
+The fields of a named tuple become slots, which the interpreter reads without a lookup. Unlike the usual descriptors,
+they trust its length: never make one with `tuple.__new__` from items that were not counted.
 """
 
 from cpython.object cimport PyObject, PyTypeObject
@@ -16,11 +19,23 @@ cdef extern from *:
     #include <structmember.h>
     #define epaxos_slot_offset(descriptor) (((PyMemberDescrObject *)(descriptor))->d_member->offset)
     #define epaxos_set_constructor(cls, call) (((PyTypeObject *)(cls))->tp_vectorcall = (vectorcallfunc)(call))
+    /* A descriptor that reads an item of a named tuple as a slot. Its class must live for ever. */
+    static PyObject *epaxos_item_slot(PyObject *cls, const char *name, Py_ssize_t at) {
+        PyMemberDef *member = PyMem_Calloc(1, sizeof(PyMemberDef));
+        if (member == NULL) return PyErr_NoMemory();
+        member->name = name;
+        member->type = T_OBJECT_EX;
+        member->offset = offsetof(PyTupleObject, ob_item) + at * sizeof(PyObject *);
+        member->flags = READONLY;
+        return PyDescr_NewMember((PyTypeObject *)cls, member);
+    }
     #define epaxos_new_tuple(cls, arguments) PyTuple_Type.tp_new((PyTypeObject *)(cls), arguments, NULL)
     """
     Py_ssize_t slot_offset "epaxos_slot_offset"(object descriptor)
     void set_constructor "epaxos_set_constructor"(object cls, void *call)
     object new_tuple "epaxos_new_tuple"(object cls, tuple arguments)
+    object item_slot "epaxos_item_slot"(object cls, const char *name, Py_ssize_t at)
+    const char *PyUnicode_AsUTF8(object text) except NULL
     object PyType_GenericAlloc(PyTypeObject *cls, Py_ssize_t items)
     Py_ssize_t PyVectorcall_NARGS(size_t count)
 
@@ -118,4 +133,6 @@ def quick(cls):
     """See `epaxos.accel.py_quick`."""
     layouts[cls] = Layout(cls)
     set_constructor(cls, <void *>construct)  # a subclass does not inherit it
+    for at, name in enumerate(cls._fields if issubclass(cls, tuple) else ()):
+        setattr(cls, name, item_slot(cls, PyUnicode_AsUTF8(name), at))
     return cls

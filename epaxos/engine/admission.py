@@ -69,6 +69,13 @@ class _Closing:
 class Admission:
     """The waiting commands of one replica, and its unanswered batches."""
 
+    __slots__ = (
+        "bytes", "commands", "credit", "growth", "growth_max", "limits", "newer", "one_key_reads_since", "orders",
+        "outstanding", "rounds", "stirred", "telling", "timed", "undecided", "version", "wake_us", "_again_us", "_busy",
+        "_deadlines", "_entangled", "_freed", "_growing", "_incarnation", "_me", "_number", "_open", "_parked",
+        "_pause_until_us", "_queue", "_reads_apart", "_scheduled", "_streams", "_time_ms",
+    )  # fmt: skip
+
     def __init__(
         self, *, me: int, incarnation: int, limits: Limits, entangled: Callable[[bytes], bytes], reads_apart: bool
     ) -> None:

@@ -91,6 +91,13 @@ _OWN_MESSAGES: Final = ITS_MESSAGES | {Pull, Pulled, Compacted}
 class Engine:
     """One replica. While it runs, `turn` is the only way in."""
 
+    __slots__ = (
+        "admission", "applier", "checkpoints", "epoch", "exchange", "freshness", "history", "incarnation", "limits",
+        "me", "peers", "supply", "_answers", "_backlog_percent", "_cancelled", "_cleaner", "_clock", "_cluster_version",
+        "_expiry", "_gate", "_memory", "_no_room", "_out", "_session_numbers", "_since", "_stale_numbers",
+        "_succession", "_sweeper", "_takes", "_timed", "__weakref__",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,

@@ -115,7 +115,7 @@ class ExecutedLog:
         if self._is_cut:
             self._is_cut = False
             records.update(cut_record(self.gone))
-        for _ in range(min(DELETED_AT_ONCE, len(self._outdated))):
+        for _ in range(min(DELETED_AT_ONCE, len(self._outdated))) if self._outdated else ():
             number = self._outdated.popleft()
             records[group_key(APPLIED, number)] = records[group_key(RESULTS, number)] = None
         if not self._outdated and self._looked_up < self.gone.groups:

@@ -28,7 +28,7 @@ EVENTS_MAX: Final = 1024
 
 READS_MAX: Final = 4
 """How often the loop reads before a turn. What arrives while it reads shares the turn, which costs nearly the same for
-one command as for a thousand."""
+one command as for a thousand. A single event is a sign that nothing else is coming."""
 
 CROWD: Final = 256
 """Connections without anything urgent that send in one turn. A message to thousands of clients takes many turns, so it
@@ -138,7 +138,7 @@ class Loop:
             if readable:
                 for at, data in enumerate(read_each(readable)):
                     readable[at].take(data)
-            self._events = self._epoll.poll(0, EVENTS_MAX)
+            self._events = self._epoll.poll(0, EVENTS_MAX) if len(self._events) > 1 else []
         self._again = False
 
     def _send(self) -> int | None:
@@ -150,7 +150,7 @@ class Loop:
         for _ in range(min(CROWD, len(self.crowd)) if self.crowd else 0):
             talkative.append(self.crowd.popleft())
             talkative[-1].leave_crowd()
-        sending = list(dict.fromkeys(talkative))
+        sending = list(dict.fromkeys(talkative)) if len(talkative) > 1 else talkative
         while sending := [socket for socket in sending if socket.fetch()]:
             results = write_each(sending)
             sending = [socket for at, socket in enumerate(sending) if socket.wrote(results[at])]

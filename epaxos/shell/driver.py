@@ -63,6 +63,13 @@ REST_US: Final = 10_000
 class Driver:
     """Drives the engine of one replica with its sockets, disk and clock."""
 
+    __slots__ = (
+        "changes", "clock", "config", "engine", "exports", "incarnation", "is_busy", "is_closed", "links", "log",
+        "loop", "machine", "membership", "memory", "metrics", "name", "pools", "readers", "readiness", "recent",
+        "started_s", "store", "tls", "witness", "_backlog_percent", "_cluster_version", "_delivered", "_inbox",
+        "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us", "__weakref__",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,
@@ -128,7 +135,6 @@ class Driver:
         self.is_closed = False
         self.is_busy = False
         """True if commands wait for the next turn."""
-        self._backlog_bytes_max = self.store.backlog_bytes_max
         self._backlog_percent = 0
         """As the engine was last told."""
         self._room: Room | None = None
@@ -165,7 +171,7 @@ class Driver:
         """Run for as long as the block lasts, which is entered when the replica can serve."""
         with closing(self.loop):
             await self._replay()
-            self._turn([])  # the protocol reads its log in the first turn, before the replica reports that it serves
+            self._turn()  # the protocol reads its log in the first turn, before the replica reports that it serves
             async with bare_nursery() as nursery:
                 nursery.start_soon(self._connect, await self._network.listen(), nursery)
                 nursery.start_soon(self.tls.run, self.witness.roster.has_quorum_without)
@@ -198,15 +204,16 @@ class Driver:
 
     async def _drive(self) -> None:
         """Turn after turn, with a rest in between in which the others run."""
-        await self.loop.run(lambda: self._turn(self._inputs()))
+        await self.loop.run(self._turn)
 
     def _inputs(self) -> list[Input]:
         """Take what has arrived. Pools come first: their clients may have sent more."""
         inputs, self.is_busy = self._inbox.take(), False
         return [*self.pools.take(), *inputs] if self.pools.waiting else inputs
 
-    def _turn(self, inputs: list[Input]) -> int | None:
+    def _turn(self) -> int | None:
         """One turn of the engine, and what it asks for; when to call again at the latest."""
+        inputs = self._inputs()
         self._look_around(inputs)
         began_us = self.now_us()
         if not inputs and began_us < self._rests_until_us:
@@ -240,7 +247,7 @@ class Driver:
 
     def _look_around(self, inputs: list[Input]) -> None:
         """Have the engine told first what has changed: the disk's backlog and space, memory, the cluster version."""
-        percent = 100 * self.store.backlog_bytes // self._backlog_bytes_max
+        percent = 100 * self.store.backlog_bytes // self.store.backlog_bytes_max
         if percent != self._backlog_percent:
             self._backlog_percent = percent
             inputs.insert(0, Backlog(percent))

@@ -46,8 +46,6 @@ BACKLOG_BYTES_MAX: Final = 1 << 28
 GROUP_BYTES: Final = 256
 """What a waiting group is reckoned to cost beyond its keys and values, so that the bounds hold for empty ones too."""
 
-_NOTHING_NEW: Final = contextlib.suppress(BlockingIOError)
-
 
 @quick
 class _Waiting(NamedTuple):
@@ -288,8 +286,10 @@ class StagedStore(LiveStore):
 
     def _note(self) -> None:
         """Take the news of either stage."""
-        with _NOTHING_NEW:
+        try:
             os.eventfd_read(self._wake_fd)
+        except BlockingIOError:  # each stage rings after its news, so there is none
+            return
         self._advance()
 
     def _advance(self) -> None:

@@ -284,6 +284,12 @@ def decode_record(id_: InstanceId, value: bytes, n: int) -> Instance:
 class State:
     """All that one replica knows, and the effects of the current step."""
 
+    __slots__ = (
+        "core", "decided", "deleted", "due", "durable", "eager", "effects", "evictable", "executed", "facts", "floor",
+        "forgotten", "held", "highest", "hold_us", "index", "live", "log", "mark", "me", "n", "now", "old", "others",
+        "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
+    )  # fmt: skip
+
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         self.me = config.me
         self.n = config.n
