@@ -276,6 +276,7 @@ class Pulse:
         if kind != PONG or token != self._asked:
             raise ProtocolError("a pong without a ping")
         self._asked = None
+        self._outbox.arrived(self._queued)
         self._answered.set()
         self._rtts_us.append(now_us() - token)
         return self._rtts_us[-1]

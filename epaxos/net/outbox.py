@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
+
+LARGE_BYTES: Final = 1 << 14
+"""A frame of this size is not taken while a copy of it is on its way. Protocols repeat a message after a few round
+trips. On a slow link a large one takes far longer, and its copies would crowd out everything else."""
 
 
 class Outbox:
@@ -13,6 +18,8 @@ class Outbox:
         self._max_bytes = max_bytes
         self._delay_us = delay_us
         self._frames: deque[tuple[int, bytes]] = deque()
+        self._large: dict[tuple[int, bytes], int] = {}
+        """The large frames that are not known to have arrived: their size and both ends -> `queued` after them."""
         self._open = False
         self._wake: Callable[[], None] = _ignore
         self.queue_bytes = 0
@@ -35,6 +42,7 @@ class Outbox:
         self.dropped += len(self._frames)
         self.queued -= len(self._frames)
         self._frames.clear()
+        self._large.clear()
         self.queue_bytes = 0
 
     def put(self, now_us: int, frame: bytes, *, always: bool = False) -> None:
@@ -45,10 +53,19 @@ class Outbox:
         if not self._open or (self.queue_bytes + len(frame) > self._max_bytes and not always):
             self.dropped += 1
             return
+        if len(frame) >= LARGE_BYTES and not always:
+            ends = len(frame), frame[:256] + frame[-8:]  # the header, the name of the batch, and the checksum
+            if ends in self._large:
+                return
+            self._large[ends] = self.queued + 1
         self._frames.append((now_us + self._delay_us if self._delay_us else 0, frame))
         self.queued += 1
         self.queue_bytes += len(frame)
         self._wake()
+
+    def arrived(self, frames: int) -> None:
+        """Take note that the peer has read all frames up to this count of `queued`."""
+        self._large = {ends: number for ends, number in self._large.items() if number > frames}
 
     def take(self, now_us: int, max_bytes: int) -> bytes:
         """The frames that are due, as one piece of at most `max_bytes` or one frame; empty when there are none."""

@@ -20,13 +20,14 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.submission import Clock
 from epaxos.engine.turn import Input
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.messages import Message
+from epaxos.messages import Message, Part
 from epaxos.net import link, link_ends, witness
 from epaxos.net.frames import PING, PONG, FrameReader, control, encode_control, encode_frame, with_checksum
 from epaxos.net.greeting import greet
 from epaxos.net.handshake import MAGIC, PREFIX, Hello, encode_seen, fingerprint
 from epaxos.net.inbox import Inbox
 from epaxos.net.link import LinkLimits, Links
+from epaxos.net.link_ends import PING_EVERY_US
 from epaxos.net.roster import Roster
 from epaxos.net.signal import Signal, now_us
 from epaxos.net.witness import Witness
@@ -370,6 +371,22 @@ async def test_who_has_stood_still_himself_blames_nobody(
     await trio.sleep(1)
     for node in pair:
         assert [line for line in node.log() if line.startswith("peer_down")] == []
+
+
+async def test_a_large_message_is_not_repeated_while_its_first_copy_is_on_the_way(
+    autojump_clock: MockClock, network: LinkNetwork, nursery: trio.Nursery
+) -> None:
+    limits = LIMITS._replace(frame_bytes=QUEUE_BYTES)
+    ca, va = Node(network, CA, limits=limits), Node(network, VA, limits=limits)
+    nursery.start_soon(ca.links.run)
+    await ca.until(PeerUp)
+    large, other = (Part(number=1, part=0, parts=1, data=bytes(10_000) + each + bytes(10_000)) for each in (b"a", b"b"))
+    for message in (large, nack(1), large, nack(1), other):
+        ca.send(VA, message)
+    assert await va.messages(4) == [large, nack(1), nack(1), other]
+    await trio.sleep(2 * PING_EVERY_US / 1e6)  # a pong shows that it has arrived, so now its answer must be lost
+    ca.send(VA, large)
+    assert await va.messages(1) == [large]
 
 
 async def test_a_peer_that_stops_reading_costs_a_bounded_queue(
