@@ -95,14 +95,14 @@ class Transactions:
                 self._lost = True
                 return (_ALONE_INSIDE,)
             return (self._keep(item),)
+        if item is EXEC_MISCALLED:
+            return [*self.forget(), item]
         if self._queue is None or isinstance(item, (Broken, Foreign)):
             return (item,)
         if isinstance(item, Run):
             return [self._keep(command) for command in decode_run(item.run)]
         if isinstance(item, Blocking):
             return (self._keep(item.first),)
-        if item is EXEC_MISCALLED:
-            return [*self.forget(), item]
         if item.fatal:
             self._lost = True
             return (item,)
