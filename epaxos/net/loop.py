@@ -249,6 +249,7 @@ class _Socket(Carrier):
         if self._open:
             self._open = False
             self.why = why
+            self.unsent = b""  # a socket and its endpoint form a cycle, which may wait long for the collector
             self._loop.forget(self)  # at once: its end would wake the loop until the waiting task has run
             self.ended.set()
 

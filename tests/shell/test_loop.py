@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import socket
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 
@@ -117,6 +118,19 @@ async def test_an_endpoint_may_end_its_connection(said: bytes, why: str):
     async with pair() as (near, far), running() as (loop, _):
         await near.send_all(said)
         assert await loop.carry(far, Echo()) == why
+
+
+async def test_an_ended_connection_holds_no_unsent_bytes_until_the_collector_runs():
+    async with pair() as (_, far), running() as (loop, nursery):
+        echo, reply = Echo(), bytes(1 << 25)
+        echo.outgoing = [reply].pop
+        holders = sys.getrefcount(reply) - 1
+        nursery.start_soon(loop.carry, far, echo)
+        while not echo.taken:
+            await trio.testing.wait_all_tasks_blocked()
+        assert sys.getrefcount(reply) > holders
+        echo.carrier.end()
+        assert sys.getrefcount(reply) == holders
 
 
 async def test_who_does_not_read_holds_up_no_other():
