@@ -337,13 +337,14 @@ class Crowd:
         self.streams = []
         """Those of the submissions that reach the engine."""
         admission = gateway.replica._driver.engine.admission
-        submit = admission.submit
+        submit = type(admission).submit
 
-        def noted(now_us, submission, **rest):
-            self.streams.append(submission.stream)
-            submit(now_us, submission, **rest)
+        def noted(each, now_us, submission, **rest):
+            if each is admission:
+                self.streams.append(submission.stream)
+            submit(each, now_us, submission, **rest)
 
-        monkeypatch.setattr(admission, "submit", noted)
+        monkeypatch.setattr(type(admission), "submit", noted)
 
     def send(self, *lines):
         for connection, line in zip(self.connections, lines, strict=True):

@@ -141,7 +141,7 @@ def test_a_member_of_the_quorum_that_has_committed_ends_the_recovery() -> None:
     assert not cluster.sites[C].protocol.state.facts
 
 
-def test_validating_reads_nothing_of_what_was_executed_long_ago_and_conflicts_with_nothing_of_it() -> None:
+def test_validating_reads_nothing_of_what_was_executed_long_ago_and_conflicts_with_nothing_of_it(monkeypatch):
     cluster = ByHand(5)
     for number in range(20):
         for site in range(5):
@@ -150,7 +150,7 @@ def test_validating_reads_nothing_of_what_was_executed_long_ago_and_conflicts_wi
     assert cluster.sites[B].protocol.state.live == {}
     lead(cluster, A, "x", C, D)
     cluster.crash(A)
-    read = [_count_loads(cluster, site) for site in (C, D, E)]
+    read = [_count_loads(cluster, site, monkeypatch) for site in (C, D, E)]
     recover(cluster, D, InstanceId(0, 21, A), C, E)
     cluster.pass_on(Validate)
     cluster.pass_on(ValidateOK)
@@ -176,15 +176,16 @@ def test_what_was_only_ever_committed_here_is_still_found() -> None:
     assert list(invalidators(again, Y, batch, (0,) * 5)) == [Invalidator(X, True)]
 
 
-def _count_loads(cluster: ByHand, site: int) -> list[InstanceId]:
+def _count_loads(cluster: ByHand, site: int, monkeypatch) -> list[InstanceId]:
     """Which instances a site reads from its log from now on."""
     state = cluster.sites[site].protocol.state
     ids: list[InstanceId] = []
-    load = state.load
+    load = type(state).load
 
-    def counted(id_: InstanceId) -> Instance | None:
-        ids.append(id_)
-        return load(id_)
+    def counted(each, id_: InstanceId) -> Instance | None:
+        if each is state:
+            ids.append(id_)
+        return load(each, id_)
 
-    state.load = counted
+    monkeypatch.setattr(type(state), "load", counted)
     return ids
