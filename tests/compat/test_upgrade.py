@@ -108,9 +108,12 @@ async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol
         async with local_cluster(spec) as cluster:
             users = TypesUsers(Config.of(tmp_path / "cluster.toml"))
 
+            async def last_checkpoint(*names: str) -> int:
+                return max([(await cluster.status(name))["checkpoints"]["executed"] for name in names])
+
             async def checkpoint(*names: str) -> None:
                 """Have these replicas take a snapshot. They compare its hash."""
-                before = max([(await cluster.status(name))["checkpoints"]["executed"] for name in names])
+                before = await last_checkpoint(*names)
                 for name in names:
                     while (await cluster.status(name))["checkpoints"]["kept"] <= before:
                         await cluster.ask(name, "SETNX", "first:n", "x" * COMPACTING["checkpoint_bytes"])
@@ -126,12 +129,17 @@ async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol
 
             async def restart(name: str, program: Sequence[str], *, fetching: bool = False) -> None:
                 await cluster.kill(name)
+                others = [other for other in NAMES if other != name]
                 for _ in range(4 * fetching):
-                    await checkpoint(*(other for other in NAMES if other != name))
+                    await checkpoint(*others)
                 cluster.spec = replace(spec, program=program)
                 await cluster.launch(name)
                 if fetching:
                     await cluster.wait_until(name, has_fetched, within_s=WITHIN_S, what="fetch a snapshot")
+                    last = await last_checkpoint(*others)  # the first snapshot may be an older one
+                    await cluster.wait_until(
+                        name, lambda _, its: its["checkpoints"]["executed"] >= last, within_s=WITHIN_S, what="catch up"
+                    )
 
             await compare("first:", 0)
             await restart("CA", ClusterSpec.program, fetching=True)
