@@ -40,6 +40,7 @@ from epaxos.messages import (
 SCHEDULED_SINCE: Final = 3
 """The cluster version that brought scheduled instances."""
 SHORT_ACCEPT_SINCE: Final = 3
+"""The cluster version from which on an Accept may omit its batch."""
 
 
 @message(1)

@@ -1,6 +1,6 @@
 """Thrifty requests: a lone one among near peers goes only to as many as it needs. The others save a wake-up.
 
-Safety does not depend on it, since any message may be lost. The caller sets a timer, and then asks the rest too.
+Safety does not depend on it, since any message may be lost. When a timer fires, the caller asks the rest too.
 """
 
 from __future__ import annotations
