@@ -5,7 +5,7 @@ from libc.stdint cimport uint32_t
 cdef extern from *:
     """
     #if defined(__x86_64__) && defined(__GNUC__)
-    #include <wmmintrin.h>
+    #include <immintrin.h>
     #define epaxos_can_fold() __builtin_cpu_supports("pclmul")
     /* Move the two halves of 16 bytes forward, and add the bytes that stand there. */
     #define epaxos_fold(sum, factors, there) \\
@@ -23,6 +23,26 @@ cdef extern from *:
         }
         return state;
     }
+    /* Fold whole blocks of 128 bytes into `sum`, two lanes with each instruction. It holds the first 16 bytes before.
+       x^992 and x^1056 move by 128 bytes. */
+    __attribute__((target("pclmul,avx2,vpclmulqdq")))
+    static void epaxos_fold_wide(__m128i *sum, const __m256i *at, size_t blocks, __m128i near) {
+        const __m256i far = _mm256_broadcastsi128_si256(_mm_set_epi64x(0x14a7fe880, 0x1e88ef372));
+        __m256i sums[4];
+        for (int i = 0; i < 4; i++) sums[i] = _mm256_loadu_si256(at++);
+        sums[0] = _mm256_inserti128_si256(sums[0], *sum, 0);
+        while (--blocks) {
+            __builtin_prefetch(at + 32), __builtin_prefetch(at + 34);
+            for (int i = 0; i < 4; i++)
+                sums[i] = _mm256_clmulepi64_epi128(sums[i], far, 0x00) ^ _mm256_clmulepi64_epi128(sums[i], far, 0x11)
+                    ^ _mm256_loadu_si256(at++);
+        }
+        *sum = _mm_setzero_si128();
+        for (int i = 0; i < 4; i++) {
+            *sum = epaxos_fold(*sum, near, _mm256_extracti128_si256(sums[i], 0));
+            *sum = epaxos_fold(*sum, near, _mm256_extracti128_si256(sums[i], 1));
+        }
+    }
     /* Reduce the data to 16 bytes with the same remainder. The factors are powers of x modulo the polynomial,
        bit-reflected: x^480 and x^544 move by 64 bytes, x^96 and x^160 by 16. */
     __attribute__((target("pclmul")))
@@ -32,7 +52,10 @@ cdef extern from *:
         __m128i sums[4];
         if (at == end) return ~epaxos_crc32_bytes(~value, (const unsigned char *)data, size);
         sums[0] = _mm_loadu_si128(at++) ^ _mm_cvtsi32_si128((int)~value);
-        if (end - at >= 3) {
+        if (size >= 1024 && __builtin_cpu_supports("vpclmulqdq") && __builtin_cpu_supports("avx2")) {
+            epaxos_fold_wide(sums, (const __m256i *)data, size / 128, near);
+            at += size / 128 * 8 - 1;
+        } else if (end - at >= 3) {
             for (int i = 1; i < 4; i++) sums[i] = _mm_loadu_si128(at++);
             while (end - at >= 4)
                 for (int i = 0; i < 4; i++) sums[i] = epaxos_fold(sums[i], far, _mm_loadu_si128(at++));
