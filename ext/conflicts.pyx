@@ -248,7 +248,7 @@ cdef class ConflictIndex:
         for i in range(count):
             prefetch(self.table + (mixed(entries[i].key_hash) >> (64 - self.bits)))
         for i in range(count):
-            word = self.table[mixed(entries[i].key_hash) >> (64 - self.bits)]
+            word = self.likely_word(mixed(entries[i].key_hash))
             if word:
                 prefetch(self.block(<uint32_t>word - 1))
                 prefetch(self.block(<uint32_t>word - 1) + self.stride - 1)
@@ -266,6 +266,13 @@ cdef class ConflictIndex:
                 self.table[at] = mix >> 32 << 32 | self.keys
                 memset(self.block(found[i]), 0, self.stride * sizeof(uint64_t))
                 self.block(found[i])[0] = entries[i].key_hash
+
+    cdef inline uint64_t likely_word(self, uint64_t mix) noexcept nogil:
+        """Return the first word of the table with the top half of this mixed hash, or 0. No block is read."""
+        cdef size_t mask = (<size_t>1 << self.bits) - 1, i = mix >> (64 - self.bits)
+        while self.table[i] and (self.table[i] ^ mix) >> 32:
+            i = (i + 1) & mask
+        return self.table[i]
 
     cdef inline uint32_t probe(
         self, const uint64_t *table, int bits, uint64_t mix, uint64_t key_hash, size_t *at

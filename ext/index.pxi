@@ -63,6 +63,14 @@ cdef inline uint64_t *following(uint64_t *at) noexcept nogil:
     return <uint64_t *>(<uintptr_t>at & ~last | <uintptr_t>(at + 1) & last)
 
 
+cdef inline uint64_t likely_entry(const Index *index, uint64_t hash) noexcept nogil:
+    """Return the first entry that has the upper half of this hash, or 0. No key is read."""
+    cdef uint64_t *at = first_place(index, hash)
+    while at[0] and (at[0] ^ hash) >> 32:
+        at = following(at)
+    return at[0]
+
+
 cdef inline void put_in(uint64_t *at, uint64_t entry) noexcept nogil:
     """Put an entry into the first free place."""
     while at[0]:

@@ -296,6 +296,10 @@ cdef class Kv:
         for i in range(walk.n):
             self.hashes[i] = self.values.hash_of(walk.body + walk.table[i].offset, walk.table[i].key_bytes)
             self.values.expect(self.hashes[i])
+        for i in range(min(walk.n, <uint32_t>CELLS_AHEAD)):  # `apply` asks for those of the later keys
+            self.values.expect_cell(self.hashes[i])
+        for i in range(min(walk.n, <uint32_t>VALUES_AHEAD)):
+            self.values.expect_value(self.hashes[i])
         return self.hashes
 
     cdef inline bint has_ended(self, Part at) noexcept:
@@ -339,6 +343,7 @@ cdef class Kv:
                 end += 1
             if first + CELLS_AHEAD < walk.n:
                 self.values.expect_cell(walk.hashes[first + CELLS_AHEAD])
+            if first + VALUES_AHEAD < walk.n:
                 self.values.expect_value(walk.hashes[first + VALUES_AHEAD])
             if out != NULL and self.values.ending and self.reads_ended(walk, first, end):
                 self.unanswered.append(Unanswered(number, commands - left, out.size))

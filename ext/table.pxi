@@ -12,8 +12,8 @@ cdef enum:
     CELL_STEP = 1 << 13  # cells whose memory goes back together: whole pages
     FEW_CELLS = 64  # holes among no more than these do not matter
     CELLS_MOVED = 32  # cells that one step looks at
-    CELLS_AHEAD = 12  # entries between asking for a cell and using it
-    VALUES_AHEAD = 6
+    CELLS_AHEAD = 16  # entries between asking for a cell and using it
+    VALUES_AHEAD = 8
 
 cdef uint64_t NO_END = <uint64_t>-1
 
@@ -52,6 +52,12 @@ cdef struct End:
     uint64_t inverse_ms  # the complement of that time: new memory says `NO_END`
     uint32_t before
     uint32_t after
+
+
+cdef inline void prefetch_object(const PyObject *at) noexcept nogil:
+    """Ask for the head of an object and the text of a short string. They lie in two cache lines more often than not."""
+    prefetch(at)
+    prefetch(<const char *>at + 63)
 
 
 cdef class Table:
@@ -190,16 +196,16 @@ cdef class Table:
 
     cdef inline void expect_cell(self, uint64_t hash) noexcept nogil:
         """Ask for its cell, once its place is there."""
-        cdef uint64_t found = first_place(&self.index, hash)[0]
+        cdef uint64_t found = likely_entry(&self.index, hash)
         if found:
             prefetch(&self.cells[<uint32_t>found - 1])
 
     cdef inline void expect_value(self, uint64_t hash) noexcept nogil:
         """Ask for its key and its value, once its cell is there."""
-        cdef uint64_t found = first_place(&self.index, hash)[0]
+        cdef uint64_t found = likely_entry(&self.index, hash)
         if found:
-            prefetch(self.cells[<uint32_t>found - 1].key)
-            prefetch(self.cells[<uint32_t>found - 1].value)
+            prefetch_object(self.cells[<uint32_t>found - 1].key)
+            prefetch_object(self.cells[<uint32_t>found - 1].value)
 
     # -- cells that come and go
 
