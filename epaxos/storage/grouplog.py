@@ -35,6 +35,10 @@ PAGE_BYTES: Final = 4096
 GROUPS_MIN: Final = 4
 """The ring grows to this many times the largest group that it keeps. So there is room for the next group, whichever one
 is kept last."""
+GROUPS_USUAL: Final = 16
+GROWTH_MAX: Final = 8
+"""It grows to so many groups up to this multiple of its least size. Otherwise the table would commit, with two syncs,
+after every other large group."""
 
 LARGE_BYTES: Final = 1 << 15
 """From this size on, copying a value costs more than a system call for it."""
@@ -112,8 +116,8 @@ class GroupLog:
         used_bytes = _HEAD.size + _ENTRY.size * (len(group.puts) + len(group.drops)) + group_bytes(group)
         pages = -(-used_bytes // self._page_bytes)
         size_bytes = pages * self._page_bytes
-        if size_bytes * GROUPS_MIN > self.size_bytes:
-            self.size_bytes = size_bytes * GROUPS_MIN
+        if size_bytes * GROUPS_USUAL > self.size_bytes:
+            self.size_bytes = max(self.size_bytes, self._ring_bytes(size_bytes))
         offset = self._room(size_bytes)
         if offset is None:
             return None
@@ -127,13 +131,17 @@ class GroupLog:
         kept = self._kept
         while len(kept) > 1 and kept[1].sequence <= upto:
             self.used_bytes -= kept.popleft().size_bytes
-        self.size_bytes = max([self._least_bytes, *(group.size_bytes * GROUPS_MIN for group in kept)])
+        self.size_bytes = self._ring_bytes(max([group.size_bytes for group in kept], default=0))
 
     def copy(self) -> GroupLog:
         """Return a log with the same groups in their places."""
         twin = copy.copy(self)
         twin._kept = self._kept.copy()
         return twin
+
+    def _ring_bytes(self, largest_bytes: int) -> int:
+        usual_bytes = min(largest_bytes * GROUPS_USUAL, self._least_bytes * GROWTH_MAX)
+        return max(self._least_bytes, usual_bytes, largest_bytes * GROUPS_MIN)
 
     def _room(self, size_bytes: int) -> int | None:
         begin = self._kept[0].offset if self._kept else self.size_bytes

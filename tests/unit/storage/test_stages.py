@@ -91,7 +91,7 @@ def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_o
         found = log.place(group(number, [(b"k", bytes(rng.randrange(20 * PAGE)))]), number, 0)
         if found is not None:
             end = found.offset + len(found.data)
-            assert max(end, log.size_bytes) <= 84 * PAGE
+            assert max(end, log.size_bytes) <= 16 * 21 * PAGE
             assert all(end <= each.offset or found.offset >= each.offset + len(each.data) for each in kept)
             kept.append(found)
         else:
@@ -100,6 +100,15 @@ def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_o
             upto = rng.choice(kept).sequence
             log.free(upto)
             kept = kept[max(number for number, each in enumerate(kept) if each.sequence <= upto) :]
+
+
+@pytest.mark.parametrize(("pages", "ring_pages"), [(4, 64), (10, 160), (100, 512), (200, 800)])
+def test_the_ring_holds_sixteen_large_groups_or_four_huge_ones(pages, ring_pages):
+    log = GroupLog(7, 64 * PAGE, page_bytes=PAGE)
+    placed(log, 1, size_bytes=pages * PAGE - 100)
+    assert log.size_bytes == ring_pages * PAGE
+    log.free(1)
+    assert log.size_bytes == ring_pages * PAGE
 
 
 def test_the_log_is_as_small_as_before_once_a_large_group_is_in_the_table() -> None:
