@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from epaxos.command import HEADER, Batch
-from epaxos.engine.admission import Admission
 from epaxos.engine.applier import Applier
 from epaxos.engine.batching.pieces import Outstanding, Piece
+from epaxos.engine.batching.queue import Queue
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import MachineError, Unknown
 from epaxos.packing import cut_run, writing_run
@@ -19,8 +19,8 @@ class Answers:
     A read may find a key that has just ended, and then gets no reply: it is queued again as a write.
     """
 
-    def __init__(self, admission: Admission, applier: Applier) -> None:
-        self._admission = admission
+    def __init__(self, queue: Queue, applier: Applier) -> None:
+        self._queue = queue
         self._applier = applier
 
     def apply(self, outstanding: Outstanding, batch: Batch) -> None:
@@ -96,7 +96,7 @@ class Answers:
 
     def _ask_again(self, piece: Piece, at: int, batch: Batch, number: int) -> None:
         """Queue command `at` of a submission as a write. It is command `number` of its batch."""
-        self._admission.again(piece, at, writing_run(cut_run(batch.data, number, 1, HEADER.size)))
+        self._queue.again(piece, at, writing_run(cut_run(batch.data, number, 1, HEADER.size)))
 
 
 def _tell_unknown(pieces: Sequence[Piece]) -> None:

@@ -94,7 +94,7 @@ class Engine:
     __slots__ = (
         "admission", "applier", "checkpoints", "epoch", "exchange", "freshness", "history", "incarnation", "limits",
         "me", "peers", "supply", "_answers", "_backlog_percent", "_cancelled", "_cleaner", "_clock", "_cluster_version",
-        "_expiry", "_gate", "_memory", "_no_room", "_out", "_session_numbers", "_since", "_stale_numbers",
+        "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_session_numbers", "_since", "_stale_numbers",
         "_succession", "_sweeper", "_takes", "_timed", "__weakref__",
     )  # fmt: skip
 
@@ -173,12 +173,13 @@ class Engine:
             entangled=self.executor.entangled,
             reads_apart=self.protocol.reads_apart,
         )
+        self._queue = self.admission.queue
         self.admission.telling = bytes(machine.telling())
         self.freshness = Freshness(limits.freshness_ms * 1_000)
-        self._answers = Answers(self.admission, self.applier)
-        self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self.admission)
+        self._answers = Answers(self._queue, self.applier)
+        self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self._queue)
         self._sweeper = Sweeper(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
-        self._memory = MemoryPressure(machine, self.admission)
+        self._memory = MemoryPressure(machine, self._queue)
         self._timed, self._since = machine.timed(), machine.since()
         self._session_numbers, self._stale_numbers = count(1), count(1)
         self._backlog_percent = 0
@@ -275,9 +276,9 @@ class Engine:
             seat.execute()
         self._submit_own(now_us)
         pull_us = succession.catch_up() if succession.is_behind else NEVER
-        if self.admission.stirred or self.admission.wake_us <= now_us:
-            self.admission.expire(now_us)
-            seat.propose(self.admission.close(now_us, self._time_ms() if self.admission.commands else 0))
+        if self._queue.stirred or self._queue.wake_us <= now_us:
+            self._queue.expire(now_us)
+            seat.propose(self.admission.close(now_us, self._time_ms() if self._queue.commands else 0))
         if seat.blocked_at_us <= now_us:
             seat.report_blocked()
         if self.freshness.wake_us <= now_us:
@@ -288,6 +289,7 @@ class Engine:
             seat.send_patient()
         out.epoch = self.epoch
         out.delivered = self._gate.delivered
+        out.lacks = self.admission.lacks
         out.peers_wait = self._backlog_percent >= PEERS_WAIT_PERCENT
         wake_us = min(
             pull_us if following is None else succession.await_disk(following),
@@ -295,7 +297,7 @@ class Engine:
             seat.timers.next_us,
             self._gate.wake_us,
             self._gate.leave_us,
-            self.admission.wake_us,
+            self._queue.wake_us,
             seat.blocked_at_us,
             self._expiry.idle.wake_us,
             self._sweeper.wake_us,
@@ -334,7 +336,7 @@ class Engine:
 
     def _hear_clock(self, item: Clock) -> None:
         self._clock.hear(item.peer, item.offset_us, item.age_us_max)
-        self.admission.stirred = True
+        self._queue.stirred = True
 
     def _take_rtt(self, item: Rtt) -> None:
         self._clock.measured(item.peer, item.rtt_us)
@@ -372,7 +374,7 @@ class Engine:
         self.checkpoints.version = version
         self._out.now = self._out.now._replace(version=version)
         self.admission.timed = self._timed if version >= TIMED_SINCE else ()
-        self.admission.newer = {op: since for op, since in self._since.items() if since > version}
+        self._queue.newer = {op: since for op, since in self._since.items() if since > version}
 
     def _submit_own(self, now_us: int) -> None:
         """Queue what this replica proposes by itself: ends of idle sessions, checkpoints, removals of expired keys."""
@@ -381,11 +383,11 @@ class Engine:
         if self._expiry.idle.wake_us <= now_us:
             self._expiry.expire(now_us)
         if (self._out.turn.groups or self.checkpoints.is_wanted) and self.checkpoints.is_due():
-            self.admission.submit(now_us, Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us + CHECKPOINT_US))
+            self._queue.submit(now_us, Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us + CHECKPOINT_US))
         if self._sweeper.wake_us <= now_us:
             removal = self._sweeper.step(now_us, 0 if self._no_room else self._time_ms())
             if removal is not None:
-                self.admission.submit(now_us, removal)
+                self._queue.submit(now_us, removal)
 
     # -- sessions
 
@@ -417,12 +419,10 @@ class Engine:
             submit.waiter.fail(0, submit.count, Rejected("busy", f"{len(self.applier.sessions)} sessions are open"))
             self._expiry.evict(self._out.now.mono_us)
         elif self._memory.refusal and not self._no_room and submit.waiter is not NO_CLIENT:
-            self.admission.submit(
-                self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes
-            )
+            self._queue.submit(self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
         else:
             refused = None if submit.waiter is NO_CLIENT else self._no_room
-            self.admission.submit(self._out.now.mono_us, submit, writes=refused)
+            self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
     def _read_here(self, read: StaleRead) -> None:
         """Answer a stale read. Inputs are taken between two batches, so the state is that of a moment."""
@@ -433,7 +433,7 @@ class Engine:
         # Without the cluster's clock the local one counts. If it is ahead, the read is merely ordered.
         time_ms = self._time_ms() or min(max(self._out.now.wall_us // 1000, self.applier.newest_ms), TIME_MAX)
         batch = Batch.of(name, read.run, time_ms=time_ms, version=self._cluster_version)
-        piece = Piece(read, self._out.now.mono_us, next(self.admission.orders))
+        piece = Piece(read, self._out.now.mono_us, next(self._queue.orders))
         self._answers.read(Outstanding(batch, [piece], READS, NO_KEYS, {}))
         if self.applier.unanswered:
             read.aged(0)
@@ -520,8 +520,8 @@ class Engine:
             "protocol": dict(self.protocol.status()),
             "executed": self.applier.commands,
             "behind": self.executor.waiting(),
-            "in_flight": self.admission.undecided,
-            "pending": self.admission.commands,
+            "in_flight": self.admission.flight.undecided,
+            "pending": self._queue.commands,
             "sessions": len(self.applier.sessions),
             "cluster_version": self._cluster_version,
             "epoch": self.epoch,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from epaxos.command import READ, SESSION_OPEN_OP, Entry
-from epaxos.engine.admission import Admission
+from epaxos.engine.batching.queue import Queue
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId
 from epaxos.machines.interface import BatchMachine
@@ -65,9 +65,9 @@ class MemoryFull:
 class MemoryPressure:
     """The replicas that are at their memory limits, and the commands that go on meanwhile."""
 
-    def __init__(self, machine: BatchMachine, admission: Admission) -> None:
-        admission.growth = machine.growth
-        self._admission = admission
+    def __init__(self, machine: BatchMachine, queue: Queue) -> None:
+        queue.growth = machine.growth
+        self._queue = queue
         self._n = 1
         self._limit_bytes = 0
         self._machine = machine
@@ -80,7 +80,7 @@ class MemoryPressure:
         """Share the spare memory among `n` voters."""
         self._n = max(1, n)
         if self._limit_bytes:  # half as much is spare, and each replica may use its share twice before it measures
-            self._admission.growth_max = max(1, self._limit_bytes // (4 * self._n))
+            self._queue.growth_max = max(1, self._limit_bytes // (4 * self._n))
 
     def take(self, news: MemoryFull) -> None:
         """Take note of one replica."""
@@ -90,7 +90,7 @@ class MemoryPressure:
         self._limit_bytes = news.limit_bytes or self._limit_bytes
         self.enter(self._n)
         if self.refusal:
-            self._admission.refuse_large(self.refusal, self.passes)
+            self._queue.refuse_large(self.refusal, self.passes)
 
     def passes(self, run: bytes) -> bytes:
         """Return a byte for each command: 1 if it goes on."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from epaxos.engine.admission import Admission
 from epaxos.engine.applier import Applier
+from epaxos.engine.batching.queue import Queue
 from epaxos.engine.epochs.configuration import NO_MEMBER
 from epaxos.engine.submission import (
     NO_CLIENT,
@@ -16,12 +16,12 @@ from epaxos.sessions.stamps import Ended, SessionId, end_run
 class SessionExpiry:
     """Follows the activity of sessions, and queues the commands that end idle ones."""
 
-    def __init__(self, idle_us: int, applier: Applier, admission: Admission) -> None:
+    def __init__(self, idle_us: int, applier: Applier, queue: Queue) -> None:
         self._member = NO_MEMBER
         self.idle = IdleSessions(NO_MEMBER, idle_us)
         self._idle_us = idle_us
         self._applier = applier
-        self._admission = admission
+        self._queue = queue
 
     def enter(self, member: int) -> None:
         """Begin an epoch with this member id. If it is a new one, all idle times start over."""
@@ -52,5 +52,5 @@ class SessionExpiry:
         """Propose to end idle sessions, unless they become active meanwhile."""
         if idle:
             run = end_run(Ended(session, self._applier.sessions.last(session)) for session in idle)
-            self._admission.submit(now_us, Submit(NO_CLIENT, 0, run, 1, now_us + self._idle_us))
+            self._queue.submit(now_us, Submit(NO_CLIENT, 0, run, 1, now_us + self._idle_us))
             self.idle.touch(idle, now_us)

@@ -336,15 +336,15 @@ class Crowd:
         self.connections = [Connection(gateway, gateway._server.client(number)) for number in range(size)]
         self.streams = []
         """Those of the submissions that reach the engine."""
-        admission = gateway.replica._driver.engine.admission
-        submit = type(admission).submit
+        queue = gateway.replica._driver.engine.admission.queue
+        submit = type(queue).submit
 
         def noted(each, now_us, submission, **rest):
-            if each is admission:
+            if each is queue:
                 self.streams.append(submission.stream)
             submit(each, now_us, submission, **rest)
 
-        monkeypatch.setattr(type(admission), "submit", noted)
+        monkeypatch.setattr(type(queue), "submit", noted)
 
     def send(self, *lines):
         for connection, line in zip(self.connections, lines, strict=True):

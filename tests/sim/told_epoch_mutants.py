@@ -17,7 +17,7 @@ _ROWS: Final = (
         "m01-after-the-stop",
         "never-requeued",
         "commands of discarded batches are dropped",
-        ("epaxos.engine.admission", "if piece.waiter is not None:  # its deadline is still watched", "if False:"),
+        ("epaxos.engine.batching.flight", "if piece.waiter is not None:  # its client still waits", "if False:"),
     ),
     (
         "m01b-beside-the-stop",
@@ -29,7 +29,7 @@ _ROWS: Final = (
         "m02-two-changes",
         "the-loser-again",
         "a Stop that lost is proposed in the next epoch",
-        ("epaxos.engine.epochs.succession", "        self._admission.reject(_lost(), is_stop)\n", ""),
+        ("epaxos.engine.epochs.succession", "        self._admission.queue.reject(_lost(), is_stop)\n", ""),
     ),
     (
         "m03-entered-early",
@@ -106,7 +106,7 @@ _ROWS: Final = (
         (
             "epaxos.engine.epochs.succession",
             "self._applier.stop[0]",
-            "next((o.batch.name for o in self._admission.outstanding.values()), self._applier.stop[0])",
+            "next((o.batch.name for o in self._admission.flight.batches.values()), self._applier.stop[0])",
         ),
     ),
     (
@@ -184,8 +184,8 @@ _ROWS: Final = (
         "requeued-after-unknown",
         "a command is proposed again after its client was answered",
         (
-            "epaxos.engine.admission",
-            "if piece.waiter is not None:  # its deadline is still watched",
+            "epaxos.engine.batching.flight",
+            "if piece.waiter is not None:  # its client still waits",
             "from epaxos.engine.submission import NO_CLIENT\n"
             "                piece.waiter = piece.waiter or NO_CLIENT\n                if True:",
         ),

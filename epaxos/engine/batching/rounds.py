@@ -46,12 +46,13 @@ class Rounds:
         """True if this many waiting commands go in a round."""
         return self._is_near and (waiting + self._commands >= CROWD or size_bytes + self._bytes >= CROWD_BYTES)
 
+    def lacks(self, waiting: int) -> int:
+        """Return how many more commands would begin the next round at once."""
+        return min(self._limits.batch_commands, self._expected or self._limits.batch_commands) - waiting
+
     def due_us(self, waiting: int, size_bytes: int) -> int:
         """Return when the next round begins, unless a decision or more commands arrive."""
-        limits = self._limits
-        if waiting >= limits.batch_commands or size_bytes >= limits.batch_bytes or 0 < self._expected <= waiting:
-            return 0
-        return self._until_us
+        return self._until_us if self.lacks(waiting) > 0 and size_bytes < self._limits.batch_bytes else 0
 
     def begin(self, now_us: int, batches: list[Outstanding]) -> None:
         """Take note of batches that have closed."""

@@ -78,9 +78,10 @@ class Seat:
         self._out = out
         self._gate = out.gate
         self._admission = admission
+        self._queue, self._flight = admission.queue, admission.flight
         self._limits = admission.limits
         self._applier = applier
-        self._answers = Answers(admission, applier)
+        self._answers = Answers(admission.queue, applier)
         self._checkpoints = checkpoints
         self._freshness = freshness
         self._peers = peers = checkpoints.peers
@@ -97,8 +98,8 @@ class Seat:
             Learn: self._learn,
             Serve: self._await,
             Settle: self._settle,
-            Credit: lambda e: admission.grant(e.n),
-            Scheduled: lambda e: admission.scheduled(out.now.mono_us, e.name),
+            Credit: lambda e: admission.flight.grant(e.n),
+            Scheduled: lambda e: admission.flight.scheduled(out.now.mono_us, e.name),
             SetTimer: lambda e: self.timers.set(e.timer, e.at_us),
             ClearTimer: lambda e: self.timers.clear(e.timer),
             Note: lambda e: out.turn.notes.append(e if e.peer is None else replace(e, peer=peers.voters[e.peer])),
@@ -164,7 +165,7 @@ class Seat:
 
     def ask_how_fresh(self) -> None:
         """Ask the protocol the next question of `Freshness`."""
-        question = self._freshness.ask(self._admission.new_name(), self._out.now)
+        question = self._freshness.ask(self._flight.new_name(), self._out.now)
         if question is not None:
             self.step(question)
             self.execute()
@@ -211,18 +212,18 @@ class Seat:
         self.is_stirred = True
         payload = decision.payload
         if isinstance(payload, Batch):
-            outstanding = self._admission.decided(payload.name)
+            outstanding = self._flight.decided(payload.name)
             if outstanding is not None:
                 self._measure(self._out.turn.commits, outstanding)
 
     def _learn(self, effect: Learn) -> None:
         self.executor.learn(effect.id, effect.batch)
-        self._admission.stirred = True
+        self._queue.stirred = True
         self._learned = self.executor.waiting() > 0
         self.is_stirred |= self._learned
 
     def _settle(self, effect: Settle) -> None:
-        outstanding = self._admission.answered(effect.name)
+        outstanding = self._flight.answered(effect.name)
         if outstanding is not None:
             for piece in outstanding.pieces:
                 piece.fail(effect.outcome)
@@ -245,7 +246,7 @@ class Seat:
         while (self._decisions or self._learned) and history.following is None and not self._applier.is_full:
             decisions, self._decisions = self._decisions, []
             self._learned = False
-            self._admission.stirred = True
+            self._queue.stirred = True
             for decision in decisions:
                 self._applier.payloads.setdefault(decision.id, decision.payload)
             groups = self.executor.decide([(d.id, d.payload, d.order) for d in decisions])
@@ -298,7 +299,7 @@ class Seat:
 
     def _apply(self, batch: Batch) -> None:
         waits = batch.engine_entries and is_stop(batch.data, HEADER.size)  # for the next epoch, to be answered there
-        outstanding = None if waits else self._admission.answered(batch.name)
+        outstanding = None if waits else self._flight.answered(batch.name)
         if outstanding is None:
             self._applier.execute(batch)
         else:
@@ -309,13 +310,13 @@ class Seat:
         """Answer the reads whose point in the order has been reached."""
         waiting: list[Serve] = []
         for serve in self._serving:
-            outstanding = self._admission.outstanding.get(serve.name.number)
+            outstanding = self._flight.batches.get(serve.name)
             if outstanding is None:
                 if self._freshness.waits(serve, self.executor, self._applier.groups):
                     waiting.append(serve)
                 continue
             if self.executor.reached(serve.order, outstanding.batch):
-                self._admission.answered(serve.name)
+                self._flight.answered(serve.name)
                 self._answers.read(outstanding)
                 self._measure(self._out.turn.executions, outstanding)
             else:

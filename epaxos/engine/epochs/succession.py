@@ -113,7 +113,7 @@ class Succession:
             change.waiter.fail(0, 1, refusal)
             return
         run = stop_run(following._replace(first=self._peers.first_in(following)))
-        self._admission.submit(self._out.now.mono_us, Submit(change.waiter, 0, run, 1, change.deadline_us))
+        self._admission.queue.submit(self._out.now.mono_us, Submit(change.waiter, 0, run, 1, change.deadline_us))
 
     def _refusal(self, following: Configuration) -> Rejected | None:
         epoch, spec = self._history.current, PROTOCOLS.get(following.protocol)
@@ -155,7 +155,7 @@ class Succession:
             self._start()
             return
         assert self._applier.stop is not None, "an SCC has executed after the Stop"
-        own = self._admission.answered(self._applier.stop[0])
+        own = self._admission.flight.answered(self._applier.stop[0])
         self.pulling.enter()
         self._enter(following)
         for piece in () if own is None else own.pieces:
@@ -171,7 +171,7 @@ class Succession:
         self._history.enter(epoch)
         self._checkpoints.enter()
         self._open()
-        self._admission.reject(_lost(), is_stop)
+        self._admission.queue.reject(_lost(), is_stop)
         self._freshness.enter()
         self._out.turn.entered = epoch.configuration
         self._out.note(Note(event="entered", detail=f"epoch {epoch.number}"))
@@ -195,8 +195,8 @@ class Succession:
 
     def catch_up(self) -> int:
         """Apply a staged stretch, or pull. Return the latest time for the next call; a sync brings one too."""
-        if self._history.current.lane is None and self._admission.commands:
-            self._admission.reject(no_voter())
+        if self._history.current.lane is None and self._admission.queue.commands:
+            self._admission.queue.reject(no_voter())
         if self._history.following is not None or self._applier.is_full or not self._checkpoints.has_state:
             return NEVER
         if not self._drains:

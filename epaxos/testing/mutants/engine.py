@@ -69,7 +69,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="a command that was proposed is reported as rejected when its deadline passes",
         edits=(
             (
-                "epaxos.engine.admission",
+                "epaxos.engine.batching.queue",
                 'piece.fail(Unknown("proposed, and no result before the deadline"))',
                 'piece.fail(Rejected("deadline"))',
             ),
@@ -104,7 +104,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="new-to-the-others",
         story="a replica takes a command before all others have agreed to the cluster version that it came with",
-        edits=(("epaxos.engine.admission", " if self.newer else 0", " if False else 0"),),
+        edits=(("epaxos.engine.batching.queue", " if self.newer else 0", " if False else 0"),),
         quick=True,
     ),
     Mutant(
@@ -190,8 +190,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="requeued commands follow those that still wait",
         edits=(
             (
-                "epaxos.engine.admission",
-                "# its deadline is still watched",
+                "epaxos.engine.batching.flight",
+                "# its client still waits",
                 "\n                    piece.order += 1 << 32",
             ),
         ),

@@ -58,7 +58,7 @@ def admission(*hot: bytes, credit: int = 100, reads_apart: bool = False, **limit
     made = Admission(
         me=1, incarnation=3, limits=Limits(**limits), entangled=blocked_keys(*hot), reads_apart=reads_apart
     )
-    made.credit = credit
+    made.flight.credit = credit
     return made
 
 
@@ -66,7 +66,7 @@ def submit(
     to: Admission, *commands: tuple[Entry, ...], stream: int = 1, now_us: int = 0, deadline_us: int = FAR_US
 ) -> Waiter:
     waiter = Waiter()
-    to.submit(now_us, Submit(waiter, stream, run(*commands), len(commands), deadline_us))
+    to.queue.submit(now_us, Submit(waiter, stream, run(*commands), len(commands), deadline_us))
     return waiter
 
 
@@ -83,7 +83,7 @@ def test_a_lone_command_does_not_wait() -> None:
     submit(adm, write(b"a"))
     (outstanding,) = adm.close(0)
     assert outstanding.batch.name == (1, 3, 1)
-    assert adm.close(0) == [] and adm.commands == 0 and adm.bytes == 0
+    assert adm.close(0) == [] and adm.queue.commands == 0 and adm.queue.bytes == 0
 
 
 def test_what_arrives_in_one_turn_becomes_one_batch_in_order() -> None:
@@ -101,7 +101,7 @@ def test_with_enough_batches_under_way_commands_gather_until_they_are_old() -> N
     adm.close(0)
     submit(adm, write(b"b"), now_us=100)
     assert adm.close(100) == []
-    assert adm.wake_us == 1_100
+    assert adm.queue.wake_us == 1_100
     submit(adm, write(b"c"), now_us=900)
     (outstanding,) = adm.close(1_100)
     assert keys(outstanding) == [b"b", b"c"]
@@ -111,8 +111,8 @@ def test_without_credit_nothing_closes() -> None:
     adm = admission(credit=0)
     submit(adm, write(b"a"))
     assert adm.close(10_000) == []
-    adm.credit = 1
-    assert len(adm.close(10_000)) == 1 and adm.credit == 0
+    adm.flight.credit = 1
+    assert len(adm.close(10_000)) == 1 and adm.flight.credit == 0
 
 
 def test_entangled_commands_wait_a_moment_and_then_go_apart() -> None:
@@ -121,10 +121,10 @@ def test_entangled_commands_wait_a_moment_and_then_go_apart() -> None:
     (clean,) = adm.close(0)
     assert keys(clean) == [b"cold", b"cool"]
     assert spans(clean) == [(0, 1), (2, 1)]
-    assert adm.wake_us == 1_000
+    assert adm.queue.wake_us == 1_000
     (hot,) = adm.close(1_000)
     assert keys(hot) == [b"hot"] and spans(hot) == [(1, 1)]
-    assert adm.commands == 0 and adm.bytes == 0
+    assert adm.queue.commands == 0 and adm.queue.bytes == 0
 
 
 def test_an_entangled_command_that_became_clean_joins_the_others() -> None:
@@ -147,7 +147,7 @@ def test_a_stream_keeps_its_order_across_a_command_that_stays() -> None:
     assert keys(clean) == [b"y", b"x"], "stream 7's x waits behind its multi-key command; stream 8 does not"
     batches = adm.close(1_000)
     assert [keys(batch) for batch in batches] == [[b"hot", b"x"]]
-    adm.decided(batches[0].batch.name)
+    adm.flight.decided(batches[0].batch.name)
     assert [keys(batch) for batch in adm.close(1_000)] == [[b"x"]]
 
 
@@ -161,8 +161,8 @@ def test_a_conflicting_command_of_the_stream_waits_until_its_predecessor_is_deci
     (second,) = adm.close(0)
     assert keys(second) == [b"k", b"other"]
     assert [piece.stream for piece in second.pieces] == [2, 1]
-    assert adm.decided(first.batch.name) is first
-    assert adm.decided(first.batch.name) is None, "a decision counts once"
+    assert adm.flight.decided(first.batch.name) is first
+    assert adm.flight.decided(first.batch.name) is None, "a decision counts once"
     (third,) = adm.close(0)
     assert keys(third) == [b"k"]
 
@@ -172,7 +172,7 @@ def test_a_barrier_stands_alone() -> None:
     submit(adm, write(b"a"), stream=1)
     waiter = Waiter()
     for stream in (2, 3):
-        adm.submit(0, Submit(waiter, stream, barrier_run(), 1, FAR_US))
+        adm.queue.submit(0, Submit(waiter, stream, barrier_run(), 1, FAR_US))
     batches = adm.close(0)
     assert [batch.batch.is_barrier for batch in batches] == [False, True]
     assert [batch.batch.is_barrier for batch in adm.close(0)] == [True]
@@ -184,12 +184,12 @@ def test_reads_go_apart_when_the_protocol_serves_them() -> None:
     submit(adm, read(b"b"), stream=2)
     (reads,) = adm.close(0)
     assert reads.read and keys(reads) == [b"b"]
-    adm.credit = 1
+    adm.flight.credit = 1
     (writes,) = adm.close(0)
     assert not writes.read and keys(writes) == [b"a", b"a"], "apart, the read would take a second round trip"
     submit(adm, read(b"a"), stream=1)
     assert adm.close(0) == [], "the read of a waits for the write before it"
-    adm.decided(writes.batch.name)
+    adm.flight.decided(writes.batch.name)
     (late,) = adm.close(0)
     assert late.read and keys(late) == [b"a"]
 
@@ -202,7 +202,7 @@ def test_unanswered_batches_of_reads_are_bounded_and_then_clients_are_told_busy(
         sealed += close(adm)
     assert len(sealed) == 2
     assert submit(adm, read(b"a"), stream=4).reason == "busy"
-    adm.answered(sealed[0].batch.name)
+    adm.flight.answered(sealed[0].batch.name)
     assert [len(outstanding.pieces) for outstanding in close(adm)] == [1]
 
 
@@ -211,7 +211,7 @@ def test_a_batch_is_bounded_in_commands_and_bytes() -> None:
     for stream in range(2):
         submit(adm, write(b"a"), write(b"b"), stream=stream)
     assert [count_commands(b.batch.data, HEADER.size) for b in adm.close(0)] == [2]
-    assert adm.wake_us == 0, "the rest goes in the next turn"
+    assert adm.queue.wake_us == 0, "the rest goes in the next turn"
     assert len(adm.close(0)) == 1
     wide = admission(batch_bytes=1 << 25)
     for stream in range(3):
@@ -222,7 +222,7 @@ def test_a_batch_is_bounded_in_commands_and_bytes() -> None:
         submit(small, write(b"abcdefgh"), stream=stream)
     while batches := small.close(0):
         assert all(len(batch.batch.run) <= 100 for batch in batches)
-    assert small.commands == 0
+    assert small.queue.commands == 0
 
 
 def test_refusals_say_that_nothing_was_applied() -> None:
@@ -230,7 +230,7 @@ def test_refusals_say_that_nothing_was_applied() -> None:
     assert submit(adm, *[write(b"a")] * 3).reason == "too_large"
     submit(adm, write(b"a"), write(b"b"))
     assert submit(adm, write(b"a"), write(b"b")).reason == "busy"
-    assert adm.commands == 2
+    assert adm.queue.commands == 2
 
 
 def test_past_the_deadline_waiting_is_rejected_and_proposed_is_unknown() -> None:
@@ -238,13 +238,13 @@ def test_past_the_deadline_waiting_is_rejected_and_proposed_is_unknown() -> None
     proposed = submit(adm, write(b"a"), deadline_us=100)
     adm.close(0)
     waiting = submit(adm, write(b"b"), deadline_us=100)
-    adm.expire(99)
+    adm.queue.expire(99)
     assert not proposed.failures and not waiting.failures
-    adm.expire(100)
+    adm.queue.expire(100)
     assert isinstance(proposed.failures[0][2], Unknown)
     assert waiting.reason == "deadline"
-    adm.credit = 1
-    assert adm.close(100) == [] and adm.commands == 0, "what was rejected is never proposed"
+    adm.flight.credit = 1
+    assert adm.close(100) == [] and adm.queue.commands == 0, "what was rejected is never proposed"
 
 
 def test_cancelled_commands_are_dropped_or_unheard() -> None:
@@ -254,20 +254,20 @@ def test_cancelled_commands_are_dropped_or_unheard() -> None:
     waiting = submit(adm, write(b"b"), deadline_us=50)
     adm.cancel([proposed])
     adm.cancel([waiting])
-    assert adm.close(0) == [] and adm.commands == 0
-    adm.expire(50)
+    assert adm.close(0) == [] and adm.queue.commands == 0
+    adm.queue.expire(50)
     assert not proposed.failures and not waiting.failures
-    assert adm.answered(batch.batch.name) is batch
-    assert adm.answered(batch.batch.name) is None
+    assert adm.flight.answered(batch.batch.name) is batch
+    assert adm.flight.answered(batch.batch.name) is None
 
 
 def test_batches_of_others_and_of_earlier_lives_are_not_ours() -> None:
     adm = admission()
     submit(adm, write(b"a"))
     (batch,) = adm.close(0)
-    assert adm.answered(batch.batch.name._replace(origin=2)) is None
-    assert adm.answered(batch.batch.name._replace(incarnation=2)) is None
-    assert adm.answered(batch.batch.name) is batch
+    assert adm.flight.answered(batch.batch.name._replace(origin=2)) is None
+    assert adm.flight.answered(batch.batch.name._replace(incarnation=2)) is None
+    assert adm.flight.answered(batch.batch.name) is batch
 
 
 def test_shutting_tells_everybody_what_is_known() -> None:
@@ -297,12 +297,12 @@ def test_a_busy_key_has_so_many_batches_under_way_and_what_waits_travels_togethe
     for stream in (1, 2, 3):
         submit(adm, write(b"hot"), stream=stream)
     assert len(sealed) == 2 and close(adm) == []
-    adm.decided(sealed[0].batch.name)
+    adm.flight.decided(sealed[0].batch.name)
     assert close(adm) == [], "decided is not executed: it may still come to depend on what follows"
-    adm.answered(sealed[0].batch.name)
+    adm.flight.answered(sealed[0].batch.name)
     (outstanding,) = close(adm)
     assert keys(outstanding) == [b"hot"] * 3
-    assert adm.commands == 0 and adm.bytes == 0
+    assert adm.queue.commands == 0 and adm.queue.bytes == 0
 
 
 def test_the_window_of_one_busy_key_holds_back_no_other() -> None:
@@ -320,7 +320,7 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
         return bytes(any(entry.key in hot for entry in command) for command in decode_run(packed))
 
     adm = Admission(me=1, incarnation=3, limits=Limits(entangled_window=1), entangled=entangled, reads_apart=False)
-    adm.credit = 100
+    adm.flight.credit = 100
     submit(adm, write(b"hot"))
     (first,) = close(adm)
     submit(adm, write(b"hot", b"a"), stream=7)
@@ -329,7 +329,7 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
     submit(adm, write(b"a"), stream=8)
     (other,) = close(adm)
     assert [piece.stream for piece in other.pieces] == [8], "stream 7 said hot first"
-    adm.answered(first.batch.name)
+    adm.flight.answered(first.batch.name)
     hot.clear()
     (both,) = close(adm)
     assert keys(both) == [b"hot", b"a", b"a"]
@@ -338,10 +338,10 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
 def test_barriers_have_a_window_too() -> None:
     adm = admission(entangled_window=1)
     for stream in (1, 2):
-        adm.submit(0, Submit(Waiter(), stream, barrier_run(), 1, FAR_US))
+        adm.queue.submit(0, Submit(Waiter(), stream, barrier_run(), 1, FAR_US))
     (first,) = close(adm)
     assert close(adm) == []
-    adm.answered(first.batch.name)
+    adm.flight.answered(first.batch.name)
     assert len(close(adm)) == 1
 
 
@@ -354,24 +354,24 @@ def test_who_waits_for_the_window_is_told_when_he_leaves_when_it_is_late_and_whe
     stays = submit(adm, write(b"hot"), stream=4)
     assert close(adm) == []
     adm.cancel([leaves])
-    adm.expire(5)
+    adm.queue.expire(5)
     assert late.reason == "deadline" and leaves.failures == []
     adm.shut()
     assert stays.reason == "closed"
-    adm.answered(first.batch.name)
-    assert close(adm) == [] and adm.commands == 0
+    adm.flight.answered(first.batch.name)
+    assert close(adm) == [] and adm.queue.commands == 0
 
 
 def test_a_full_disk_refuses_the_writes_of_a_run_and_takes_its_reads() -> None:
     adm, waiter = admission(), Waiter()
     commands = (read(b"a"), read(b"b"), write(b"c"), write(b"d", b"e"), read(b"f"))
     full = Rejected("no_room")
-    adm.submit(0, Submit(waiter, 1, run(*commands), len(commands), FAR_US), writes=full)
+    adm.queue.submit(0, Submit(waiter, 1, run(*commands), len(commands), FAR_US), writes=full)
     (outstanding,) = adm.close(0)
     assert waiter.failures == [(2, 2, full)]
     assert keys(outstanding) == [b"a", b"b", b"f"]
     assert spans(outstanding) == [(0, 2), (4, 1)]
-    assert adm.commands == adm.bytes == 0
+    assert adm.queue.commands == adm.queue.bytes == 0
 
 
 def tell(key: bytes) -> tuple[Entry, ...]:
@@ -389,9 +389,9 @@ def test_a_message_shares_the_batch_of_what_its_stream_did_or_waits_until_that_h
     submit(adm, write(b"b"), tell(b"old"), write(b"c"))
     (second,) = adm.close(0)
     assert keys(second) == [b"news of others"]
-    adm.decided(first.batch.name)
+    adm.flight.decided(first.batch.name)
     assert adm.close(0) == []
-    adm.answered(first.batch.name)
+    adm.flight.answered(first.batch.name)
     (third,) = adm.close(0)
     assert keys(third) == [b"b", b"old", b"c"]
 
@@ -405,7 +405,7 @@ def test_a_message_does_not_wait_for_what_its_stream_does_later() -> None:
     submit(adm, write(b"b"))
     (second,) = adm.close(0)
     assert keys(second) == [b"b"]
-    adm.answered(first.batch.name)
+    adm.flight.answered(first.batch.name)
     (third,) = adm.close(0)
     assert keys(third) == [b"news"]
 
@@ -417,9 +417,9 @@ def test_a_message_waits_for_an_earlier_command_that_goes_apart_or_stays() -> No
     assert adm.close(0) == []
     (hot,) = adm.close(1_000)
     assert keys(hot) == [b"hot"]
-    adm.decided(hot.batch.name)
+    adm.flight.decided(hot.batch.name)
     assert adm.close(1_000) == []
-    adm.answered(hot.batch.name)
+    adm.flight.answered(hot.batch.name)
     (news,) = adm.close(1_000)
     assert keys(news) == [b"news"]
 
@@ -447,7 +447,7 @@ def test_a_run_is_cut_in_two_unless_the_halves_conflict() -> None:
     adm = admission(b"hot", batch_age_us=0)
     waiter = submit(adm, *[write(b"a"), write(b"b"), write(b"hot")] * 2, deadline_us=9)
     assert [len(each.pieces) for each in adm.close(0)] == [1, 1]
-    adm.expire(9)
+    adm.queue.expire(9)
     assert sorted(failure[:2] for failure in waiter.failures) == [(0, 2), (2, 1), (3, 2), (5, 1)]
     submit(adm, write(b"y"), write(b"hot", b"x"), write(b"x"), stream=2)
     assert [keys(each) for each in adm.close(9)] == [[b"y"], [b"hot", b"x"]]
@@ -463,10 +463,10 @@ def test_near_replicas_go_in_rounds_that_a_blocked_key_does_not_stop() -> None:
     adm.rounds.measured(0, 100)
     cold, hot = crowd(adm, 1, 0)
     assert keys(hot) == [b"hot"]
-    assert crowd(adm, 2, 5_000) == [] and adm.wake_us == ROUND_MAX_US
-    adm.answered(cold.batch.name)
-    adm.decided(hot.batch.name)
-    assert adm.close(6_000) == [] and adm.wake_us == 9_000
+    assert crowd(adm, 2, 5_000) == [] and adm.queue.wake_us == ROUND_MAX_US
+    adm.flight.answered(cold.batch.name)
+    adm.flight.decided(hot.batch.name)
+    assert adm.close(6_000) == [] and adm.queue.wake_us == 9_000
     assert len(keys(crowd(adm, 3, 6_100)[0])) == 2 * CROWD
     assert crowd(adm, 4, 6_100 + ROUND_MAX_US), "an undecided round is not waited for any longer"
 

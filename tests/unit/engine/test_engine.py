@@ -173,11 +173,11 @@ def test_clients_that_leave_together_are_forgotten_in_one_pass() -> None:
     rig, waiters = Rig(), [Waiter() for _ in range(60_000)]
     rig.does(Start)  # without credit every command waits
     rig.turn(*map(submit, waiters))
-    assert rig.engine.admission.commands == 60_000
+    assert rig.engine.admission.queue.commands == 60_000
     rig.turn(*map(Cancel, waiters))
     rig.does(PeerUp, Credit(n=1))
     rig.turn(PeerUp(peer=1))
-    assert rig.engine.admission.commands == 0 and rig.puppet.of(Propose) == []
+    assert rig.engine.admission.queue.commands == 0 and rig.puppet.of(Propose) == []
     assert not any(waiter.heard for waiter in waiters)
 
 

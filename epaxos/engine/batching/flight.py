@@ -1,0 +1,108 @@
+"""The batches of this replica from proposal to answer, and the room that they leave for further ones."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.command import HEADER
+from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding
+from epaxos.engine.batching.queue import Queue
+from epaxos.engine.batching.streams import Streams
+from epaxos.engine.key_window import WEIGHT, BusyKeys
+from epaxos.engine.submission import Limits
+from epaxos.ids import BatchNumber
+from epaxos.packing import cut_run
+
+PAUSE_US: Final = 250
+"""Entangled commands pause after a scheduled batch, this long for each unanswered one. The window then never fills."""
+
+
+class Flight:
+    """The unanswered batches. Whatever makes room stirs the queue."""
+
+    def __init__(self, queue: Queue, limits: Limits, me: int, incarnation: int) -> None:
+        self.batches: dict[BatchNumber, Outstanding] = {}
+        self.undecided = 0
+        self.credit = 0
+        """The logged batches that the protocol will take."""
+        self.open = [0] * (BARRIER + 1)
+        """The number of batches of each kind."""
+        self.busy = {0: BusyKeys(limits.entangled_window), READS: BusyKeys(limits.entangled_window * WEIGHT)}
+        """The windows of logged batches, and of reads. Those form no cycles, so theirs is larger."""
+        self.streams = Streams()
+        self.growing = 0
+        """The memory that the large pieces may need."""
+        self.pause_until_us = 0
+        """See `PAUSE_US`."""
+        self._queue = queue
+        self._scheduled = 0
+        self._scheduled_max = WEIGHT * limits.entangled_window
+        self._me, self._incarnation, self._number = me, incarnation, 0
+
+    def new_name(self) -> BatchNumber:
+        """Return the name of the next batch."""
+        self._number += 1
+        return BatchNumber(self._me, self._incarnation, self._number)
+
+    def grant(self, batches: int) -> None:
+        """Allow `batches` more batches, or fewer if negative."""
+        self._queue.stirred = True
+        self.credit += batches
+
+    def add(self, outstanding: Outstanding) -> None:
+        """Take a batch that is proposed now."""
+        self.batches[outstanding.batch.name] = outstanding
+        self.busy[outstanding.kind & READS].enter(outstanding.busy)
+        self.streams.enter(outstanding)
+        self.undecided += 1
+        self.open[outstanding.kind] += 1
+        self.credit -= not outstanding.kind & READS
+
+    def scheduled(self, now_us: int, name: BatchNumber) -> None:
+        """Let more batches follow one that the protocol has scheduled, at even intervals."""
+        outstanding = self.batches.get(name)
+        if outstanding is not None and outstanding.kind == ENTANGLED and not outstanding.is_scheduled:
+            outstanding.is_scheduled = True
+            if self.busy[0].leave(outstanding.busy, WEIGHT - 1):
+                self._queue.unpark()
+            self.pause_until_us = now_us + PAUSE_US * min(self._scheduled, self._scheduled_max)
+            self._scheduled += 1
+
+    def decided(self, name: BatchNumber) -> Outstanding | None:
+        """Mark a batch as decided and return it, or None if it is not of this replica. Its streams may continue, except
+        behind a read that may find an ended key."""
+        outstanding = self.batches.get(name)
+        if outstanding is None or outstanding.decided:
+            return None
+        outstanding.decided = self._queue.stirred = True
+        self.undecided -= 1
+        return outstanding
+
+    def answered(self, name: BatchNumber) -> Outstanding | None:
+        """Forget a batch that was executed or settled and return it, or None if it is not of this replica."""
+        outstanding = self.batches.get(name)
+        if outstanding is not None:
+            self.decided(name)
+            self._queue.stirred = True
+            for piece in outstanding.pieces:
+                piece.run = b""  # its deadline may be watched for long
+                self.growing -= piece.growth
+            del self.batches[name]
+            self.streams.leave(outstanding)
+            self.open[outstanding.kind] -= 1
+            self._scheduled -= outstanding.is_scheduled
+            if self.busy[outstanding.kind & READS].leave(outstanding.busy, 1 if outstanding.is_scheduled else WEIGHT):
+                self._queue.unpark()
+        return outstanding
+
+    def enter(self, me: int) -> None:
+        """Begin an epoch as member `me`. Unanswered batches never execute, so their commands wait again."""
+        for name, outstanding in list(self.batches.items()):
+            self.answered(name)
+            first = 0
+            for piece in outstanding.pieces:
+                if piece.waiter is not None:  # its client still waits
+                    self._queue.put_back(piece, cut_run(outstanding.batch.data, first, piece.count, HEADER.size))
+                first += piece.count
+        self._me, self.credit = me, 0
+        self._queue.unpark()

@@ -1,0 +1,183 @@
+"""The commands that wait for a batch: their bounds, their order and their deadlines.
+
+What is rejected here is certainly not applied.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable, Mapping
+from itertools import count
+from typing import Final
+
+from epaxos.command import is_barrier, operations
+from epaxos.engine.batching.pieces import Piece
+from epaxos.engine.submission import Limits, Submit
+from epaxos.errors import Rejected, Unknown
+from epaxos.packing import read_mask
+from epaxos.protocols.interface import NEVER
+
+LARGE_BYTES: Final = 1 << 14
+"""A run that needs less memory never waits for `growth_max`."""
+
+
+class Queue:
+    """The waiting commands of one replica. A piece without a waiter stays until admission comes across it."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.stirred = False
+        """True if something happened that may let a waiting command go."""
+        self.wake_us = NEVER
+        """When the next command is old enough to go or reaches its deadline, if nothing else happens."""
+        self.pieces: list[Piece] = []
+        self.parked: list[Piece] = []
+        """Entangled commands whose key has no room in its window. They are not looked at until `unpark`."""
+        self.commands = self.bytes = 0
+        """Of both lists."""
+        self.growth: Callable[[bytes], int] = lambda run: 0
+        """See `BatchMachine.growth`."""
+        self.growth_max = 0
+        """The memory that the large pieces of unanswered batches may need, or 0 without a memory limit."""
+        self.newer: Mapping[int, int] = {}
+        """The operations that some member may not know, each with the cluster version that it waits for."""
+        self.orders = count()
+        """Numbers the submissions, and the entries of `_deadlines`."""
+        self._limits = limits
+        self._deadlines: list[tuple[int, int, Piece]] = []
+        """Also of pieces that are proposed."""
+        self._is_sorted = True
+
+    # -- in
+
+    def submit(
+        self,
+        now_us: int,
+        submit: Submit,
+        *,
+        writes: Rejected | None = None,
+        passes: Callable[[bytes], bytes] = read_mask,
+    ) -> None:
+        """Queue a run, or reject it.
+
+        With `writes` only Barriers and the commands that `passes` marks are queued. That is the outcome of the others.
+        """
+        self.stirred = True
+        piece = Piece(submit, now_us, next(self.orders))
+        limits = self._limits
+        if submit.count > limits.batch_commands or len(submit.run) > limits.batch_bytes:
+            size = f"{submit.count} commands, {len(submit.run)} bytes"
+            allowed = f"{limits.batch_commands} commands, {limits.batch_bytes} bytes"
+            piece.fail(Rejected("too_large", f"{size} in one run; a batch holds {allowed}"))
+        elif (
+            self.commands + submit.count > limits.pending_commands
+            or self.bytes + len(submit.run) > limits.pending_bytes
+        ):
+            piece.fail(Rejected("busy", f"{self.commands} commands are waiting for their turn"))
+        elif writes is None or is_barrier(submit.run):
+            self._enqueue(piece)
+        else:
+            self._sift(piece, writes, passes)
+
+    def again(self, piece: Piece, number: int, run: bytes) -> None:
+        """Queue a read of an answered piece that got no reply, as this run. It keeps its place in its stream."""
+        if piece.waiter is not None:
+            self._enqueue(piece.part(run, [number]))
+            self.wake_us = min(self.wake_us, piece.submitted_us)
+            self.unpark()
+
+    def put_back(self, piece: Piece, run: bytes) -> None:
+        """Queue a piece whose batch will never execute. It keeps its place, and its deadline is still watched."""
+        piece.run, piece.is_proposed = run, False
+        self.pieces.append(piece)
+        self.commands += piece.count
+        self.bytes += len(run)
+        self.unpark()
+
+    def _sift(self, piece: Piece, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+        for part, goes in piece.split(passes(piece.run)):
+            if goes:
+                self._enqueue(part)
+            else:
+                part.fail(refusal)
+
+    def _enqueue(self, piece: Piece) -> None:
+        """Queue commands, and reject those that some member may not know."""
+        version = max(self.newer.get(op, 0) for op in set(operations(piece.run))) if self.newer else 0
+        growth = len(piece.run) + self.growth(piece.run) if self.growth_max else 0
+        piece.growth = growth if growth >= LARGE_BYTES else 0
+        if not version and (piece.growth <= self.growth_max // 4 or piece.count == 1):
+            self.pieces.append(piece)
+            self._count(piece)
+        elif piece.count > 1:
+            half = piece.count // 2
+            self._enqueue(piece.cut(0, half))
+            self._enqueue(piece.cut(half, piece.count - half))
+        else:
+            piece.fail(Rejected("too_new", f"it needs cluster version {version}: run `epaxos finish-upgrade`"))
+
+    def _count(self, piece: Piece) -> None:
+        heapq.heappush(self._deadlines, (piece.deadline_us, next(self.orders), piece))
+        self.commands += piece.count
+        self.bytes += len(piece.run)
+
+    # -- order
+
+    def unpark(self) -> None:
+        """Have all pieces looked at again, in the order of their submission."""
+        self.stirred, self._is_sorted = True, False
+
+    def sort(self) -> None:
+        """Carry out `unpark`."""
+        if not self._is_sorted:
+            self.pieces = sorted((*self.parked, *self.pieces), key=lambda piece: piece.place)
+            self.parked, self._is_sorted = [], True
+
+    # -- out
+
+    def leave(self, piece: Piece) -> None:
+        """Count a piece no more. The caller takes it out of its list."""
+        self.stirred = True
+        self.commands -= piece.count
+        self.bytes -= len(piece.run)
+
+    def replace(self, piece: Piece, parts: Iterable[Piece]) -> None:
+        """Count the parts of a piece in its place."""
+        self.leave(piece)
+        for part in parts:
+            self._count(part)
+        piece.waiter = None
+
+    def reject(self, refusal: Rejected, applies: Callable[[bytes], bool] = bool) -> None:
+        """Reject the waiting commands, or the runs that `applies` selects."""
+        self.unpark()
+        self.sort()
+        waiting, self.pieces = self.pieces, []
+        for piece in waiting:
+            if applies(piece.run):
+                self.leave(piece)
+                piece.fail(refusal)
+            else:
+                self.pieces.append(piece)
+
+    def refuse_large(self, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+        """Reject the commands of large pieces, except those that `passes` marks."""
+        for piece in (*self.pieces, *self.parked):
+            if piece.growth and piece.waiter is not None and not all(passes(piece.run)):
+                self._sift(piece, refusal, passes)
+                piece.waiter = None
+                self.unpark()
+
+    @property
+    def deadline_us(self) -> int:
+        """When `expire` may have something to do."""
+        return self._deadlines[0][0] if self._deadlines else NEVER
+
+    def expire(self, now_us: int) -> None:
+        """Tell commands past their deadline their outcome: rejected if they wait, unknown if they were proposed."""
+        deadlines = self._deadlines
+        while deadlines and (deadlines[0][0] <= now_us or deadlines[0][2].waiter is None):
+            _, _, piece = heapq.heappop(deadlines)
+            if not piece.is_proposed:
+                piece.fail(Rejected("deadline", "no batch took it in time"))
+            else:
+                piece.fail(Unknown("proposed, and no result before the deadline"))
