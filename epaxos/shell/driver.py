@@ -66,8 +66,8 @@ class Driver:
     __slots__ = (
         "changes", "clock", "config", "engine", "exports", "incarnation", "is_busy", "is_closed", "links", "log",
         "loop", "machine", "membership", "memory", "metrics", "name", "pools", "readers", "readiness", "recent",
-        "started_s", "store", "tls", "witness", "_backlog_percent", "_cluster_version", "_delivered", "_inbox",
-        "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us", "__weakref__",
+        "started_s", "store", "tls", "witness", "_backlog_percent", "_cluster_version", "_delivered", "_durable",
+        "_inbox", "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us", "__weakref__",
     )  # fmt: skip
 
     def __init__(
@@ -134,7 +134,7 @@ class Driver:
         self.started_s = trio.current_time()
         self.is_closed = False
         self.is_busy = False
-        """True if commands wait for the next turn."""
+        """True if commands wait for the next turn, or for the next round."""
         self._backlog_percent = 0
         """As the engine was last told."""
         self._room: Room | None = None
@@ -144,6 +144,7 @@ class Driver:
         self._wake_us: int | None = None
         """As the last turn said."""
         self._rests_until_us = 0
+        self._durable = 0
         self._delivered = 0
         """The highest cursor of the log that is durable."""
         self.readers = trio.lowlevel.ParkingLot()
@@ -206,19 +207,20 @@ class Driver:
         """Turn after turn, with a rest in between in which the others run."""
         await self.loop.run(self._turn)
 
-    def _inputs(self) -> list[Input]:
-        """Take what has arrived. Pools come first: their clients may have sent more."""
-        inputs, self.is_busy = self._inbox.take(), False
-        return [*self.pools.take(), *inputs] if self.pools.waiting else inputs
-
     def _turn(self) -> int | None:
         """One turn of the engine, and what it asks for; when to call again at the latest."""
-        inputs = self._inputs()
+        inputs = self._inbox.take()
         self._look_around(inputs)
         began_us = self.now_us()
-        if not inputs and began_us < self._rests_until_us:
+        if not inputs and began_us < self._rests_until_us and (not self.pools.waiting or self.pools.lacks > 0):
             return self._wake_us
+        if self.pools.waiting:  # they come first: their clients may have sent more
+            inputs[:0] = self.pools.take()
+        if self.store.room != self._room:  # each commit of the table changes it, which is not worth a turn
+            self._room = self.store.room
+            inputs.insert(0, self._room)
         turn = self.engine.turn(Now(began_us, self._wall_us()), inputs)
+        self.pools.lacks, self.is_busy = turn.lacks, turn.lacks > 0
         self._wake_us = wake_us = turn.wake_us
         self._rests_until_us = began_us + REST_US if wake_us is None or wake_us > began_us + REST_US else wake_us
         if turn.froze:
@@ -246,14 +248,11 @@ class Driver:
                 raise
 
     def _look_around(self, inputs: list[Input]) -> None:
-        """Have the engine told first what has changed: the disk's backlog and space, memory, the cluster version."""
+        """Have the engine told first what has changed: the disk's backlog, memory, the cluster version."""
         percent = 100 * self.store.backlog_bytes // self.store.backlog_bytes_max
         if percent != self._backlog_percent:
             self._backlog_percent = percent
             inputs.insert(0, Backlog(percent))
-        if self.store.room != self._room:
-            self._room = self.store.room
-            inputs.insert(0, self._room)
         if self.memory.look():
             inputs.insert(0, self._memory_news())
         if self.witness.version.number != self._cluster_version:
@@ -309,7 +308,9 @@ class Driver:
     def _moved(self, mark: int) -> None:
         if self.store.failure is not None:
             raise self.store.failure
-        self._inbox.put(Durable(mark=mark))
+        if mark != self._durable:  # a commit of the table moves no mark
+            self._durable = mark
+            self._inbox.put(Durable(mark=mark))
 
     async def _connect(self, listeners: Sequence[trio.abc.Listener[trio.abc.Stream]], nursery: trio.Nursery) -> None:
         """Start the links. A restored replica has a step before that, and one after."""
@@ -333,7 +334,7 @@ class Driver:
         """Give every waiting client the outcome of its commands."""
         self.is_closed = True
         self.changes.nursery = None
-        for item in self._inputs():
+        for item in (*self.pools.take(), *self._inbox.take()):
             if isinstance(item, Submit):
                 item.waiter.fail(0, item.count, Rejected("closed", "the replica is shutting down"))
             elif isinstance(item, Change):

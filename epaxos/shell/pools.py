@@ -97,6 +97,8 @@ class Pools:
     def __init__(self, config: Config, cancel: Callable[[Waiter], None], wake: Callable[[], None]) -> None:
         limits = config.limits
         self.waiting: list[TaskPool | RunPool] = []
+        self.lacks = 0
+        """The packed commands that may still join before the pools need a turn. See `Turn.lacks`."""
         self._of_tasks: dict[int, TaskPool] = {}
         """The newest ones, by the flags of their commands."""
         self._of_runs: dict[int, RunPool] = {}
@@ -118,6 +120,7 @@ class Pools:
         pool = self._of_tasks.get(flags)
         if pool is None or len(pool.commands) >= self._size:
             pool = self._of_tasks[flags] = self._open(partial(TaskPool, cancel=self._cancel), streams)
+            self.lacks = 0  # tasks return together
         if trio.current_effective_deadline() <= pool.deadline_s:
             return None
         task = trio.lowlevel.current_task()
@@ -134,6 +137,9 @@ class Pools:
             pool = self._of_runs[reads] = self._open(RunPool, streams)
         pool.commands.append(run)
         pool.waiters.append(waiter)
+        self.lacks -= 1
+        if not self.lacks:
+            self._wake()
         return pool.stream
 
     def _open(self, make: Callable[[int, float], _Pool], streams: Iterator[int]) -> _Pool:
