@@ -129,6 +129,11 @@ def operations(run: bytes) -> bytes:
     return run[_FIRST_OP : _FIRST_OP + RUN_HEADER.unpack_from(run)[0] * _ENTRY_BYTES : _ENTRY_BYTES]
 
 
+def first_operation(run: bytes) -> int:
+    """Return the operation of the first entry of a sound run."""
+    return run[_FIRST_OP]
+
+
 def is_barrier(run: bytes, at: int = 0) -> bool:
     """True if the sound run at that offset is a Barrier. The byte before its only entry's flags is the operation."""
     return run[at + _FIRST_OP] == BARRIER_OP

@@ -70,6 +70,8 @@ class Endpoint(abc.ABC):
     """Set when the connection is carried, which begins with `outgoing`."""
     read_bytes = READ_BYTES
     """How much the next read may bring. An endpoint raises it in the middle of a large frame."""
+    has_more = True
+    """False if `outgoing` has given all that there is. It is then not asked again before the next `Carrier.wake`."""
 
     @abc.abstractmethod
     def received(self, data: bytes) -> None:

@@ -81,7 +81,7 @@ class Calling(Endpoint):
         if due_us is None:
             return b""
         data = self._outbox.take(now_us() + _HALF_TICK_US if due_us else 0, CHUNK_BYTES)
-        self._unsent_bytes = len(data)
+        self._unsent_bytes, self.has_more = len(data), self._outbox.queue_bytes > 0
         return data
 
     @property

@@ -201,6 +201,7 @@ class _Socket(Carrier):
 
     __slots__ = (
         "ended", "endpoint", "fd", "unsent", "why", "_crowded", "_expected", "_loop", "_open", "_woken", "_half_closed",
+        "_has_more",
     )  # fmt: skip
 
     def __init__(self, loop: Loop, fd: int, endpoint: Endpoint) -> None:
@@ -214,6 +215,7 @@ class _Socket(Carrier):
         self._half_closed = False
         self.unsent: bytes | memoryview = b""
         """What the endpoint gave and the system has not taken yet."""
+        self._has_more = True
         self._woken = False
         self._crowded = False
         """True if it stands in the crowd."""
@@ -290,19 +292,21 @@ class _Socket(Carrier):
 
     def fetch(self) -> bool:
         """Ask the endpoint for bytes, unless some are left. Return True if there are any to write."""
-        self._woken = False
+        self._woken, self._has_more = False, True  # it may have woken while the system took nothing
         if self._open and not self.unsent:
             self.unsent = self.endpoint.outgoing()
+            self._has_more = self.endpoint.has_more
             if not self.unsent and self._open and (due_us := self.endpoint.due_us) is not None:
                 self._loop.delayed[self] = due_us
         return self._open and len(self.unsent) > 0
 
     def wrote(self, result: int | OSError) -> bool:
-        """Take the result of a write. Return True if the system may take more."""
+        """Take the result of a write. Return True if there may be more, and the system may take it."""
         if isinstance(result, int):
-            self.unsent = memoryview(self.unsent)[result:] if result < len(self.unsent) else b""
+            has_rest = result < len(self.unsent)
+            self.unsent = memoryview(self.unsent)[result:] if has_rest else b""
             self.endpoint.sent(result)
-            return True
+            return has_rest or self._has_more
         if isinstance(result, BlockingIOError):
             self._expect(self._expected | select.EPOLLOUT)
         else:

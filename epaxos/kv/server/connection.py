@@ -22,11 +22,13 @@ from typing import Final, Protocol as Interface, TypeGuard
 
 import trio
 
-from epaxos.command import operations
+from epaxos.command import first_operation, operations
 from epaxos.config.cluster import Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.config.security import UserConfig
 from epaxos.engine.submission import NO_CLIENT, Waiter
+from epaxos.errors import Rejected, Unknown
+from epaxos.kv import replies
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
@@ -130,10 +132,12 @@ class Connection(Endpoint):
             self, client, gateway.channels, self._replica.secret, gateway.parse_limits(client)
         )
         self._pushed: list[bytes] = []
-        """The messages to send before further replies."""
+        """What to send before further replies: messages, or the reply to a pooled command."""
         self._items: deque[Item] = deque()
         """Parsed commands that wait until the client may have more in flight."""
         self._queue: deque[Pending] = deque()
+        self._pooled_dialect = 0
+        """That of a pooled command in flight, or 0. It comes before `_queue`, and this connection is its waiter."""
         self._outstanding = 0
         """The number of commands whose replies `outgoing` has not returned."""
         self.unsent = 0
@@ -284,16 +288,18 @@ class Connection(Endpoint):
 
     def _take_run(self, item: Run, now_us: int) -> None:
         client = self._client
+        is_idle = not (self._outstanding or self._pushed or self._items or self._has_strays or client.reads_here)
+        is_lone = is_idle and item.commands == 1
+        if is_lone and first_operation(item.run) != _PUBLISH and (stream := self._replica.pool(self, item.run)):
+            self._stream, self._pooled_dialect, self._outstanding = stream, client.dialect, 1
+            self._traffic.count(1, now_us)
+            return
         for part, reads_here in stale.parts(item) if client.reads_here else ((item, False),):
             run, commands = part
             if _PUBLISH in operations(run):
                 self._order(self._subscriptions.waiters(part), now_us)
-                continue
-            is_lone = item.commands == 1 and not (self._queue or self._items or self._has_strays or reads_here)
-            pending = self._pend(now_us, Pending(self, commands, client.dialect))
-            if is_lone and (stream := self._replica.pool(pending, run)):
-                self._stream = stream
             else:
+                pending = self._pend(now_us, Pending(self, commands, client.dialect))
                 submit = self._replica.read_here if reads_here else self._replica.submit
                 submit(pending, self._stream, run, commands, self._deadline_us(now_us))
 
@@ -321,6 +327,21 @@ class Connection(Endpoint):
         return pending
 
     # -------------------------------------------------------------------------------------------------------- writing
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """Take the reply to the pooled command. See `submission.Waiter`."""
+        if self._pooled_dialect == 3:
+            data = replies.to_resp3(data)
+        self._pooled_dialect = 0
+        self._outstanding -= 1
+        if self._owe(len(data), 1):
+            self._pushed.append(data)
+            self.carrier.wake()
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """Take its outcome if that is not a result."""
+        self._has_strays |= isinstance(error, Unknown)
+        self.reply(first, count, replies.failure(error))
 
     def replied(self, pending: Pending, commands: int, size: int) -> None:
         """Count replies. They can be sent when the replies to all earlier commands are there."""
@@ -351,10 +372,13 @@ class Connection(Endpoint):
 
     def outgoing(self) -> bytes:
         """Return all messages and replies that can be sent, in order."""
+        if self._pooled_dialect:
+            return b""
         if not self._queue and not self._pushed:
             if self._ending:
                 self.carrier.end()
             return b""
+        self.has_more = self._ending
         parts, self._pushed = self._pushed, []
         while self._queue:
             self._outstanding -= self._queue[0].take(parts)
