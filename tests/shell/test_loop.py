@@ -133,6 +133,21 @@ async def test_an_ended_connection_holds_no_unsent_bytes_until_the_collector_run
         assert sys.getrefcount(reply) == holders
 
 
+async def test_a_drained_endpoint_that_wakes_while_its_socket_is_full_is_asked_again():
+    async with pair() as (near, far), running() as (loop, nursery):
+        echo, size = Echo(), 1 << 25
+        echo.has_more = False
+        nursery.start_soon(loop.carry, far, echo, bytes(size))
+        while not echo.taken:
+            await trio.testing.wait_all_tasks_blocked()
+        await near.send_all(b"!")
+        while len(echo.heard) == size:
+            await trio.testing.wait_all_tasks_blocked()
+        while not (await near.receive_some()).endswith(b"!"):
+            pass
+        assert echo.taken == size + 1
+
+
 async def test_who_does_not_read_holds_up_no_other():
     async with pair() as (silent, far_silent), pair() as (near, far), running() as (loop, nursery):
         stuck, echo = Echo(), Echo()

@@ -6,6 +6,7 @@ import io
 import json
 import tracemalloc
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -379,6 +380,58 @@ async def test_a_command_behind_a_pooled_one_keeps_its_order(autojump_clock, sit
     assert await crowd.replies() == [b"", b"$3\r\nxyz\r\n"]
     pooled, _, behind, later = crowd.streams
     assert pooled == behind != later
+
+
+async def test_local_replies_wait_for_a_pooled_command_which_keeps_its_dialect(autojump_clock, site, monkeypatch):
+    crowd = Crowd(site, monkeypatch, 3)
+    crowd.send("", "", "HELLO 3")
+    await crowd.replies()
+    crowd.send("SET a 1", "GET k", "GET k")
+    crowd.send("", "HELLO 3", "PING")
+    assert [connection.outgoing() for connection in crowd.connections] == [b""] * 3
+    _, old, new = await crowd.replies()
+    assert old.startswith(b"$-1\r\n%") and new == b"_\r\n+PONG\r\n"
+    assert len(crowd.streams) == 2
+
+
+async def test_a_pooled_command_holds_back_no_earlier_reply(autojump_clock, site, monkeypatch):
+    crowd = Crowd(site, monkeypatch, 2)
+    crowd.send("SET a 1", "INCR k")
+    await trio.sleep(20)
+    crowd.send("SET a 2", "INCR k")
+    assert crowd.connections[1].outgoing() == b":1\r\n"
+
+
+@pytest.mark.parametrize("ends_by", ["QUIT", "the end of input"])
+async def test_a_connection_ends_only_behind_its_pooled_command(autojump_clock, site, monkeypatch, ends_by):
+    crowd = Crowd(site, monkeypatch, 2)
+    connection = crowd.connections[1]
+    connection.carrier = Mock()
+    crowd.send("SET a 1", "INCR k")
+    crowd.send("", "QUIT") if ends_by == "QUIT" else connection.input_ended()
+    assert connection.outgoing() == b"" and not connection.carrier.end.called
+    assert (await crowd.replies())[1] == b":1\r\n" + b"+OK\r\n" * (ends_by == "QUIT")
+    assert connection.has_more and connection.outgoing() == b"" and connection.carrier.end.called
+
+
+async def test_clients_that_return_one_by_one_share_the_submission_of_their_round(autojump_clock, site, monkeypatch):
+    site.cluster.network.delay(us=200)
+    await trio.sleep(2)  # a ping finds the peers near
+    submissions, slowest_s = Crowd(site, monkeypatch, 0).streams, []
+
+    async def client(number):
+        async with site.call("CA") as stream:
+            for count in range(1, 11 + number // 10 * 5):  # they leave ten at a time, and a round waits for them
+                await trio.sleep(number / 100_000)
+                began_s = trio.current_time()
+                assert await ask(stream, b"INCR", b"k%d" % number) == b":%d\r\n" % count
+                slowest_s.append(trio.current_time() - began_s)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(50):
+            nursery.start_soon(client, number)
+    assert len(submissions) < len(slowest_s) / 3
+    assert max(slowest_s) < 0.01
 
 
 async def test_a_command_after_an_unknown_outcome_stays_in_its_stream(autojump_clock, site, monkeypatch):
