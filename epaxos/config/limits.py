@@ -257,7 +257,7 @@ class LimitsConfig:
     handshake_timeout_ms: int = _limit(
         5_000,
         Range(10, 600_000, "milliseconds"),
-        bounds="how long the handshake of a new link between replicas may take",
+        bounds="how long the handshake of a new link between replicas, or a client's TLS handshake, may take",
         too_small="links over long distances never come up",
         too_large="connections that send nothing hold a socket for this long",
     )
