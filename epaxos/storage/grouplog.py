@@ -105,6 +105,8 @@ class GroupLog:
         self.size_bytes = size_bytes
         self.used_bytes = 0
         """What the groups take that may not be written over."""
+        self.has_room = True
+        """False if the disk is short of space. The ring then grows only as far as it must."""
         self._least_bytes = size_bytes
         self._page_bytes = page_bytes
         self._at = 0
@@ -140,7 +142,7 @@ class GroupLog:
         return twin
 
     def _ring_bytes(self, largest_bytes: int) -> int:
-        usual_bytes = min(largest_bytes * GROUPS_USUAL, self._least_bytes * GROWTH_MAX)
+        usual_bytes = min(largest_bytes * GROUPS_USUAL, self._least_bytes * GROWTH_MAX) if self.has_room else 0
         return max(self._least_bytes, usual_bytes, largest_bytes * GROUPS_MIN)
 
     def _room(self, size_bytes: int) -> int | None:

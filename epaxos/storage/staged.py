@@ -40,6 +40,9 @@ LOG_BYTES: Final = 1 << 21
 """The size of the log. Too small: LMDB commits often. Too large: one of its commits keeps the disk from the log, and
 clients from their replies, for 0.1 s."""
 
+ROOMY_BYTES: Final = 1 << 28
+"""With less free space the log stays small: what it holds would take the reserve by surprise when it moves on."""
+
 BACKLOG_BYTES_MAX: Final = 1 << 28
 """What may wait for the disk. Too small: a pause of the disk stops the replica. Too large: memory runs out."""
 
@@ -99,7 +102,9 @@ class StagedStore(LiveStore):
         position = table.get(POSITION)
         self._applied = table.reached if position is None else Position.decode(position).applied
         """The newest sequence of earlier lives."""
-        self._stages = Stages(GroupLog(1 + secrets.randbelow((1 << 64) - 1), log_bytes), self._applied)
+        self._ring = GroupLog(1 + secrets.randbelow((1 << 64) - 1), log_bytes)
+        self._stages = Stages(self._ring, self._applied)
+        self._fit_ring()
         self._waiting: deque[_Waiting] = deque()
         self._backlog_bytes = 0
         self._newest = 0
@@ -265,6 +270,7 @@ class StagedStore(LiveStore):
         self._check_open()
         self._wal.retry()
         self._table.look_for_room()
+        self._fit_ring()
 
     @property
     def reached(self) -> int:
@@ -283,6 +289,10 @@ class StagedStore(LiveStore):
         )
 
     # -- inside
+
+    def _fit_ring(self) -> None:
+        room = self._table.room
+        self._ring.has_room = min(room.disk_bytes, room.map_bytes) >= ROOMY_BYTES
 
     def _note(self) -> None:
         """Take the news of either stage."""
@@ -304,6 +314,7 @@ class StagedStore(LiveStore):
             self._records += records
             self._stored_bytes += size_bytes - GROUP_BYTES
         if self._stages.is_taking and self._table.durable >= self._handed:
+            self._fit_ring()
             self._stages.taken()
         self._failure = self._table.failure
         if self._wal.failure is not None and (not self._wal.is_full or self._table.gives_up.is_set()):

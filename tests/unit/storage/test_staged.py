@@ -466,3 +466,12 @@ def test_what_is_not_a_store_is_refused(tmp_path: Path) -> None:
             StagedStore.open(tmp_path / name)
     with pytest.raises(StorageError, match="The files are damaged, and this replica is lost"):
         StagedStore.open(tmp_path / "garbage")
+
+
+@pytest.mark.parametrize(("map_bytes", "is_large"), [(1 << 27, False), (1 << 30, True)])
+def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, is_large):
+    store = StagedStore.open(tmp_path, map_bytes=map_bytes)
+    for mark in range(1, 21):
+        store.write(group(mark, [(b"k", bytes(500_000))]))
+    store.close()
+    assert ((tmp_path / "log").stat().st_size > staged.LOG_BYTES) is is_large
