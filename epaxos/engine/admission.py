@@ -67,7 +67,7 @@ class Admission:
     def __init__(
         self, *, me: int, incarnation: int, limits: Limits, entangled: Callable[[bytes], bytes], reads_apart: bool
     ) -> None:
-        """Whoever changes the answers of `entangled` stirs the queue."""
+        """The engine sets `queue.stirred` when `entangled` may answer differently."""
         self.limits = limits
         self.queue = Queue(limits)
         self.flight = Flight(self.queue, limits, me, incarnation)

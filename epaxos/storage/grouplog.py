@@ -36,9 +36,9 @@ GROUPS_MIN: Final = 4
 """The ring grows to this many times the largest group that it keeps. So there is room for the next group, whichever one
 is kept last."""
 GROUPS_USUAL: Final = 16
+"""The same if the disk has room. Otherwise the table would commit, with two syncs, after every other large group."""
 GROWTH_MAX: Final = 8
-"""It grows to so many groups up to this multiple of its least size. Otherwise the table would commit, with two syncs,
-after every other large group."""
+"""`GROUPS_USUAL` grows the ring to at most this multiple of its least size."""
 
 LARGE_BYTES: Final = 1 << 15
 """From this size on, copying a value costs more than a system call for it."""

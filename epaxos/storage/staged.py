@@ -41,7 +41,7 @@ LOG_BYTES: Final = 1 << 21
 clients from their replies, for 0.1 s."""
 
 ROOMY_BYTES: Final = 1 << 28
-"""With less free space the log stays small: what it holds would take the reserve by surprise when it moves on."""
+"""With less free space the log stays small. `room` omits its records, whose flush could use up the disk's reserve."""
 
 BACKLOG_BYTES_MAX: Final = 1 << 28
 """What may wait for the disk. Too small: a pause of the disk stops the replica. Too large: memory runs out."""
