@@ -1,7 +1,8 @@
 """This project beside other replicated systems, on one machine in one run: latency, rate and cost of a command.
 
-The systems take turns. In every round each system starts on empty data, gets every load, and is stopped. Figures depend
-on the machine and its other work, so the ratios between systems of one run say more than the results.
+The systems take turns. For each load a system starts on empty data, and is stopped afterwards: the heap that one load
+leaves behind can halve the cost of the next. Figures depend on the machine and its other work, so the ratios between
+systems of one run say more than the results.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -189,14 +191,13 @@ async def run_peers(options: PeersOptions, progress: Callable[[str], None] = lam
             present.append(system)
         else:
             result.missing[system.label] = how
-    for round_ in range(options.runs):
-        for replicas, system in _turns(options, present):
-            progress(f"round {round_ + 1} of {options.runs}: {system.label}, {replicas} replicas")
+    for round_, load in product(range(options.runs), options.loads):
+        closed_load = load.lasting(options.seconds)
+        for replicas, system in _turns(options, [each for each in present if each.takes(closed_load)]):
+            progress(f"round {round_ + 1} of {options.runs}: {load.title}: {system.label}, {replicas} replicas")
             with TemporaryDirectory(prefix="epaxos-peers-") as directory:
                 async with system.started(replicas, Path(directory)) as running:
-                    for load in options.loads:
-                        if system.takes(closed_load := load.lasting(options.seconds)):
-                            await _measure(running, closed_load, _row(result, system, replicas, load, running))
+                    await _measure(running, closed_load, _row(result, system, replicas, load, running))
     return result
 
 
@@ -219,7 +220,6 @@ def _row(result: PeersResult, system: System, replicas: int, load: Load, running
 
 
 async def _measure(running: Running, closed_load: ClosedLoad, row: Row) -> None:
-    await running.clear()
     if closed_load.command == GET:
         await running.load(_piped(title="", shared_keys=closed_load.shared_keys).lasting(0.2))
         await trio.sleep(WARMUP_S)  # the last of these writes are still in flight

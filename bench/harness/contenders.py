@@ -40,7 +40,7 @@ from epaxos.errors import ConfigError
 
 HERE: Final = "127.0.0.1"
 SETTLE_S: Final = 1.2
-"""Replicas measure their idle links before the first load."""
+"""Replicas measure their idle links before the load."""
 WITH_TLS: Final = {"peers": "epaxos, TLS for peers", "all": "epaxos, TLS for all"}
 
 
@@ -66,9 +66,6 @@ class Running(abc.ABC):
     async def link_bytes(self) -> int | None:
         """Return the bytes sent between replicas since the start, or None if they are not known."""
         return None
-
-    async def clear(self) -> None:  # noqa: B027
-        """Remove the keys of the last load, if they have types."""
 
 
 class System(abc.ABC):
@@ -160,10 +157,6 @@ class _Replicas(Running):
     async def link_bytes(self) -> int | None:
         statuses = [await self._cluster.status(name) for name in self._cluster.spec.names]
         return sum(int(peer["sent_bytes"]) for status in statuses for peer in status["peers"].values())
-
-    async def clear(self) -> None:
-        for name in self._cluster.spec.names:  # at each one, after the commands that it still has in flight
-            await self._cluster.ask(name, "FLUSHALL")
 
 
 # ------------------------------------------------------------------------------------------------------ other programs
@@ -264,10 +257,6 @@ class _Servers(Running):
         if not self._metrics:
             return None
         return sum([await trio.to_thread.run_sync(_etcd_syncs, port) for port in self._ports])
-
-    async def clear(self) -> None:
-        if self._speech is RedisSpeech:
-            await trio.to_thread.run_sync(_ask, self._ports[0], b"FLUSHALL")
 
 
 class Etcd(System):
