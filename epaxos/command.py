@@ -146,7 +146,7 @@ def has_one_key(run: bytes) -> bool:
 
 def is_opening(run: bytes) -> bool:
     """True if the sound run begins with the opening of a session."""
-    return run[_FIRST_OP] == SESSION_OPEN_OP
+    return first_operation(run) == SESSION_OPEN_OP
 
 
 class Batch:

@@ -302,11 +302,6 @@ class Checkpoints:
     def _fail(self, why: str) -> None:
         self._note(Note(event="snapshot_failed", detail=why, is_urgent=True))
 
-    @property
-    def free_bytes(self) -> int:
-        """The free space of the disk."""
-        return min(self.room.disk_bytes, self.room.map_bytes)
-
     # -- snapshot holders, and compaction
 
     @property

@@ -171,7 +171,7 @@ class Exchange:
             return
         self._drop_transfer(now_us)
         checkpoints.snapshots.abandon()
-        if head.size_bytes > checkpoints.free_bytes:
+        if head.size_bytes > checkpoints.room.free_bytes:
             self._report("fetch_failed", f"the snapshot needs {head.size_bytes / 1e6:.0f} MB of free space", now_us)
             return
         fetching.source, fetching.transfer = peer, Transfer(head, offer, now_us)

@@ -33,11 +33,10 @@ class Shortage(IntEnum):
 
 def shortage(room: Room, reserve_bytes: int) -> Shortage:
     """Return how short this room is. `reserve_bytes` is the limit of that name."""
-    left_bytes = min(room.disk_bytes, room.map_bytes)
     reserve_bytes = min(reserve_bytes, room.size_bytes // 4)
-    if left_bytes < reserve_bytes:
+    if room.free_bytes < reserve_bytes:
         return Shortage.FULL
-    return Shortage.LOW if left_bytes < max(2 * reserve_bytes, room.size_bytes // 10) else Shortage.NONE
+    return Shortage.LOW if room.free_bytes < max(2 * reserve_bytes, room.size_bytes // 10) else Shortage.NONE
 
 
 def advice(room: Room) -> str:

@@ -58,6 +58,11 @@ class Room(NamedTuple):
     size_bytes: int
     """What an empty store could take."""
 
+    @property
+    def free_bytes(self) -> int:
+        """What can still be written."""
+        return min(self.disk_bytes, self.map_bytes)
+
 
 class Store(abc.ABC):
     """One replica's disk. Not thread-safe: one owner calls it."""

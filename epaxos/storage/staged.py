@@ -291,8 +291,7 @@ class StagedStore(LiveStore):
     # -- inside
 
     def _fit_ring(self) -> None:
-        room = self._table.room
-        self._ring.has_room = min(room.disk_bytes, room.map_bytes) >= ROOMY_BYTES
+        self._ring.has_room = self._table.room.free_bytes >= ROOMY_BYTES
 
     def _note(self) -> None:
         """Take the news of either stage."""
