@@ -26,7 +26,7 @@ from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
 from epaxos.engine.batching.streams import firm
 from epaxos.engine.key_window import NO_KEYS, keys_of
-from epaxos.engine.submission import Limits, Waiter
+from epaxos.engine.submission import Cancel, Limits
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import conflicting, count_engine_entries, keys_read, may_overtake, merge_runs
 from epaxos.protocols.interface import NEVER
@@ -91,15 +91,28 @@ class Admission:
         self.flight.enter(me)
         self._entangled, self._reads_apart, self.rounds = entangled, reads_apart, Rounds(self.limits)
 
-    def cancel(self, waiters: Iterable[Waiter]) -> None:
-        """Drop the commands of these waiters that are not proposed yet. The others are applied, and their results are
-        dropped. This looks at every waiting command once."""
-        self.queue.stirred = True
-        gone = set(map(id, waiters))
+    def cancel(self, cancels: Iterable[Cancel]) -> None:
+        """Drop these commands if they are not proposed yet. This looks at every waiting command once."""
+        gone: dict[int, set[int | None]] = defaultdict(set)
+        for each in cancels:
+            gone[id(each.waiter)].add(each.number)
         for pieces in (self.queue.pieces, self.queue.parked, *(each.pieces for each in self.flight.batches.values())):
-            for piece in pieces:
-                if id(piece.waiter) in gone:
+            for at, piece in enumerate(pieces):
+                numbers = gone.get(id(piece.waiter), ())
+                if None in numbers:
                     piece.waiter = None
+                elif numbers and not piece.is_proposed:
+                    pieces[at] = self._without(piece, numbers)
+        self.queue.stirred = True
+
+    def _without(self, piece: Piece, numbers: Collection[int | None]) -> Piece:
+        stays = bytes(number not in numbers for number in piece.numbers)
+        if not any(stays):
+            piece.waiter = None
+            return piece
+        rest = piece.select(stays)
+        self.queue.replace(piece, [rest])
+        return rest
 
     def shut(self) -> None:
         """Tell all waiters what is known of their commands. No more turns will come."""

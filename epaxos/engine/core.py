@@ -50,7 +50,6 @@ from epaxos.engine.submission import (
     Submit,
     SubmitSingly,
     Version,
-    Waiter,
 )
 from epaxos.engine.sweeper import Sweeper
 from epaxos.engine.turn import Input, Turn
@@ -185,8 +184,8 @@ class Engine:
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
         """The outcome of commands that write, while there is no room for them."""
-        self._cancelled: list[Waiter] = []
-        """The waiters that cancelled in this turn. They are dropped together: each pass looks at every command."""
+        self._cancelled: list[Cancel] = []
+        """Those of this turn. They are carried out together: each pass looks at every command."""
 
     def _open_to_peers(self) -> None:
         """Make the parts that deal with other replicas."""
@@ -207,7 +206,7 @@ class Engine:
             Submit: self._request,
             SubmitSingly: self._request,
             StaleRead: self._request,
-            Cancel: lambda item: self._cancelled.append(item.waiter),
+            Cancel: self._cancelled.append,
             PeerUp: self._peer_up,
             PeerDown: self._peer_down,
             PeerEpoch: self._peer_epoch,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol as Interface
 
 from epaxos.accel import quick
@@ -50,6 +50,8 @@ class Submit:
     count: int
     deadline_us: int
     """Monotonic. Past it the waiter gets `Rejected("deadline")` if the command was never proposed, else `Unknown`."""
+    waited_us: int = field(default=0, kw_only=True)
+    """How long the oldest of the commands has waited for this turn."""
     singly: ClassVar[bool] = False
 
 
@@ -78,6 +80,8 @@ class Cancel:
     """The client has gone. Commands that are not proposed yet are dropped; the others are applied."""
 
     waiter: Waiter
+    number: int | None = None
+    """The position of its command in a run of many clients. The waiter may still get the outcome of that command."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -162,10 +162,10 @@ class Driver:
             self._inbox.put(submit)
             self.is_busy = True
 
-    def cancel(self, waiter: Waiter) -> None:
+    def cancel(self, waiter: Waiter, number: int | None = None) -> None:
         """See `submission.Cancel`."""
         if not self.is_closed:
-            self._inbox.put(Cancel(waiter))
+            self._inbox.put(Cancel(waiter, number))
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -215,7 +215,7 @@ class Driver:
         if not inputs and began_us < self._rests_until_us and (not self.pools.waiting or self.pools.lacks > 0):
             return self._wake_us
         if self.pools.waiting:  # they come first: their clients may have sent more
-            inputs[:0] = self.pools.take()
+            inputs[:0] = self.pools.take(began_us)
         if self.store.room != self._room:  # each commit of the table changes it, which is not worth a turn
             self._room = self.store.room
             inputs.insert(0, self._room)
@@ -334,7 +334,7 @@ class Driver:
         """Give every waiting client the outcome of its commands."""
         self.is_closed = True
         self.changes.nursery = None
-        for item in (*self.pools.take(), *self._inbox.take()):
+        for item in (*self.pools.take(self.now_us()), *self._inbox.take()):
             if isinstance(item, Submit):
                 item.waiter.fail(0, item.count, Rejected("closed", "the replica is shutting down"))
             elif isinstance(item, Change):

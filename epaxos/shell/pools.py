@@ -6,10 +6,8 @@ another key.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from copy import copy
-from functools import partial
 from types import MethodType
 from typing import Final, TypeVar
 
@@ -20,37 +18,39 @@ from epaxos.command import WHOLE, Command, has_one_key
 from epaxos.config import Config
 from epaxos.engine.submission import SubmitSingly, Waiter
 from epaxos.errors import Rejected, Unknown
+from epaxos.net.signal import now_us
 from epaxos.packing import encode_run, keys_read, merge_runs
 from epaxos.sessions.table import Outcome
 
 POOLED_BYTES_MAX: Final = 1024
 """The largest command in a pool, with its key."""
 
+Canceller = Callable[[Waiter, int | None], None]
+"""Takes the fields of `submission.Cancel`."""
+
 
 class TaskPool:
     """The commands of tasks in this process, and their `Waiter`."""
 
-    def __init__(self, stream: int, deadline_s: float, cancel: Callable[[Waiter], None]) -> None:
-        self.deadline_s = deadline_s
+    def __init__(self, stream: int, cancel: Canceller) -> None:
+        self.stream = stream
         self.commands: dict[trio.lowlevel.Task, Command] = {}
         """Of the tasks that wait."""
-        self._stream = stream
         self._cancel = cancel
         self._tasks: list[trio.lowlevel.Task] = []
         """In the order of the submitted run."""
 
     def leave(self, task: trio.lowlevel.Task, raise_cancel: object) -> trio.lowlevel.Abort:
-        """Forget a task that is cancelled."""
+        """Forget a task that is cancelled, and withdraw its command."""
         del self.commands[task]
-        if self._tasks and not self.commands:
-            self._cancel(self)
+        if self._tasks:
+            self._cancel(self, self._tasks.index(task) if self.commands else None)
         return trio.lowlevel.Abort.SUCCEEDED
 
-    def close(self, secret: bytes) -> SubmitSingly:
-        """Return the submission. There is at least one command."""
+    def close(self, secret: bytes) -> tuple[bytes, int]:
+        """Return the run and the number of its commands. There is at least one."""
         self._tasks = list(self.commands)
-        run = encode_run(secret, self.commands.values())
-        return SubmitSingly(self, self._stream, run, len(self._tasks), math.ceil(self.deadline_s * 1e6))
+        return encode_run(secret, self.commands.values()), len(self._tasks)
 
     def reply(self, first: int, count: int, data: Outcome) -> None:
         """See `submission.Waiter`."""
@@ -67,16 +67,15 @@ class TaskPool:
 class RunPool:
     """The packed commands of connections, and their `Waiter`. A client that leaves does not cancel its command."""
 
-    def __init__(self, stream: int, deadline_s: float) -> None:
+    def __init__(self, stream: int) -> None:
         self.stream = stream
         self.commands: list[bytes] = []
         self.waiters: list[Waiter] = []
-        self._deadline_s = deadline_s
 
-    def close(self, secret: bytes) -> SubmitSingly:
-        """Return the submission."""
+    def close(self, secret: bytes) -> tuple[bytes, int]:
+        """As `TaskPool.close`."""
         run, self.commands = merge_runs(self.commands), []
-        return SubmitSingly(self, self.stream, run, len(self.waiters), math.ceil(self._deadline_s * 1e6))
+        return run, len(self.waiters)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
@@ -94,16 +93,17 @@ _Pool = TypeVar("_Pool", TaskPool, RunPool)
 class Pools:
     """The pools of the next turn."""
 
-    def __init__(self, config: Config, cancel: Callable[[Waiter], None], wake: Callable[[], None]) -> None:
+    def __init__(self, config: Config, cancel: Canceller, wake: Callable[[], None]) -> None:
         limits = config.limits
-        self.waiting: list[TaskPool | RunPool] = []
+        self.waiting: list[tuple[TaskPool | RunPool, int]] = []
+        """Each with the time of its first command."""
         self.lacks = 0
         """The packed commands that may still join before the pools need a turn. See `Turn.lacks`."""
         self._of_tasks: dict[int, TaskPool] = {}
         """The newest ones, by the flags of their commands."""
         self._of_runs: dict[int, RunPool] = {}
         """The same, by `keys_read`."""
-        self._secret, self._timeout_s = config.secret, limits.request_timeout_ms / 1e3
+        self._secret, self._timeout_us = config.secret, limits.request_timeout_ms * 1_000
         self._cancel, self._wake = cancel, wake
         # A pool is rejected as a whole, so it is small beside the queue.
         commands_max = min(limits.batch_commands, limits.pending_commands // 64)
@@ -112,17 +112,15 @@ class Pools:
     def join(self, command: Command, streams: Iterator[int]) -> Callable[[object], trio.lowlevel.Abort] | None:
         """Add a command of the current task, which is rescheduled with the outcome. Return its abort function.
 
-        Return None if the command must go alone: by its keys, its size or its caller's deadline.
+        Return None if the command must go alone: by its keys or its size.
         """
         _, flags, key, payload = command[0]
         if len(command) > 1 or flags & WHOLE or len(key) + len(payload) > POOLED_BYTES_MAX:
             return None
         pool = self._of_tasks.get(flags)
         if pool is None or len(pool.commands) >= self._size:
-            pool = self._of_tasks[flags] = self._open(partial(TaskPool, cancel=self._cancel), streams)
+            pool = self._of_tasks[flags] = self._open(TaskPool(next(streams), self._cancel))
             self.lacks = 0  # tasks return together
-        if trio.current_effective_deadline() <= pool.deadline_s:
-            return None
         task = trio.lowlevel.current_task()
         pool.commands[task] = command
         return MethodType(pool.leave, task)
@@ -134,7 +132,7 @@ class Pools:
         reads = keys_read(run)
         pool = self._of_runs.get(reads)
         if pool is None or len(pool.commands) >= self._size:
-            pool = self._of_runs[reads] = self._open(RunPool, streams)
+            pool = self._of_runs[reads] = self._open(RunPool(next(streams)))
         pool.commands.append(run)
         pool.waiters.append(waiter)
         self.lacks -= 1
@@ -142,13 +140,18 @@ class Pools:
             self._wake()
         return pool.stream
 
-    def _open(self, make: Callable[[int, float], _Pool], streams: Iterator[int]) -> _Pool:
-        pool = make(next(streams), trio.current_time() + self._timeout_s)
-        self.waiting.append(pool)
+    def _open(self, pool: _Pool) -> _Pool:
+        self.waiting.append((pool, now_us()))
         self._wake()
         return pool
 
-    def take(self) -> list[SubmitSingly]:
-        """Close the pools, and return their submissions."""
+    def take(self, turn_us: int) -> list[SubmitSingly]:
+        """Close the pools, and return their submissions for the turn at that time."""
         waiting, self.waiting, self._of_tasks, self._of_runs = self.waiting, [], {}, {}
-        return [pool.close(self._secret) for pool in waiting if pool.commands]
+        return [
+            SubmitSingly(
+                pool, pool.stream, *pool.close(self._secret), at_us + self._timeout_us, waited_us=turn_us - at_us
+            )
+            for pool, at_us in waiting
+            if pool.commands
+        ]

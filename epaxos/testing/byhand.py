@@ -371,9 +371,9 @@ class ByHand:
         """Have site `i` alone answer a run that holds `count` commands, all of which only read."""
         self.turn(i, StaleRead(waiter, stream, run, count, self.clock_us(i) + FOREVER_US, waiter.aged))
 
-    def cancel(self, i: ReplicaId, waiter: submission.Waiter) -> None:
-        """Cancel the commands of a client that goes away."""
-        self.turn(i, Cancel(waiter))
+    def cancel(self, i: ReplicaId, waiter: submission.Waiter, only: int | None = None) -> None:
+        """Cancel the commands of a client that goes away, or only the one at that position."""
+        self.turn(i, Cancel(waiter, only))
 
     def deliver(self, flight: Flight, *, again: bool = False) -> None:
         """Deliver one message. With `again` it stays in flight and can arrive once more."""

@@ -37,10 +37,11 @@ class StaleRead(NamedTuple):
 
 
 class Cancel(NamedTuple):
-    """The client of submission `number` goes away."""
+    """The client of submission `number` goes away, or the client of one of its commands."""
 
     site: ReplicaId
     number: int
+    only: int | None = None
 
 
 class Deliver(NamedTuple):

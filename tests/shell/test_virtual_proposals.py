@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
+from epaxos.engine.batching.queue import Queue
 from epaxos.replica import Replica
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.shell.virtual import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
@@ -204,3 +205,27 @@ async def test_callers_that_share_a_turn_keep_their_own_outcomes(autojump_clock:
     entries = replica.log()
     order = [(await anext(entries)).payload for _ in scopes]
     assert replies == {name: b"%d" % (order.index(name) + 1) for name in (b"first", b"last")}
+
+
+async def test_callers_with_deadlines_share_a_submission_and_withdraw_one_by_one(autojump_clock, cluster, monkeypatch):
+    replica, counts, submit = cluster.replicas["CA"], [], Queue.submit
+    monkeypatch.setattr(Queue, "submit", lambda *args, **named: (counts.append(args[2].count), submit(*args, **named)))
+
+    async def call(name, wait_s):
+        with trio.move_on_after(wait_s):
+            await replica.propose(name, writes=[b"k"])
+
+    cluster.disks["CA"].sync_us = 500_000
+    async with trio.open_nursery() as nursery:
+        for _ in range(2 * replica.config.limits.entangled_window):  # later commands on the key wait in the queue
+            nursery.start_soon(call, b"ahead", 4)
+            await trio.sleep(0.005)
+        await trio.sleep(0.05)
+        counts.clear()
+        for name, wait_s in ((b"stays", 4), (b"leaves", 0.1), (b"stays too", 3)):
+            nursery.start_soon(call, name, wait_s)
+        await trio.sleep(0.2)
+        cluster.disks["CA"].sync_us = SYNC_US
+    await caught_up(cluster)
+    assert counts[0] == 3
+    assert set(cluster.machines["VA"].commands) == {b"ahead", b"stays", b"stays too"}

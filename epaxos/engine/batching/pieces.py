@@ -104,7 +104,7 @@ class Outstanding:
     busy: Keys
     """The keys in whose windows the batch counts."""
     submitted: dict[int, int]
-    """Time of submission -> number of its commands. Those that arrived in one turn share theirs."""
+    """Time of submission -> number of its commands. Those of a turn or of a pool share theirs."""
     decided: bool = False
     is_scheduled: bool = False
 

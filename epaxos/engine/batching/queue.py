@@ -62,7 +62,7 @@ class Queue:
         With `writes` only Barriers and the commands that `passes` marks are queued. That is the outcome of the others.
         """
         self.stirred = True
-        piece = Piece(submit, now_us, next(self.orders))
+        piece = Piece(submit, now_us - submit.waited_us, next(self.orders))
         limits = self._limits
         if submit.count > limits.batch_commands or len(submit.run) > limits.batch_bytes:
             size = f"{submit.count} commands, {len(submit.run)} bytes"
@@ -86,11 +86,10 @@ class Queue:
             self.unpark()
 
     def put_back(self, piece: Piece, run: bytes) -> None:
-        """Queue a piece whose batch will never execute. It keeps its place, and its deadline is still watched."""
+        """Queue a piece whose batch will never execute. It keeps its place."""
         piece.run, piece.is_proposed = run, False
         self.pieces.append(piece)
-        self.commands += piece.count
-        self.bytes += len(run)
+        self._count(piece)
         self.unpark()
 
     def _sift(self, piece: Piece, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:

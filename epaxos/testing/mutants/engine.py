@@ -28,6 +28,11 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         ),
     ),
     Mutant(
+        name="withdrawn-with-its-neighbours",
+        story="a client that leaves takes the other commands of its pool with it, and their clients never hear",
+        edits=(("epaxos.engine.admission", "if None in numbers:", "if numbers:"),),
+    ),
+    Mutant(
         name="applied-again",
         story="after a restart what was applied from the apply marks is decided and applied a second time",
         edits=(("epaxos.engine.core", "self.executor.restore(ids)", "pass"),),

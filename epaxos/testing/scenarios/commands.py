@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from epaxos.command import READ, Command
+from epaxos.command import MAX_ENTRIES, READ, Command
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import Backlog, Clock, Limits
@@ -71,7 +71,8 @@ def _cancel(told: Narrator, words: Words) -> Iterator[str]:
     if submission is None or submission.site != site:
         known = ", ".join(each.name for each in told.submissions.values() if each.site == site)
         raise ScenarioError(f"no command {name!r} was handed in at {LETTERS[site]}; there are: {known or 'none'}")
-    yield from told.event(lambda: told.cluster.cancel(site, submission.waiter))
+    only = number("only", words.options["only"], 0, MAX_ENTRIES) if "only" in words.options else None
+    yield from told.event(lambda: told.cluster.cancel(site, submission.waiter, only))
 
 
 def _handed_in(told: Narrator, site: ReplicaId, name: str, act: Callable[[], None]) -> list[str]:
@@ -377,7 +378,14 @@ VERBS: Final[dict[str, Verb]] = {
         ),
         _stale,
     ),
-    "cancel": Verb(Usage("cancel SITE NAME", "the client of that command disconnects"), _cancel),
+    "cancel": Verb(
+        Usage(
+            "cancel SITE NAME [only=N]",
+            "the client of that command disconnects; `only` withdraws one command of a run, counted from 0",
+            ("only",),
+        ),
+        _cancel,
+    ),
     "deliver": Verb(
         Usage(
             f"deliver {_MESSAGE_WORDS} [once] [if-any]",

@@ -174,8 +174,8 @@ class Rehearsal:
                 return event, partial(self._submit, event)
             case events.StaleRead(me, _, run):
                 return event, partial(cluster.read_here, me, run, Waiter())
-            case events.Cancel(me, number) if number in self._clients:
-                return event, partial(cluster.cancel, me, self._clients[number])
+            case events.Cancel(me, number, only) if number in self._clients:
+                return event, partial(cluster.cancel, me, self._clients[number], only)
             case events.Sync(me, groups) if site.disk.unsynced:
                 waiting = site.disk.unsynced[:groups]
                 return events.Sync(me, len(waiting)), partial(cluster.sync, me, waiting[-1])

@@ -131,8 +131,8 @@ class _Writer:
                 yield self._submit(event)
             case StaleRead(site, number, run):
                 yield f"stale {LETTERS[site]} {self._name(number)} {_command(run)}"
-            case Cancel(site, number):
-                yield f"cancel {LETTERS[site]} {self._names[number]}"
+            case Cancel(site, number, only):
+                yield f"cancel {LETTERS[site]} {self._names[number]}" + ("" if only is None else f" only={only}")
             case Deliver(source, target, message):
                 words = self._message(source, target, message)
                 if event in later:

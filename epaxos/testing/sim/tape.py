@@ -89,8 +89,8 @@ class Tape:
                 number, timeout_us = self._number(waiter), max(1, deadline_us - self._clocks[me])
                 self.calls[number] = list(getattr(waiter, "calls", ()))
                 yield events.Submit(me, number, run, count, stream, timeout_us)
-            case Cancel(waiter):
-                yield events.Cancel(me, self._number(waiter))
+            case Cancel(waiter, only):
+                yield events.Cancel(me, self._number(waiter), only)
             case Durable(mark=mark):
                 groups, self._durable[me] = mark - self._durable[me], mark
                 if groups:

@@ -187,12 +187,11 @@ class Asker:
         self._clients = clients
         self._stream = stream
         self.calls = calls
-        self._deaf = False
+        self._lost: set[int] = set()
+        """The numbers of the calls that nobody waits for."""
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """As `Waiter.reply`."""
-        if self._deaf:
-            return
         model = self._clients.world.record.model
         try:
             replies = model.split(data, count)
@@ -200,6 +199,8 @@ class Asker:
             raise Violation("answers", f"{self.calls[first]} and {count - 1} more: {error}") from None
         world = self._clients.world
         for call, reply in zip(self.calls[first : first + count], replies, strict=True):
+            if call.number in self._lost:
+                continue
             node = world.nodes[call.life.replica]
             for hook in world.epochs[node.engine.epoch].watch.replied:
                 hook(call, node.executor.executed())
@@ -208,18 +209,17 @@ class Asker:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """As `Waiter.fail`."""
-        if self._deaf:
-            return
         outcome = Outcome.REJECTED if isinstance(error, Rejected) else Outcome.UNKNOWN
         for call in self.calls[first : first + count]:
-            call.refusal = error.reason if isinstance(error, Rejected) else ""
-            self._clients.close(call, outcome, None)
+            if call.number not in self._lost:
+                call.refusal = error.reason if isinstance(error, Rejected) else ""
+                self._clients.close(call, outcome, None)
         self._next()
 
-    def lose(self) -> None:
-        """Stop waiting without an answer, and ignore later ones."""
-        self._deaf = True
-        for call in self.calls:
+    def lose(self, only: int | None = None) -> None:
+        """Stop waiting without an answer, and ignore later ones: for all commands, or only the one at that position."""
+        for call in self.calls if only is None else [self.calls[only]]:
+            self._lost.add(call.number)
             if call.outcome is Outcome.OPEN:
                 self._clients.close(call, Outcome.UNKNOWN, None)
         self._next()
@@ -378,8 +378,9 @@ class Clients:
 
     def _cancel(self, node: Node, asker: Asker) -> None:
         if node.up and node.life == asker.calls[0].life and any(c.outcome is Outcome.OPEN for c in asker.calls):
-            node.put(Cancel(asker))
-            asker.lose()
+            only = 1 if len(asker.calls) > 1 and asker.calls[0].number % 3 else None  # as a task leaves its pool
+            node.put(Cancel(asker, only))
+            asker.lose(only)
 
     def close(self, call: Call, outcome: Outcome, reply: bytes | None) -> None:
         """Record the outcome of a command. Raises Violation if it had one."""

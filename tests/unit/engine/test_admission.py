@@ -8,7 +8,7 @@ from epaxos.command import HEADER, READ, WHOLE, Entry
 from epaxos.engine.admission import Admission
 from epaxos.engine.batching.pieces import Outstanding
 from epaxos.engine.batching.rounds import CROWD, ROUND_MAX_US
-from epaxos.engine.submission import Limits, Submit
+from epaxos.engine.submission import Cancel, Limits, Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import barrier_run, count_commands, decode_run, encode_run
 
@@ -247,13 +247,34 @@ def test_past_the_deadline_waiting_is_rejected_and_proposed_is_unknown() -> None
     assert adm.close(100) == [] and adm.queue.commands == 0, "what was rejected is never proposed"
 
 
+def test_single_commands_are_withdrawn_from_a_run_until_it_is_proposed():
+    adm = admission()
+    pool = submit(adm, *(write(bytes([key])) for key in b"abcde"), deadline_us=50)
+    empty = submit(adm, write(b"x"), write(b"y"), stream=2)
+    adm.cancel([Cancel(pool, 1), Cancel(empty, 0), Cancel(empty, 1)])
+    adm.cancel([Cancel(pool, 3)])
+    (batch,) = adm.close(0)
+    assert decode_run(batch.batch.run) == [write(b"a"), write(b"c"), write(b"e")]
+    assert (adm.queue.commands, adm.queue.bytes) == (0, 0)
+    adm.cancel([Cancel(pool, 0)])
+    adm.queue.expire(50)
+    assert [(first, type(error)) for first, _, error in pool.failures] == [(0, Unknown), (2, Unknown), (4, Unknown)]
+
+
+def test_the_wait_for_a_turn_counts_as_latency():
+    adm = admission()
+    adm.queue.submit(700, Submit(Waiter(), 1, run(write(b"a")), 1, FAR_US, waited_us=300))
+    (batch,) = adm.close(700)
+    assert batch.submitted == {400: 1}
+
+
 def test_cancelled_commands_are_dropped_or_unheard() -> None:
     adm = admission()
     proposed = submit(adm, write(b"a"), deadline_us=50)
     (batch,) = adm.close(0)
     waiting = submit(adm, write(b"b"), deadline_us=50)
-    adm.cancel([proposed])
-    adm.cancel([waiting])
+    adm.cancel([Cancel(proposed)])
+    adm.cancel([Cancel(waiting)])
     assert adm.close(0) == [] and adm.queue.commands == 0
     adm.queue.expire(50)
     assert not proposed.failures and not waiting.failures
@@ -353,7 +374,7 @@ def test_who_waits_for_the_window_is_told_when_he_leaves_when_it_is_late_and_whe
     late = submit(adm, write(b"hot"), stream=3, deadline_us=5)
     stays = submit(adm, write(b"hot"), stream=4)
     assert close(adm) == []
-    adm.cancel([leaves])
+    adm.cancel([Cancel(leaves)])
     adm.queue.expire(5)
     assert late.reason == "deadline" and leaves.failures == []
     adm.shut()

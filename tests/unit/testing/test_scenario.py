@@ -274,6 +274,12 @@ def test_a_client_goes_away() -> None:
         told(*setup[:2], "cancel B x")
 
 
+def test_one_command_of_a_waiting_run_is_withdrawn():
+    run_hex = encode_run(SECRET, [set_("a", "1"), set_("b", "2"), set_("c", "3")]).hex()
+    setup = ("cluster 3 window=1", "submit A x SET k 1", f"submit A y run={run_hex}", "cancel A y only=1")
+    assert "SET a 1; SET c 3" in "".join(told(*setup, "exchange A->B PreAccept"))
+
+
 def test_a_run_of_several_commands_is_handed_in_as_bytes() -> None:
     run_hex = encode_run(SECRET, [set_("k", "1"), append("k", "2")]).hex()
     setup = ("cluster 3", f"submit A x run={run_hex}", "deliver A->B PreAccept\ndeliver B->A", "history")
