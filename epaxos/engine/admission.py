@@ -106,13 +106,15 @@ class Admission:
         self.queue.stirred = True
 
     def _without(self, piece: Piece, numbers: Collection[int | None]) -> Piece:
+        """Return what takes the place of a waiting piece, once the commands at these positions are withdrawn."""
         stays = bytes(number not in numbers for number in piece.numbers)
         if not any(stays):
             piece.waiter = None
-            return piece
-        rest = piece.select(stays)
-        self.queue.replace(piece, [rest])
-        return rest
+        elif not all(stays):
+            rest = piece.select(stays)
+            self.queue.replace(piece, [rest])
+            return rest
+        return piece
 
     def shut(self) -> None:
         """Tell all waiters what is known of their commands. No more turns will come."""

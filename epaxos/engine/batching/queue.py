@@ -144,7 +144,7 @@ class Queue:
         self.leave(piece)
         for part in parts:
             self._count(part)
-        piece.waiter = None
+        piece.waiter, piece.run = None, b""  # its deadline may be watched for long
 
     def reject(self, refusal: Rejected, applies: Callable[[bytes], bool] = bool) -> None:
         """Reject the waiting commands, or the runs that `applies` selects."""

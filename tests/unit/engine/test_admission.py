@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable
 
 from epaxos.command import HEADER, READ, WHOLE, Entry
@@ -259,6 +260,20 @@ def test_single_commands_are_withdrawn_from_a_run_until_it_is_proposed():
     adm.cancel([Cancel(pool, 0)])
     adm.queue.expire(50)
     assert [(first, type(error)) for first, _, error in pool.failures] == [(0, Unknown), (2, Unknown), (4, Unknown)]
+
+
+def test_withdrawals_keep_no_copies_of_their_run():
+    adm = admission()
+    submit(adm, write(b"older"), deadline_us=50)
+    pool = submit(adm, *(write(bytes(1_000)) for _ in range(200)))
+    tracemalloc.start()
+    try:
+        for number in range(199):
+            adm.cancel([Cancel(pool, number)])
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 1_000_000  # the copies have 20 MB
 
 
 def test_the_wait_for_a_turn_counts_as_latency():
