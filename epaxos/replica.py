@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -120,8 +119,8 @@ class Replica:
 
         `reads` and `writes` are the keys that the command touches. Without any it conflicts with every other command.
         Raises Rejected if the command was not applied and never will be, and Unknown if that is not known. The outcome
-        of a cancelled call is unknown too. The call ends at the deadline of its cancel scopes, and after
-        `limits.request_timeout_ms`. Raises Refused if `apply` does.
+        of a cancelled call is unknown too. The call raises one of the two after `limits.request_timeout_ms`, 10 s by
+        default. Raises Refused if `apply` does.
         """
         return await self.ask(opaque_command(command, reads=reads, writes=writes))
 
@@ -185,6 +184,7 @@ class Replica:
 
     async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
         """Submit one packed command, and wait for its outcome. With `stale` it reads the state here."""
+        await trio.lowlevel.checkpoint_if_cancelled()
         waiter = Proposal(1)
         (self.read_here if stale else self.submit)(waiter, next(self._streams), run, 1, self._deadline_us())
         try:
@@ -201,6 +201,7 @@ class Replica:
         raise outcome
 
     async def _ask_many(self, commands: list[Command]) -> list[Outcome]:
+        await trio.lowlevel.checkpoint_if_cancelled()
         stream, deadline_us, waiters = self.new_stream(), self._deadline_us(), []
         for run, count in runs_of(self.secret, commands, self.config.limits):
             waiters.append(Proposal(count))
@@ -218,8 +219,8 @@ class Replica:
         return [outcome for waiter in waiters for outcome in waiter.outcomes]
 
     def _deadline_us(self) -> int:
-        timeout_s = trio.current_time() + self.config.limits.request_timeout_ms / 1e3
-        return math.ceil(max(min(trio.current_effective_deadline(), timeout_s), 0) * 1e6)
+        """Not the caller's own deadline: a batch has the earliest one of its commands, so others would share it."""
+        return self.now_us() + self.config.limits.request_timeout_ms * 1_000
 
     def log(self, after: int = 0, *, checkpoint: int | None = None, of: str | None = None) -> AsyncIterator[LogEntry]:
         """Iterate over the commands that this replica executed after the cursor `after`, or after a `checkpoint`.

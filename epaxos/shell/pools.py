@@ -148,10 +148,9 @@ class Pools:
     def take(self, turn_us: int) -> list[SubmitSingly]:
         """Close the pools, and return their submissions for the turn at that time."""
         waiting, self.waiting, self._of_tasks, self._of_runs = self.waiting, [], {}, {}
+        deadline_us = turn_us + self._timeout_us  # not from a pool's first command: the process may have been frozen
         return [
-            SubmitSingly(
-                pool, pool.stream, *pool.close(self._secret), at_us + self._timeout_us, waited_us=turn_us - at_us
-            )
+            SubmitSingly(pool, pool.stream, *pool.close(self._secret), deadline_us, waited_us=turn_us - at_us)
             for pool, at_us in waiting
             if pool.commands
         ]

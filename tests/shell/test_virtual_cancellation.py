@@ -47,13 +47,21 @@ async def test_a_proposal_cancelled_at_any_step(autojump_clock: MockClock, clust
     assert tasks() == before
 
 
-async def test_what_was_cancelled_before_it_was_proposed_never_happens(
-    autojump_clock: MockClock, cluster: Cluster
-) -> None:
-    with trio.CancelScope() as scope:
-        scope.cancel()
-        await cluster.replicas["CA"].propose(b"never", writes=[b"k"])
-    assert scope.cancelled_caught
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda replica: replica.propose(b"never", writes=[b"k"]),
+        lambda replica: replica.propose(b"never", writes=[b"k", b"l"]),
+        lambda replica: replica.propose_many([(b"never", [b"k"])]),
+    ],
+    ids=["pooled", "alone", "many"],
+)
+async def test_what_was_cancelled_before_it_was_proposed_never_happens(autojump_clock, cluster, ask):
+    for _ in range(20):  # trio draws the order of the caller and the turn
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await ask(cluster.replicas["CA"])
+        assert scope.cancelled_caught
     await cluster.replicas["CA"].propose(b"later", writes=[b"k"])
     await caught_up(cluster)
     assert cluster.machines["VA"].commands == [b"later"]

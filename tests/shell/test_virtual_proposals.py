@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from itertools import count
 
 import pytest
 import trio
@@ -10,7 +11,11 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.engine.batching.queue import Queue
+from epaxos.machines.opaque import opaque_command
+from epaxos.protocols.epaxos.protocol import EPaxos
+from epaxos.protocols.interface import Propose
 from epaxos.replica import Replica
+from epaxos.shell.pools import Pools
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.shell.virtual import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
 
@@ -119,8 +124,9 @@ async def test_without_a_quorum_everybody_learns_in_time_what_is_known(
         lambda replica: replica.propose(b"command", writes=[b"k"]),
         lambda replica: replica.read(b"query", reads=[b"k"]),
         lambda replica: replica.barrier(),
+        lambda replica: replica.propose_many([(b"command", [b"k"])]),
     ],
-    ids=["propose", "read", "barrier"],
+    ids=["propose", "read", "barrier", "propose_many"],
 )
 async def test_a_deadline_at_any_moment_either_cancels_or_does_not(
     autojump_clock: MockClock, cluster: Cluster, ask: Callable[[Replica], Awaitable[object]]
@@ -229,3 +235,30 @@ async def test_callers_with_deadlines_share_a_submission_and_withdraw_one_by_one
     await caught_up(cluster)
     assert counts[0] == 3
     assert set(cluster.machines["VA"].commands) == {b"ahead", b"stays", b"stays too"}
+
+
+async def test_a_callers_deadline_does_not_become_that_of_its_batch(autojump_clock, cluster, monkeypatch):
+    """A batch that a recovery gives up after its deadline is rejected, with the commands of all callers."""
+    replica, left_us, step = cluster.replicas["CA"], [], EPaxos.step
+
+    def watched(protocol, now, event):
+        if isinstance(event, Propose):
+            left_us.append(event.deadline_us - replica.now_us())
+        return step(protocol, now, event)
+
+    monkeypatch.setattr(EPaxos, "step", watched)
+    with trio.fail_after(1):
+        await replica.propose(b"pooled", writes=[b"k"])
+        await replica.propose(b"alone", writes=[b"k", b"l"])
+        await replica.propose_many([(b"many", [b"k"])])
+    assert left_us == [replica.config.limits.request_timeout_ms * 1_000] * 3
+
+
+async def test_the_time_of_a_pool_begins_with_its_turn(autojump_clock, cluster):
+    """Commands join it until then, also after the process was frozen."""
+    config = cluster.replicas["CA"].config
+    pools = Pools(config, lambda waiter, number: None, lambda: None)
+    pools.join(opaque_command(b"before the freeze", writes=[b"k"]), count())
+    turn_us = cluster.replicas["CA"].now_us() + 60_000_000
+    (submit,) = pools.take(turn_us)
+    assert (submit.deadline_us - turn_us, submit.waited_us) == (config.limits.request_timeout_ms * 1_000, 60_000_000)
