@@ -86,10 +86,11 @@ class Queue:
             self.unpark()
 
     def put_back(self, piece: Piece, run: bytes) -> None:
-        """Queue a piece whose batch will never execute. It keeps its place."""
+        """Queue a piece whose batch will never execute. It keeps its place, and its deadline is still watched."""
         piece.run, piece.is_proposed = run, False
         self.pieces.append(piece)
-        self._count(piece)
+        self.commands += piece.count
+        self.bytes += len(run)
         self.unpark()
 
     def _sift(self, piece: Piece, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
