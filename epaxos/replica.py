@@ -119,8 +119,8 @@ class Replica:
 
         `reads` and `writes` are the keys that the command touches. Without any it conflicts with every other command.
         Raises Rejected if the command was not applied and never will be, and Unknown if that is not known. The outcome
-        of a cancelled call is unknown too. The call raises one of the two after `limits.request_timeout_ms`, 10 s by
-        default. Raises Refused if `apply` does.
+        of a cancelled call is unknown too. A command times out after `limits.request_timeout_ms`, 10 s by default,
+        with Rejected or Unknown. Raises Refused if `apply` does.
         """
         return await self.ask(opaque_command(command, reads=reads, writes=writes))
 

@@ -188,7 +188,7 @@ class Asker:
         self._stream = stream
         self.calls = calls
         self._lost: set[int] = set()
-        """The numbers of the calls that nobody waits for."""
+        """The numbers of the calls whose outcomes are ignored."""
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """As `Waiter.reply`."""
