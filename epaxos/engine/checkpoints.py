@@ -33,7 +33,7 @@ from epaxos.engine.leases import Leases
 from epaxos.engine.marks import Mark, executed_at, floor_of
 from epaxos.engine.pace import Pace
 from epaxos.engine.room import Shortage, advice, shortage
-from epaxos.engine.snapshots import CONDITION, HEADS, Condition, Head, Snapshots, heads_record
+from epaxos.engine.snapshots import CONDITION, HEADS, Condition, Failure, Head, Snapshots, heads_record
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
@@ -283,8 +283,10 @@ class Checkpoints:
     def write(self, now_us: int, *, is_active: bool, is_backlogged: bool) -> dict[bytes, bytes | None]:
         """Return this turn's records of snapshots. `is_active` says that commands ran in it."""
         snapshots, pace = self.snapshots, self.pace
-        if shortage(self.room, self._limits.reserve_bytes) is Shortage.FULL and snapshots.abandon():
-            self._fail(f"the snapshot would use up limits.reserve_bytes: {advice(self.room)}")
+        if self._is_full():
+            needs_bytes = max(self._snapshot_bytes(), 2 * snapshots.written_bytes)
+            if snapshots.abandon():
+                self._fail(f"the snapshot would use up limits.reserve_bytes: {advice(self.room)}", needs_bytes)
         size_bytes = 0
         if not is_backlogged:
             size_bytes = pace.allow(now_us, self._applier.logged_bytes, snapshots.unsynced_bytes, is_active=is_active)
@@ -299,7 +301,14 @@ class Checkpoints:
             pace.wake_us = NEVER
         return records
 
-    def _fail(self, why: str) -> None:
+    def _is_full(self, more_bytes: int = 0) -> bool:
+        """True if the disk is down to its reserve, or would be after this many more bytes."""
+        disk_bytes, map_bytes = self.room.disk_bytes - more_bytes, self.room.map_bytes - more_bytes
+        room = self.room._replace(disk_bytes=disk_bytes, map_bytes=map_bytes)
+        return shortage(room, self._limits.reserve_bytes) is Shortage.FULL
+
+    def _fail(self, why: str, needs_bytes: int | None = None) -> None:
+        self.snapshots.failure = Failure(why, needs_bytes)
         self._note(Note(event="snapshot_failed", detail=why, is_urgent=True))
 
     # -- snapshot holders, and compaction
@@ -459,9 +468,10 @@ class Checkpoints:
             return event, records
         return None, records | voter_records(history, epoch, event)
 
-    def status(self) -> dict[str, int]:
+    def status(self) -> dict[str, object]:
         """Return the fields of `checkpoints` in the status."""
-        transfer = self.fetching.transfer
+        transfer, (why, needs_bytes) = self.fetching.transfer, self.snapshots.failure
+        names = self.history.current.configuration.names
         return {
             "executed": self.number,
             "kept": self._keepers.own,
@@ -470,6 +480,8 @@ class Checkpoints:
             "snapshot_bytes": self._snapshot_bytes(),
             "fetched_bytes": 0 if transfer is None else transfer.size_bytes,
             "fetch_bytes": 0 if transfer is None else transfer.head.size_bytes,
+            "differs_from": [names[lane] for lane in self._keepers.dissenters()],
+            "snapshot_failure": why if needs_bytes is None or self._is_full(needs_bytes) else "",
         }
 
 

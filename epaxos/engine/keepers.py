@@ -70,6 +70,15 @@ class Keepers:
         """Return how many replicas have another state than this one at a checkpoint."""
         return sum(self._votes(number)[1])
 
+    def dissenters(self) -> list[ReplicaId]:
+        """Return the voters whose state was not this replica's at the last checkpoint where the two were compared."""
+        differs: dict[ReplicaId, bool] = {}
+        for _, digests in sorted(self._digests.items()):
+            if (own := digests.get(self._me)) is not None:
+                compared = ((lane, each) for lane, each in digests.items() if each[0] == own[0])
+                differs |= {lane: each != own for lane, each in compared if lane is not None}
+        return sorted(lane for lane in differs if differs[lane])
+
     def is_agreed(self, number: int) -> bool:
         """True if a majority has reported this replica's state at a checkpoint."""
         return self._votes(number)[0] >= self._majority

@@ -59,6 +59,14 @@ def no_state() -> Rejected:
     return Rejected("closed", "this replica has no valid state until it has fetched a snapshot: use another replica")
 
 
+class Failure(NamedTuple):
+    """The reason why a snapshot was given up."""
+
+    why: str = ""
+    needs_bytes: int | None = None
+    """If the disk was full: the free space above the reserve with which the next snapshot is likely to succeed."""
+
+
 class Head(NamedTuple):
     """What is known of a complete snapshot."""
 
@@ -144,6 +152,8 @@ class Snapshots:
         self.condition = Condition(log.get(CONDITION))
         self._outdated = dict.fromkeys(self._leftovers())
         """Keys to delete."""
+        self.failure = Failure()
+        """The reason why the last snapshot was given up, until one is complete."""
         self._records: dict[bytes, bytes | None] = {}
         """Records for the next `step`."""
         self._writing: _Writing | None = None
@@ -206,6 +216,11 @@ class Snapshots:
     def is_busy(self) -> bool:
         """True while no snapshot can begin: there are at most two."""
         return self.is_writing or len(self.heads) > 1
+
+    @property
+    def written_bytes(self) -> int:
+        """The size so far of the snapshot whose state is being read."""
+        return 0 if self._writing is None else self._writing.head.size_bytes
 
     @property
     def unsynced_bytes(self) -> int:
@@ -294,7 +309,7 @@ class Snapshots:
         if self._finished is None or self._last_group is None or group < self._last_group:
             return False
         self.heads.append(self._finished)
-        self._finished = None
+        self._finished, self.failure = None, Failure()
         return True
 
 

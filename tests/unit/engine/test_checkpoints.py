@@ -21,7 +21,7 @@ from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Install, Now, Receive, Save
 from epaxos.sessions.stamps import Ended, SessionId, end_run
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import Room, WriteGroup
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import SECRET, ByHand, append, set_
 
@@ -252,6 +252,41 @@ def test_without_a_majority_for_a_state_all_go_on_and_say_so() -> None:
     cluster.heal()
     for site in cluster.sites:
         assert any(note.event == "states_differ" for note in site.notes)
+
+
+def test_the_status_names_the_voters_with_another_state_until_it_is_the_same(monkeypatch) -> None:
+    cluster = HalfAreWrong(4, **SMALL)
+    works(cluster, 100)
+    cluster.heal()
+    names = cluster.sites[0].engine.configuration.names
+    found = [site.engine.checkpoints.status()["differs_from"] for site in cluster.sites]
+    assert found == [[*names[2:]]] * 2 + [[*names[:2]]] * 2
+    monkeypatch.setattr(Forgetful, "freeze", lambda machine: machine.inner.freeze())
+    works(cluster, 200)
+    cluster.heal()
+    assert not any(site.engine.checkpoints.status()["differs_from"] for site in cluster.sites)
+
+
+def test_the_status_says_why_snapshots_fail_until_one_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = ByHand(1, **SMALL)
+    engine = cluster.sites[0].engine
+    with monkeypatch.context() as patch:
+        patch.setattr(type(engine.applier), "freeze", lambda _: 1 // 0)
+        works(cluster, 100)
+    assert "cannot be saved: ZeroDivisionError" in engine.checkpoints.status()["snapshot_failure"]
+    works(cluster, 100)
+    assert engine.checkpoints.status()["snapshot_failure"] == ""
+
+
+def test_the_status_blames_a_full_disk_until_a_snapshot_fits() -> None:
+    cluster = ByHand(1, reserve_bytes=1 << 20, **SMALL)
+    works(cluster, 100)
+    checkpoints = cluster.sites[0].engine.checkpoints
+    checkpoints.is_wanted = True
+    for free_bytes, fails in (0, True), (1 << 20, True), (2 << 20, False):
+        cluster.turn(0, Room(free_bytes, 1 << 30, 1 << 30))
+        cluster.heal()
+        assert ("limits.reserve_bytes" in checkpoints.status()["snapshot_failure"]) == fails
 
 
 def test_a_slower_replica_is_compared_later() -> None:
