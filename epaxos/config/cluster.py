@@ -95,6 +95,8 @@ class ReplicaConfig:
     """The address to listen on for clients, if it is not `client`."""
     http: Address | None = None
     """The address to listen on for health checks and Prometheus."""
+    read_replica: bool = False
+    """True if it serves stale reads and never votes."""
 
     def addresses(self) -> str:
         """Return both addresses for people, with the ones to listen on if they differ."""
@@ -124,6 +126,7 @@ class Config:
 
     cluster: str
     replicas: tuple[ReplicaConfig, ...]
+    """In the order of the file, but with the read replicas last. So a founder's position is its lane."""
     protocol: str = DEFAULT_PROTOCOL
     secret: bytes = field(default=b"", repr=False)
     """The 16 bytes that key the hash of keys, the same at every replica. If empty, the cluster's name gives them."""
@@ -151,13 +154,17 @@ class Config:
             raise BadValue(
                 ("protocol",), self.protocol, f"one of: {', '.join(PROTOCOLS)} (others are not in this release)"
             )
-        if not 1 <= len(self.replicas) <= MAX_REPLICAS:
-            raise ConfigError(f"{len(self.replicas)} [[replica]] tables: a cluster has 1 to {MAX_REPLICAS} replicas")
+        if not (self.is_pinned and self.replicas) and not 1 <= len(self.voters) <= MAX_REPLICAS:
+            beside = " beside its read replicas" if len(self.voters) < self.n else ""
+            raise ConfigError(f"{self.n} [[replica]] tables: a cluster has 1 to {MAX_REPLICAS} replicas{beside}")
         _check_replicas(self.replicas)
+        object.__setattr__(self, "replicas", tuple(sorted(self.replicas, key=lambda each: each.read_replica)))
         _check_users(self.users, has_default=self.password is not None)
         for table, name in (("leader", self.leader.preferred), ("raft", self.raft.preferred)):
             if name is not None and name not in self.names:
                 raise BadValue((table, "preferred"), name, f"the name of a replica{nearest(name, self.names)}")
+            if name is not None and name not in self.voters:
+                raise BadValue((table, "preferred"), name, "the name of a voter: a read replica never leads")
         if not self.secret:
             object.__setattr__(self, "secret", derive_secret(self.cluster))
         if len(self.secret) != SECRET_BYTES:
@@ -198,13 +205,18 @@ class Config:
 
     @property
     def n(self) -> int:
-        """The number of replicas."""
+        """The number of replicas, read replicas included."""
         return len(self.replicas)
 
     @property
     def names(self) -> tuple[str, ...]:
         """The names of the replicas, by id."""
         return tuple(replica.name for replica in self.replicas)
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The names of the replicas that are no read replicas, by id. They found a new cluster."""
+        return tuple(replica.name for replica in self.replicas if not replica.read_replica)
 
     @property
     def preferred(self) -> ReplicaId | None:
@@ -355,7 +367,9 @@ def _replica(table: Any, path: KeyPath, n: int) -> ReplicaConfig:
     listen = {
         key: _address(table[key], (*path, key)) for key in ("peer_listen", "client_listen", "http") if key in table
     }
-    return ReplicaConfig(name=name, peer=peer, client=client, **listen)
+    if not isinstance(read_replica := table.get("read_replica", False), bool):
+        raise BadValue((*path, "read_replica"), read_replica, "true or false")
+    return ReplicaConfig(name=name, peer=peer, client=client, read_replica=read_replica, **listen)
 
 
 def _secret(value: Any, path: KeyPath, base: Path) -> Secret:

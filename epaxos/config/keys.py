@@ -65,7 +65,7 @@ _KEYS: Final = (
         "replica.name",
         "1 to 64 letters, digits, '-' or '_', unique",
         "",
-        f"one [[replica]] table a member, 1 to {MAX_REPLICAS}; it appears in logs, status and metrics; "
+        f"one [[replica]] table a member, 1 to {MAX_REPLICAS} voters; it appears in logs, status and metrics; "
         "a new cluster needs the same tables in the same order everywhere, and `epaxos members` changes a running one",
     ),
     KeyDoc("replica.peer", "host:port or [v6]:port, unique", "", "the address for the other replicas"),
@@ -89,6 +89,13 @@ _KEYS: Final = (
         "none",
         "the listen address for `/metrics`, `/livez`, `/readyz` and `/status`, such as `0.0.0.0:9400`; it has no TLS "
         "and no password, and changes nothing; `epaxos status` asks it while the client port is closed",
+    ),
+    KeyDoc(
+        "replica.read_replica",
+        "true or false",
+        "false",
+        "the replica serves stale reads, as with `--read-replica`; it never founds a cluster or votes, and "
+        "`epaxos health` misses it when it is down; releases up to 0.2.0 need a file without this key",
     ),
     KeyDoc(
         "tls.peers",

@@ -23,6 +23,7 @@ from epaxos.net.bridge import Bridge
 from epaxos.net.tcp import Network
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
+from epaxos.shell.membership import READ_REPLICA
 from epaxos.storage.interface import Volume
 
 T = TypeVar("T", bound=Replicated)
@@ -87,7 +88,7 @@ def replicate(
             log=log,
             network=network,
         ) as replica:
-            caller = Caller(replica, timeout_s, reads_stale=read_replica)
+            caller = Caller(replica, timeout_s, reads_stale=replica.status()["role"] == READ_REPLICA)
             yield caller
             await caller.close()
 

@@ -49,12 +49,14 @@ async def open_incarnation(
     me = config.id_of(name)
     if joining.source is not None:
         config.id_of(joining.source)
+    if config.replicas[me].read_replica:
+        joining = joining._replace(read_replica=True)
     is_joining = any(joining) or bool(config.cluster_id)
     volume = DirectoryVolume(Path(data)) if isinstance(data, str | Path) else data
     owner = Owner(
         cluster=config.cluster,
         replica=name,
-        members=config.names,
+        members=config.voters,
         protocol=config.protocol,
         secret=fingerprint(config.secret).hex(),
         machine=_machine_name(machine),

@@ -111,7 +111,11 @@ class Membership:
             return
         if not self.is_voter:
             self._log.event("removed" if self.role == REMOVED else "learning", self.obstacle())
-        elif stored is not None and (set(file.names), file.protocol) != (set(stored.names), stored.protocol):
+        elif self._joining.read_replica:
+            name = self.roster.me.name
+            text = f"{name} was started as a read replica, but it votes until `epaxos members remove {name}`"
+            self._log.event("file_overridden", text)
+        elif stored is not None and (set(file.voters), file.protocol) != (set(stored.names), stored.protocol):
             self._log.event(
                 "file_overridden",
                 f"the cluster runs {stored.protocol} with the voters {' '.join(stored.names)}, whatever the file says. "

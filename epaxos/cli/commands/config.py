@@ -83,7 +83,9 @@ def config_check(path: str, name: str | None, overrides: Sequence[str], as_json:
     found = Config.load(path, overrides)
     if name is not None:
         _load_secrets(found, name)
-    replicas = ", ".join(f"{each.name} ({each.addresses()})" for each in found.replicas)
+    replicas = ", ".join(
+        f"{each.name} ({'read replica, ' if each.read_replica else ''}{each.addresses()})" for each in found.replicas
+    )
     value = {"cluster": found.cluster, "protocol": found.protocol, "replicas": list(found.names), "ok": True}
     text = f"{path}: cluster {found.cluster!r}, {found.protocol}, {found.n} replicas: {replicas}"
     if found.tls is not None or found.users:

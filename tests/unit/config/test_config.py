@@ -306,3 +306,18 @@ def test_a_password_is_a_text_that_is_not_empty_and_is_never_shown() -> None:
     assert config.password == b"open"
     assert "open" not in repr(config)
     assert 'password = "": must be a non-empty string, or absent' in refusal('password = ""\n' + FILE)
+
+
+READER = '[[replica]]\nname = "SG"\npeer = "sg:1"\nclient = "sg:2"\nread_replica = true\n'
+
+
+def test_a_read_replica_takes_no_lane_wherever_it_is_listed() -> None:
+    config = Config.parse(FILE.replace("[[replica]]\n", f"{READER}[[replica]]\n", 1))
+    assert (config.names, config.voters, config.id_of("CA")) == (("CA", "VA", "SG"), ("CA", "VA"), 0)
+    assert config.only("SG").replicas == (config.replica("SG"),)
+
+
+def test_a_read_replica_neither_founds_nor_leads() -> None:
+    assert "1 to 13 replicas beside its read replicas" in refusal(f'cluster = "shop"\n{READER}')
+    assert "a read replica never leads" in refusal(FILE + READER, "leader.preferred=SG")
+    assert "true or false" in refusal(FILE + READER, "replica.SG.read_replica=1")
