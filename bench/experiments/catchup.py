@@ -19,8 +19,9 @@ from epaxos.bench.harness.options import MATRIX
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
 from epaxos.bench.load.tally import percentile
 from epaxos.ids import Lane, ReplicaId, Vector
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.catchup import STEP_IDS, STEP_US
+from epaxos.protocols.epaxos.catchup import STEP_US
 from epaxos.protocols.epaxos.messages import Commit
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Life
@@ -35,7 +36,7 @@ GIVE_UP_US: Final = 120_000_000
 TOLERANCE: Final = 1.05
 SLACK_US: Final = 5_000
 """The allowed rise of a percentile at the other replicas during the catch-up: 5 % and 5 ms."""
-RATE_MAX: Final = STEP_IDS * SECOND_US // STEP_US
+RATE_MAX: Final = INTERNAL_LIMITS.catch_up_ids * SECOND_US // STEP_US
 """The most instances of a lane that the replica asks for in a second."""
 
 

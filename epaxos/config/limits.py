@@ -385,7 +385,7 @@ class LimitsConfig:
 
     def engine(self) -> Limits:
         """Return the limits that the engine enforces."""
-        return Limits(**{name: getattr(self, name) for name in Limits._fields})
+        return Limits(**{name: getattr(self, name) for name in Limits._fields if name != "internal"})
 
     @property
     def retry_us(self) -> int:

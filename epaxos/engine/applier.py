@@ -29,6 +29,7 @@ from epaxos.engine.marks import Mark, is_checkpoint
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
 from epaxos.ids import BatchNumber, InstanceId
+from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.machines.interface import BatchMachine, Database, Frozen, Unanswered
 from epaxos.packing import count_commands, without_engine_entries
 from epaxos.protocols.interface import LogView
@@ -36,9 +37,6 @@ from epaxos.sessions.stamps import END_ALL, Ended, Opening, SessionId, Stamp, en
 from epaxos.sessions.table import Outcome, Sessions
 from epaxos.storage.damage import damaged, newer
 
-RESULTS_BYTES: Final = 1 << 22
-"""The most results for sessions that one record keeps. Copies of the other commands are answered `Unknown` after a
-restart."""
 INSTANCE_BYTES: Final = 200
 """What an instance takes in the log beside its batch: its record, its keys, its apply mark."""
 
@@ -54,12 +52,13 @@ class Applier:
         recall: Recall,
         database: Database | None = None,
         uncommitted_max: int = 1,
+        limits: InternalLimits = INTERNAL_LIMITS,
     ) -> None:
         self.payloads: dict[InstanceId, Payload] = {}
         """Payloads that are decided and not executed."""
         self.commands = 0
         """Commands applied in this life, replay included. It is equal at all replicas that have caught up."""
-        self.executed = ExecutedLog(log, recall)
+        self.executed = ExecutedLog(log, recall, limits.outdated_marks)
         self.reads = 0
         """Reads that were run without the log in this incarnation."""
         self.sessions = Sessions()
@@ -83,6 +82,7 @@ class Applier:
         self._voids: list[tuple[int, int]] = []
         self._database = database
         self._uncommitted_max = uncommitted_max
+        self._results_bytes_max = limits.results_bytes
         self._committed = 0
         """The number of groups that the database has."""
         self._has_looked = False
@@ -252,7 +252,7 @@ class Applier:
     def _keep(self, stamp: Stamp, result: bytes) -> None:
         """Have a result recorded, for copies of its command in later lives."""
         self._results_bytes += len(result)
-        if self._results_bytes <= RESULTS_BYTES:
+        if self._results_bytes <= self._results_bytes_max:
             self._results.append((*stamp.session, stamp.number, result))
 
     # -- snapshots

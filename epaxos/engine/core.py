@@ -145,6 +145,7 @@ class Engine:
             recall=self.history.payload,
             database=database,
             uncommitted_max=limits.uncommitted_commands,
+            limits=limits.internal,
         )
         self.checkpoints = Checkpoints(
             history=self.history,
@@ -192,9 +193,9 @@ class Engine:
         out, checkpoints = self._out, self.checkpoints
         self._cluster_version = FIRST_VERSION
         self._clock = ClusterClock(self.n)
-        self._cleaner = Cleaner(self.history)
+        self._cleaner = Cleaner(self.history, self.limits.internal.cleaner_bytes)
         self.exchange = Exchange(checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save)
-        self.supply = Supply(out, self.applier, checkpoints, self.freshness, self.limits.pull_sccs)
+        self.supply = Supply(out, self.applier, checkpoints, self.freshness, self.limits)
         self._succession = Succession(
             out, self.incarnation, self.admission, self.applier, checkpoints, self.freshness, self._entered
         )

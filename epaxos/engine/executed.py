@@ -44,8 +44,6 @@ RESULTS_END: Final = b"s"
 
 DELETED_AT_ONCE: Final = 2
 """The marks that are deleted with each new one. Above 1, so that deletion keeps up."""
-FOUND_AT_ONCE: Final = 256
-"""The marks that are looked up at once to be deleted."""
 
 GROUP_BITS: Final = 32
 """A cursor is the group's number and, in the lower bits, the command's place in the group, from 1."""
@@ -88,7 +86,9 @@ class Gone(NamedTuple):
 class ExecutedLog:
     """The apply marks of one replica."""
 
-    def __init__(self, log: LogView, recall: Recall) -> None:
+    def __init__(self, log: LogView, recall: Recall, found_max: int) -> None:
+        """One scan finds at most `found_max` marks to delete."""
+        self._found_max = found_max
         self._log = log
         self._recall = recall
         self.gone = Gone(0, 0)
@@ -129,9 +129,9 @@ class ExecutedLog:
 
     def _find_outdated(self) -> None:
         first, last = group_key(APPLIED, self._looked_up + 1), group_key(APPLIED, self.gone.groups + 1)
-        found = [_number(key) for key, _ in islice(self._log.scan(first, last), FOUND_AT_ONCE)]
+        found = [_number(key) for key, _ in islice(self._log.scan(first, last), self._found_max)]
         self._outdated.extend(found)
-        self._looked_up = found[-1] if len(found) == FOUND_AT_ONCE else self.gone.groups
+        self._looked_up = found[-1] if len(found) == self._found_max else self.gone.groups
 
     # -- reading
 

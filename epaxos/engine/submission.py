@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol as Inter
 from epaxos.accel import quick
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import PeerId
+from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 
 if TYPE_CHECKING:  # clients import the limits, and should not load the codecs
     from epaxos.engine.epochs.configuration import Configuration
@@ -155,6 +156,17 @@ class Limits(NamedTuple):
     snapshot_step_bytes: int = 1 << 14
     pull_sccs: int = 2_048
     freshness_ms: int = 1_000
+    internal: InternalLimits = INTERNAL_LIMITS
+
+    @classmethod
+    def of(cls, **numbers: int) -> Limits:
+        """Return the limits with these values. The names may be those of internal limits too."""
+        internal = InternalLimits(**{name: numbers.pop(name) for name in InternalLimits._fields if name in numbers})
+        return cls(**numbers, internal=internal)
+
+    def numbers(self) -> dict[str, int]:
+        """Return every limit by its name, as `of` takes them."""
+        return {name: value for name, value in self._asdict().items() if name != "internal"} | self.internal._asdict()
 
 
 DEFAULT_LIMITS: Final = Limits()

@@ -37,6 +37,7 @@ from epaxos.accel import quick
 from epaxos.command import Batch, Payload
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import BatchNumber, Frontier, InstanceId, ReplicaId, Vector
+from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.messages import Message, value
 
 
@@ -426,6 +427,7 @@ class ProtocolConfig(NamedTuple):
 
     hold_us: int = 400_000
     """The longest time for which a contended batch is held. With 0 this replica schedules none."""
+    limits: InternalLimits = INTERNAL_LIMITS
 
 
 class Evidence(enum.Enum):

@@ -149,7 +149,7 @@ class ByHand:
         spare: int = 0,
         **limits: int,
     ) -> None:
-        """`limits` are those of `submission.Limits`. With `chance`, protocols draw what they draw in the simulator with
+        """`limits` are those of `Limits.of`. With `chance`, protocols draw what they draw in the simulator with
         that seed. `spare` further sites are down, and join as learners when they start.
 
         Raises ConfigError for a protocol that is not in the registry.
@@ -163,7 +163,7 @@ class ByHand:
         self.preferred = preferred
         self.eager = eager
         self._forks = None if chance is None else Forks(chance)
-        self.limits = Limits(**{"window": window, "patience_us": 0, **limits})
+        self.limits = Limits.of(**{"window": window, "patience_us": 0, **limits})
         self.now_us = 10**9  # not 0, since a machine has been up for a while when a replica starts
         self.ahead_us = [0] * n
         """How far the clock of each site is ahead of `now_us`. Only `wake` and `take` move a single clock."""

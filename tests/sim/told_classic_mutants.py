@@ -74,7 +74,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
             "paxos-compacted-votes-are-gaps",
             "an acceptor reports nothing for the slots that it has compacted",
             ("elect", "elif not self._lags(message):", "elif True:"),
-            ("elect", "page(state.log.votes(first))", "page(state.log.votes(max(first, state.log.base + 1)))"),
+            ("elect", "state.log.votes(first)", "state.log.votes(max(first, state.log.base + 1))"),
         ),
     ),
     (

@@ -150,7 +150,7 @@ _ROWS: Final = (
         "a-commit-without-its-batch",
         "every-batch-twice",
         "a Commit repeats a batch of any size",
-        ("epaxos.protocols.epaxos.lead", "<= REPEATED_BYTES_MAX", ">= 0"),
+        ("epaxos.protocols.epaxos.lead", "<= state.limits.repeated_bytes", ">= 0"),
     ),
     (
         "a-thrifty-read",

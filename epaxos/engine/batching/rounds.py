@@ -12,10 +12,8 @@ from typing import Final
 from epaxos.engine.batching.pieces import ENTANGLED, READS, Outstanding
 from epaxos.engine.submission import Limits
 
-CROWD: Final = 16
-"""The commands, waiting or in the last round, from which on there are rounds."""
 CROWD_BYTES: Final = 1 << 18
-"""The same in bytes, for large commands."""
+"""The size of the commands from which on there are rounds, also if they are fewer than `round_commands`."""
 ROUND_MAX_US: Final = 50_000
 """The longest wait for the decision of a round."""
 
@@ -25,6 +23,7 @@ class Rounds:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        self._crowd = limits.internal.round_commands
         self._rtts_us: dict[int, int] = {}
         """The shortest round trip of each link. Longer ones have waited in a queue."""
         self._is_near = False
@@ -44,7 +43,7 @@ class Rounds:
 
     def applies(self, waiting: int, size_bytes: int) -> bool:
         """True if this many waiting commands go in a round."""
-        return self._is_near and (waiting + self._commands >= CROWD or size_bytes + self._bytes >= CROWD_BYTES)
+        return self._is_near and (waiting + self._commands >= self._crowd or size_bytes + self._bytes >= CROWD_BYTES)
 
     def lacks(self, waiting: int) -> int:
         """Return how many more commands would begin the next round at once."""

@@ -13,14 +13,14 @@ PACE: Final = 4
 """Records that are deleted for each id that executes. An id has at most two, so deletion keeps up."""
 STEP_RECORDS: Final = 16
 """Records that each step deletes beyond that."""
-STEP_BYTES: Final = 8 << 20
-"""The most that one step reads to find its keys."""
 
 
 class Cleaner:
     """The deletions of one replica. After a restart they start over, and find only what is left."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, step_bytes: int) -> None:
+        """One step reads at most `step_bytes` to find its keys."""
+        self._step_bytes = step_bytes
         self._history = history
         self._ranges: deque[tuple[bytes, bytes] | None] = deque()
         """Ranges of keys to delete. None stands for the oldest epoch's own record, which goes after its others."""
@@ -44,7 +44,7 @@ class Cleaner:
                 records.update(self._history.forget_oldest())
                 continue
             for key, value in self._history.log.scan(*keys):
-                if len(records) >= STEP_RECORDS + PACE * executed or size_bytes >= STEP_BYTES:
+                if len(records) >= STEP_RECORDS + PACE * executed or size_bytes >= self._step_bytes:
                     ranges.appendleft((key, keys[1]))
                     return records
                 records[key] = None

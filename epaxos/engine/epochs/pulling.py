@@ -17,21 +17,19 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import UNKNOWN
 from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.stretch import Stretch, decoding
-from epaxos.engine.epochs.supply import HOLD_US, WINDOW_BYTES_MAX, Answer
+from epaxos.engine.epochs.supply import HOLD_US, Answer
 from epaxos.engine.fetching import PATIENCE_US_MAX, POLL_US, SLACK_US
 from epaxos.engine.parts import checksum
 from epaxos.errors import ProtocolError
 from epaxos.ids import PeerId
-from epaxos.messages import MAX_PART_BYTES, Compacted, Pull, Pulled
+from epaxos.limits import InternalLimits
+from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note, Now
 
-WINDOW_BYTES_MIN: Final = MAX_PART_BYTES
 PATIENCE_US: Final = HOLD_US + 300_000
 """A source is silent after this time and two round trips. It doubles with each silence in a row."""
 IDLE_US: Final = 1_000_000
 """Another source is tried after this time without news: this one may be cut off from the rest."""
-BEYOND_MAX: Final = 2_048
-"""The most ids above the watermarks that a Pull names. Others may arrive again, and are skipped."""
 
 
 class Arrival(NamedTuple):
@@ -58,7 +56,8 @@ class _Request:
 class Pulling:
     """The requester's side."""
 
-    def __init__(self, out: Output, incarnation: int, checkpoints: Checkpoints) -> None:
+    def __init__(self, out: Output, incarnation: int, checkpoints: Checkpoints, limits: InternalLimits) -> None:
+        self._limits = limits
         self._out = out
         self._incarnation = incarnation
         self._checkpoints = checkpoints
@@ -77,7 +76,7 @@ class Pulling:
         self._left_us: dict[PeerId, int] = {}
         """When each peer was last given up as the source."""
         self._news_us = 0
-        self._window = 4 * WINDOW_BYTES_MIN
+        self._window = 4 * self._limits.pull_part_bytes
         self._patience_us = PATIENCE_US
 
     def enter(self) -> None:
@@ -95,7 +94,7 @@ class Pulling:
             return self._due_us
         if request is not None:
             self._leave(request.source)
-            self._window = max(WINDOW_BYTES_MIN, self._window // 2)
+            self._window = max(self._limits.pull_part_bytes, self._window // 2)
             self._patience_us = min(2 * self._patience_us, PATIENCE_US_MAX)
         fetching = self._checkpoints.fetching
         if not sources or (fetching.source is not None and not fetching.is_stalled(now_us)):
@@ -130,12 +129,13 @@ class Pulling:
     def _pull(self, source: PeerId) -> Pull:
         self.requests += 1
         watermark, beyond = self._history.executor.executed()
+        named = sorted(beyond)[: self._limits.beyond_ids]
         return Pull(
             incarnation=self._incarnation,
             request=self.requests,
             epoch=self._history.current.number,
             checkpoint=self._checkpoints.number,
-            executed=b"" if self._history.current is UNKNOWN else cbor.dumps([watermark, sorted(beyond)[:BEYOND_MAX]]),
+            executed=b"" if self._history.current is UNKNOWN else cbor.dumps([watermark, named]),
             after=self._through.get(source, 0),
             offset=0,
             window=self._window,
@@ -172,7 +172,7 @@ class Pulling:
         if len(request.data) >= message.size:
             return self._complete(request)
         if len(request.data) >= end:
-            window = min(2 * request.pull.window, WINDOW_BYTES_MAX)
+            window = min(2 * request.pull.window, self._limits.pull_window_bytes)
             request.pull = replace(request.pull, offset=len(request.data), window=window)
             self._ask(request)
         return None
@@ -189,9 +189,9 @@ class Pulling:
         self._through[source], self.behind = answer.through, answer.behind
         answered_us = min(now_us, asked.mono_us + answer.held_us)
         if now_us - answered_us > 2 * (self._rtt_us(source) + SLACK_US):
-            self._window = max(WINDOW_BYTES_MIN, self._window // 2)
+            self._window = max(self._limits.pull_part_bytes, self._window // 2)
         elif answer.behind:
-            self._window = min(2 * self._window, WINDOW_BYTES_MAX)
+            self._window = min(2 * self._window, self._limits.pull_window_bytes)
         if not answer.behind:
             self.current_us = answered_us
         if stretch.sccs or answer.behind:

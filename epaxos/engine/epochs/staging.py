@@ -12,19 +12,21 @@ from typing import Final
 
 from epaxos.engine.epochs.keys import STAGED, Records, epoch_key
 from epaxos.engine.epochs.stretch import Stretch
+from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged
 
-PIECE_BYTES: Final = 1 << 20
 _PLACE: Final = struct.Struct(">QII")
 
 
-def staged_records(stretch: Stretch, sequence: int, incarnation: int = 0) -> Records:
+def staged_records(
+    stretch: Stretch, sequence: int, incarnation: int = 0, limits: InternalLimits = INTERNAL_LIMITS
+) -> Records:
     """Return the records of a stretch. `sequence` rises from each stretch of an incarnation to the next."""
     prefix, data = epoch_key(STAGED, stretch.epoch), stretch.encode()
     records: Records = {
-        prefix + _PLACE.pack(incarnation, sequence, piece): data[at : at + PIECE_BYTES]
-        for piece, at in enumerate(range(0, len(data), PIECE_BYTES))
+        prefix + _PLACE.pack(incarnation, sequence, piece): data[at : at + limits.staged_bytes]
+        for piece, at in enumerate(range(0, len(data), limits.staged_bytes))
     }
     if stretch.is_last:
         records[prefix] = incarnation.to_bytes(8, "big")

@@ -78,7 +78,7 @@ class Succession:
         self._peers = checkpoints.peers
         self._freshness = freshness
         self._entered = entered
-        self.pulling = Pulling(out, incarnation, checkpoints)
+        self.pulling = Pulling(out, incarnation, checkpoints, admission.limits.internal)
         self.is_due = True
         """True if the next turn begins with `begin`."""
         self._open()
@@ -226,7 +226,9 @@ class Succession:
 
     def _stage(self, stretch: Stretch) -> None:
         if stretch.sccs:
-            self._out.save(staged_records(stretch, self.pulling.requests, self._incarnation))
+            self._out.save(
+                staged_records(stretch, self.pulling.requests, self._incarnation, self._admission.limits.internal)
+            )
             self._out.gate.hurry()
         if stretch.is_last:
             self._retire()

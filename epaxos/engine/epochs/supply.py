@@ -25,25 +25,23 @@ from epaxos.engine.freshness import Freshness
 from epaxos.engine.leases import LEASE_US
 from epaxos.engine.marks import executed_at
 from epaxos.engine.parts import checksum
+from epaxos.engine.submission import Limits
 from epaxos.errors import ProtocolError
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, PeerId, zero
-from epaxos.messages import MAX_PART_BYTES, Compacted, Pull, Pulled
+from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note
 
 HOLD_US: Final = 200_000
 """How long a Pull waits for a new SCC before it gets an empty answer."""
 CURRENT_LEASE_US: Final = 2_000_000
 """How long the log is retained for a requester that has all of it."""
-WINDOW_BYTES_MAX: Final = 8 << 20
-"""The most that one Pull may ask for."""
 SCANNED: Final = 4
 """An answer looks at this many times `limits.pull_sccs`. Skipping an SCC costs less than sending it."""
 ID_BYTES: Final = 32
 """An upper bound on the size of an id and its framing in an answer."""
-ANCHOR_SCCS: Final = 1_024
 ANCHORS_MAX: Final = 256
-"""The executed ids are noted at this interval, this many times. They spare the scan from the last checkpoint."""
+"""The most anchors that are kept."""
 
 
 class Answer(NamedTuple):
@@ -74,9 +72,10 @@ class Supply:
     """The source's side, at any replica."""
 
     def __init__(
-        self, out: Output, applier: Applier, checkpoints: Checkpoints, freshness: Freshness, sccs_max: int
+        self, out: Output, applier: Applier, checkpoints: Checkpoints, freshness: Freshness, limits: Limits
     ) -> None:
-        self._sccs_max = sccs_max
+        self._sccs_max = limits.pull_sccs
+        self._limits = limits.internal
         self._out = out
         self._applier = applier
         self._checkpoints = checkpoints
@@ -89,13 +88,13 @@ class Supply:
         self._long: dict[PeerId, tuple[Pulled, bytes]] = {}
         """Answers with an SCC that is larger than the requester's window."""
         self._anchors: deque[tuple[int, int, Frontier]] = deque(maxlen=ANCHORS_MAX)
-        self.anchor_at = ANCHOR_SCCS
+        self.anchor_at = self._limits.anchor_sccs
         """The number of SCCs at which to call `anchor`."""
 
     def anchor(self) -> None:
         """Note which ids have executed by now."""
         scc = self._applier.groups
-        self.anchor_at = scc + ANCHOR_SCCS
+        self.anchor_at = scc + self._limits.anchor_sccs
         self._anchors.append((self._history.current.number, scc, self._history.executor.executed()))
 
     def hear(self, peer: PeerId, pull: Pull) -> None:
@@ -182,7 +181,7 @@ class Supply:
 
     def _missing(self, held: _Held) -> tuple[int, list[Scc]]:
         """Return the last SCC that was looked at, and those up to it that the requester lacks."""
-        through, room_bytes = held.after, min(held.pull.window, WINDOW_BYTES_MAX) - 2 * ID_BYTES
+        through, room_bytes = held.after, min(held.pull.window, self._limits.pull_window_bytes) - 2 * ID_BYTES
         sccs: list[Scc] = []
         for number, ids in islice(self._groups(held.after), SCANNED * self._sccs_max):
             if len(sccs) == self._sccs_max or self._history.at(number).number != held.epoch.number:
@@ -197,9 +196,10 @@ class Supply:
         return through, sccs
 
     def _send(self, peer: PeerId, pull: Pull, whole: Pulled, data: bytes) -> None:
-        end = min(len(data), pull.offset + min(pull.window, WINDOW_BYTES_MAX))
-        for at in range(pull.offset, end, MAX_PART_BYTES):
-            self._out.send((peer,), replace(whole, offset=at, data=data[at : min(end, at + MAX_PART_BYTES)]))
+        end = min(len(data), pull.offset + min(pull.window, self._limits.pull_window_bytes))
+        part_bytes = self._limits.pull_part_bytes
+        for at in range(pull.offset, end, part_bytes):
+            self._out.send((peer,), replace(whole, offset=at, data=data[at : min(end, at + part_bytes)]))
 
     # -- reading the log
 

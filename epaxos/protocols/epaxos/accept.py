@@ -5,15 +5,10 @@ A request about a decided instance is answered with the decision, whatever its b
 
 from __future__ import annotations
 
-from typing import Final
-
 from epaxos.command import NOP
 from epaxos.ids import InstanceId, Lane, ReplicaId, Vector, ballot_owner, join
 from epaxos.protocols.epaxos.messages import Commit, Nack, PreAccept, PreAcceptOK, Recover, RecoverOK
 from epaxos.protocols.epaxos.state import Instance, Phase, State
-
-RECOVER_MAX: Final = 1024
-"""The most slots that one Recover may name. A recoverer splits longer ranges."""
 
 
 def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
@@ -76,7 +71,7 @@ def on_recover(state: State, peer: ReplicaId, message: Recover) -> None:
     """Join the ballot for every slot of the range, and answer with what is known of each."""
     if message.ballot == 0 or ballot_owner(message.ballot, state.n) != peer:
         return
-    for slot in range(message.first, min(message.last, message.first + RECOVER_MAX - 1) + 1):
+    for slot in range(message.first, min(message.last, message.first + state.limits.recover_slots - 1) + 1):
         _join(state, peer, state.touch(InstanceId(message.epoch, slot, message.lane)), message.ballot)
 
 

@@ -1,8 +1,8 @@
 """Catching up: ask for the decisions that a replica missed while it was away, in ranges and at a bounded rate.
 
 A peer that answers reads old decisions from its disk, and has clients of its own to serve. So the gaps of a lane are
-asked for from the lowest upwards, `STEP_IDS` every `STEP_US`, first of the lane's coordinator. All peers share the work
-and spend little of their time on it. Requests do not wait for answers, so a long link does not slow them down. The
+asked for from the lowest upwards, `catch_up_ids` every `STEP_US`, first of the lane's coordinator. All peers share the
+work and spend little of their time on it. Requests do not wait for answers, so a long link does not slow them down. The
 window of a lane follows its recent answers (`protocols/window.py`), so that little queues on a slow link.
 
 A link keeps messages in order. If the answer to a later request has arrived, an earlier one was lost, or the peer does
@@ -24,19 +24,14 @@ from epaxos.protocols.window import Arrivals
 
 CATCH_UP: Final = "catch up"
 """The timer of the next request."""
-STEP_IDS: Final = 64
 STEP_US: Final = 20_000
-"""Together: 3 200 ids a second for each lane, at most."""
-ANSWER_BYTES_MAX: Final = 256 << 10
-"""The most bytes of one answer. The decision that passes the limit is still sent, so requests stay below it."""
+"""The time between two steps. So at most 3 200 ids a second are requested for each lane."""
 STEP_QUERIES: Final = 4
 """The most queries of a step for each lane, if decisions are large: 50 MB a second."""
-AHEAD_IDS: Final = 4_096
-"""The most slots above the lowest gap of a lane that are requested."""
-UNDER_WAY_MIN: Final = 4 * STEP_IDS
-"""The most ids of a lane in flight while little arrives. It covers the time until the first answer."""
-UNDER_WAY_BYTES: Final = 2 * ANSWER_BYTES_MAX
-"""The same in bytes."""
+UNDER_WAY_STEPS: Final = 4
+"""The most steps of a lane in flight while little arrives. They cover the time until the first answer."""
+UNDER_WAY_ANSWERS: Final = 2
+"""The most full answers for a lane in flight while little arrives."""
 FLOWING_US: Final = 1_000_000
 """Further answers are expected while the last one is at most this old, or two round trips if that is longer. One answer
 may spend this long in the queue of a slow link."""
@@ -44,8 +39,6 @@ BYTE_US: Final = 8
 """Added to that for each byte of a large decision: its transmission at 1 Mbit/s."""
 WINDOW_US: Final = 500_000
 """Beside the minimum, as many ids of a lane may be in flight as were answered in this period."""
-BEHIND_IDS: Final = STEP_IDS
-"""A replica is behind if it lacks more old decisions of other lanes than this, and they are arriving."""
 RATE_US: Final = 1_000_000
 """The period over which the rate in the status is measured."""
 
@@ -74,7 +67,7 @@ class CatchUp:
         self._under_way = [OrderedDict[int, _Request]() for _ in range(state.n)]
         """For each lane, the requested slots whose answer may still come, in the order of the requests."""
         self._cut: list[set[int]] = [set() for _ in range(state.n)]
-        """For each lane, the slots to request again because an answer reached `ANSWER_BYTES_MAX` before them."""
+        """For each lane, the slots to request again because an answer reached `catch_up_bytes` before them."""
         self._arrivals = [Arrivals() for _ in range(state.n)]
         self._answer_bytes = 0
         """As `_size_bytes`, for answers only, and 0 before the first."""
@@ -84,7 +77,7 @@ class CatchUp:
         """True while a snapshot is fetched."""
         self._peers: list[ReplicaId | None] = [None] * state.n
         """For each lane, the peer that was asked last."""
-        self._size_bytes = ANSWER_BYTES_MAX
+        self._size_bytes = self.state.limits.catch_up_bytes
         """The typical size of the larger decisions that arrived lately."""
         self._answered_us: list[int | None] = [None] * state.n
         """For each replica, when its last answer came."""
@@ -160,10 +153,11 @@ class CatchUp:
     def _request(self, lane: Lane) -> None:
         """Send the queries of one step that fit the window."""
         under_way = self._under_way[lane]
-        least = min(UNDER_WAY_MIN, max(1, UNDER_WAY_BYTES // (self._size_bytes + 1)))
+        step_ids, answer_bytes = self.state.limits.catch_up_ids, self.state.limits.catch_up_bytes
+        least = min(UNDER_WAY_STEPS * step_ids, max(1, UNDER_WAY_ANSWERS * answer_bytes // (self._size_bytes + 1)))
         window = least + self._arrivals[lane].since(self.state.now.mono_us - WINDOW_US)
-        each = max(1, ANSWER_BYTES_MAX // (self._size_bytes + 1))
-        slots = self._next(lane, min(STEP_IDS, STEP_QUERIES * each, window - len(under_way)))
+        each = max(1, answer_bytes // (self._size_bytes + 1))
+        slots = self._next(lane, min(step_ids, STEP_QUERIES * each, window - len(under_way)))
         for at in range(0, len(slots), each):
             request = _Request(slots[at : at + each])
             under_way.update(dict.fromkeys(request.slots, request))
@@ -179,7 +173,7 @@ class CatchUp:
         decided, live = self.state.decided, self.state.live
         slot, slots = self._asked[lane], sorted(self._cut[lane])[: max(0, room)]
         self._cut[lane].difference_update(slots)
-        end = min(self._goal[lane], decided.low[lane] + AHEAD_IDS)
+        end = min(self._goal[lane], decided.low[lane] + self.state.limits.ahead_ids)
         while slot < end and len(slots) < room:
             slot += 1
             if not decided.has(lane, slot):
@@ -219,7 +213,7 @@ class CatchUp:
         for lane in self.state.others:
             if decided.low[lane] < self._goal[lane] and self._expects(lane):
                 lacked += max(0, decided.lacks(lane, self._goal[lane]))
-        return lacked > BEHIND_IDS
+        return lacked > self.state.limits.catch_up_ids
 
     def _last_us(self, lane: Lane) -> int | None:
         peer = self._peers[lane]
@@ -244,7 +238,7 @@ class CatchUp:
         self._arrivals[lane].add(self.state.now.mono_us)
         self._answer_bytes = max(size_bytes, self._answer_bytes * 7 // 8)
         request.size_bytes += size_bytes
-        if request.size_bytes >= ANSWER_BYTES_MAX:
+        if request.size_bytes >= self.state.limits.catch_up_bytes:
             self._cut[lane].update(each for each in request.slots if under_way.pop(each, None))
             self._step_later()
 

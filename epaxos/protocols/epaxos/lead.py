@@ -23,9 +23,6 @@ from epaxos.protocols.interface import ClearTimer, Credit, Scheduled, SetTimer, 
 
 HOLD_US: Final = 10_000_000
 """The longest time for which a replica that catches up starts no new instances."""
-REPEATED_BYTES_MAX: Final = 512
-"""The largest batch that Accept and Commit repeat for a peer whose answer to PreAccept is still on its way. Repeating a
-larger one would double the traffic to every replica outside the quorum. A peer that lacks the batch queries it."""
 SILENT: Final = "silent"
 """With an id, the timer at which the coordinator recovers a scheduled instance."""
 THRIFT: Final = "thrift"
@@ -259,7 +256,7 @@ class Lead:
         state, leading = self.state, instance.lead
         if leading is None:
             return ()
-        if instance.batch is None or len(instance.batch.data) <= REPEATED_BYTES_MAX:
+        if instance.batch is None or len(instance.batch.data) <= state.limits.repeated_bytes:
             return tuple([peer for peer in state.others if peer in leading.holders])
         return state.others_than({*state.peers.suspected, *leading.skipped} - leading.holders)
 

@@ -12,15 +12,11 @@ from typing import Final
 
 from epaxos.ids import EPOCH, MAX_SLOT, InstanceId, Lane, ReplicaId
 from epaxos.messages import MAX_RANGES, SlotRange
-from epaxos.protocols.epaxos.catchup import ANSWER_BYTES_MAX, STEP_IDS, CatchUp, ranges
+from epaxos.protocols.epaxos.catchup import CatchUp, ranges
 from epaxos.protocols.epaxos.messages import CommitQuery
 from epaxos.protocols.epaxos.state import RESEND_DOUBLINGS_MAX, Instance, State
 from epaxos.protocols.interface import NOTHING
 
-ANSWERS_MAX: Final = STEP_IDS
-"""The most decisions sent for one query. The rest is asked for again."""
-ANSWERED_MAX: Final = 16_384
-"""The number of recent answers that are remembered, so that none is repeated while it may be in flight."""
 ANSWER_AGAIN_US: Final = 1_000_000
 """The time after which an answer is repeated. It doubles with each repetition."""
 SWEEPS_TO_OPEN_END: Final = 8
@@ -215,7 +211,7 @@ class Query:
                     continue
                 sent += 1
                 size += 0 if instance.batch is None else len(instance.batch.data)
-                if sent >= ANSWERS_MAX or size >= ANSWER_BYTES_MAX:
+                if sent >= state.limits.catch_up_ids or size >= state.limits.catch_up_bytes:
                     return
 
     def _answer(self, peer: ReplicaId, lane: Lane, slot: int) -> Instance | None:
@@ -234,7 +230,7 @@ class Query:
         assert instance is not None, f"{id_} is decided, and nothing is known of it"
         self._answered.pop(key, None)
         self._answered[key] = now_us, 0 if known is None else known[1] + 1
-        if len(self._answered) > ANSWERED_MAX:
+        if len(self._answered) > self.state.limits.remembered_answers:
             del self._answered[next(iter(self._answered))]
         self.state.tell((peer,), instance)
         return instance

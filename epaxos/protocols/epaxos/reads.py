@@ -25,8 +25,6 @@ from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.epaxos.thrift import Thrift
 from epaxos.protocols.interface import NOTHING, Read, Serve, Settle
 
-NEEDED_MAX: Final = 64
-"""The most ids of a lane that are asked for at a time."""
 READ_THRIFT: Final = "read thrift"
 """The timer at which a thrifty read goes to the other peers too."""
 
@@ -128,9 +126,9 @@ class Reads:
         decided = self.state.decided
         for lane, awaited in enumerate(self._awaited):
             if awaited > decided.low[lane]:
-                gaps = decided.gaps(lane, awaited, NEEDED_MAX)
+                gaps = decided.gaps(lane, awaited, self.state.limits.needed_ids)
                 ids = (InstanceId(EPOCH, slot, lane) for first, last in gaps for slot in range(first, last + 1))
-                yield from islice(ids, NEEDED_MAX)
+                yield from islice(ids, self.state.limits.needed_ids)
 
     def rests(self) -> bool:
         """True if no read needs a tick."""

@@ -13,7 +13,7 @@ from epaxos.command import NOP, Payload
 from epaxos.ids import EPOCH, Ballot, InstanceId, Lane, ReplicaId, Vector, next_ballot
 from epaxos.messages import SCHEDULED
 from epaxos.protocols.epaxos import verdict, vote
-from epaxos.protocols.epaxos.accept import RECOVER_MAX, evidence
+from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.kinds import IMMEDIATE
 from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, Waiting
 from epaxos.protocols.epaxos.state import Instance, Own, Phase, Recovery, Stage, State
@@ -68,7 +68,7 @@ class Recoverer:
             self.active[instance.id] = None
             mark = state.save(instance)
             state.due.append((mark, instance.id, Own.JOIN, instance.bal))
-        for message in _ranges(instances):
+        for message in _ranges(instances, state.limits.recover_slots):
             state.send(state.others, message)
 
     def own_join_durable(self, instance: Instance, ballot: Ballot) -> None:
@@ -328,7 +328,7 @@ class Recoverer:
     def _send_ranges(self, again: dict[tuple[ReplicaId, ...], list[Instance]]) -> None:
         for peers, instances in again.items():
             after = max(instance.mark for instance in instances)
-            for message in _ranges(instances):
+            for message in _ranges(instances, self.state.limits.recover_slots):
                 self.state.send(peers, message, after)
 
     def _send_again(
@@ -381,11 +381,11 @@ def on_waiting(state: State, message: Waiting) -> None:
             state.facts[message.id] = (message.k, message.dep)
 
 
-def _ranges(instances: list[Instance]) -> list[Recover]:
+def _ranges(instances: list[Instance], slots_max: int) -> list[Recover]:
     """Return one Recover for each run of consecutive slots with the same ballot."""
     runs: list[tuple[Lane, Ballot, list[int]]] = []
     for lane, slot, ballot in sorted((i.id.lane, i.id.slot, i.bal) for i in instances):
-        if runs and runs[-1][:2] == (lane, ballot) and runs[-1][2][-1] == slot - 1 and len(runs[-1][2]) < RECOVER_MAX:
+        if runs and runs[-1][:2] == (lane, ballot) and runs[-1][2][-1] == slot - 1 and len(runs[-1][2]) < slots_max:
             runs[-1][2].append(slot)
         else:
             runs.append((lane, ballot, [slot]))

@@ -286,8 +286,8 @@ class State:
 
     __slots__ = (
         "core", "decided", "deleted", "due", "durable", "eager", "effects", "evictable", "executed", "facts", "floor",
-        "forgotten", "held", "highest", "hold_us", "index", "live", "log", "mark", "me", "n", "now", "old", "others",
-        "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
+        "forgotten", "held", "highest", "hold_us", "index", "limits", "live", "log", "mark", "me", "n", "now", "old",
+        "others", "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
     )  # fmt: skip
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
@@ -297,6 +297,7 @@ class State:
         self.retry_us = config.retry_us
         self.eager = config.eager
         self.hold_us = config.hold_us
+        self.limits = config.limits
         self.core = core_of(config.options)
         """The core of this epoch as a bitmap, or 0 (K0)."""
         self.quorums = quorums(config.n)

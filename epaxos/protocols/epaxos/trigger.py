@@ -30,8 +30,6 @@ ASKS_IF_ALIVE: Final = 6
 """The number of CommitQueries for a needed id before it is recovered, a round trip apart."""
 GAP_ROUND_TRIPS: Final = 24
 """The age in round trips at which a gap is recovered that nothing waits for."""
-GAP_IDS: Final = 64
-"""The most ids of a lane that are recovered as gaps at a time."""
 
 
 class Trigger:
@@ -94,10 +92,10 @@ class Trigger:
                 self._recover_gaps(lane)
 
     def _recover_gaps(self, lane: int) -> None:
-        ids = []
-        for first, last in self.state.decided.gaps(lane, self.state.highest[lane], GAP_IDS):
-            ids += [InstanceId(EPOCH, slot, lane) for slot in range(first, min(last, first + GAP_IDS - 1) + 1)]
-        due = [i for i in ids[:GAP_IDS] if self.is_idle(i) and self._my_turn(i)]
+        ids, most = [], self.state.limits.gap_ids
+        for first, last in self.state.decided.gaps(lane, self.state.highest[lane], most):
+            ids += [InstanceId(EPOCH, slot, lane) for slot in range(first, min(last, first + most - 1) + 1)]
+        due = [i for i in ids[:most] if self.is_idle(i) and self._my_turn(i)]
         self.recoverer.start([self.state.touch(i) for i in due])
 
     def is_idle(self, id_: InstanceId) -> bool:

@@ -18,11 +18,6 @@ from typing import Final, NamedTuple
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import BatchNumber, ReplicaId
 
-NUMBERS: Final = 1 << 16
-"""The numbers that are remembered below the highest of an origin: 8 KiB a replica. Small: a batch that was lost on its
-way to the leader is refused earlier instead of being sent again. Large: costs only memory and a microsecond."""
-
-_ALL: Final = (1 << NUMBERS) - 1
 _NONE_SEEN: Final = (-1, 0, 0)
 
 
@@ -42,7 +37,9 @@ NOTHING_DECIDED: Final = Decided(0, [], [])
 class Dedup:
     """What the log up to `upto` has decided."""
 
-    def __init__(self, decided: Decided = NOTHING_DECIDED) -> None:
+    def __init__(self, decided: Decided, numbers: int) -> None:
+        """The window of each origin has that many `numbers`."""
+        self._numbers, self._all = numbers, (1 << numbers) - 1
         self.upto = decided.upto
         self.refused = set(decided.refused)
         """The indices of batches that were decided before or came too late, as far as the log still has them."""
@@ -70,7 +67,7 @@ class Dedup:
         if name.incarnation != incarnation:
             return name.incarnation < incarnation
         below = highest - name.number
-        return below >= NUMBERS or (below >= 0 and bool(seen >> below & 1))
+        return below >= self._numbers or (below >= 0 and bool(seen >> below & 1))
 
     def decide(self, payload: Payload) -> Payload:
         """Return what is decided at the entry behind `upto`, which is committed."""
@@ -86,7 +83,7 @@ class Dedup:
             highest, seen = name.number, 1
         elif name.number > highest:
             # A step beyond the window empties it. The check avoids shifting by an enormous number.
-            seen = (seen << min(name.number - highest, NUMBERS) | 1) & _ALL
+            seen = (seen << min(name.number - highest, self._numbers) | 1) & self._all
             highest = name.number
         else:
             seen |= 1 << highest - name.number

@@ -10,40 +10,36 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from epaxos.limits import InternalLimits
 from epaxos.protocols.interface import NEVER
 from epaxos.protocols.leader.log import Entry
 
-WINDOW_BYTES_MAX: Final = 16 << 20
-"""The window of a follower that keeps up. Small: long links stand idle. Large: more is repeated after a loss."""
-WINDOW_BYTES_MIN: Final = 64 << 10
-"""The window after a loss. One entry may exceed the window, so that an entry of any size is sent."""
 ENTRY_BYTES: Final = 128
 """The cost of an entry beside its batch. It bounds the number of tiny entries."""
-PAGE_BYTES: Final = 1 << 20
-"""The entries that a candidate gets for one request. Small: more round trips. Large: more is repeated after a loss."""
 
 
-def page(entries: Iterable[tuple[int, Entry]]) -> Iterator[tuple[int, Entry, bool]]:
+def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tuple[int, Entry, bool]]:
     """Yield (index, entry, True if it fills the page) for the first entries."""
     size = 0
     for index, entry in entries:
         size += entry.size + ENTRY_BYTES
-        yield index, entry, size >= PAGE_BYTES
-        if size >= PAGE_BYTES:
+        yield index, entry, size >= page_bytes
+        if size >= page_bytes:
             return
 
 
 class Window:
     """The entries that were sent to one follower and are not acknowledged."""
 
-    __slots__ = ("_flight", "_flight_bytes", "_limit_bytes", "_fastest_us", "_slack_us")
+    __slots__ = ("_flight", "_flight_bytes", "_limit_bytes", "_fastest_us", "_slack_us", "_least_bytes", "_most_bytes")
 
-    def __init__(self, slack_us: int) -> None:
+    def __init__(self, slack_us: int, limits: InternalLimits) -> None:
         """An acknowledgement is prompt if it takes at most twice as long as the fastest one, or `slack_us` longer."""
         self._flight: deque[tuple[int, int, int]] = deque()
         """(index, bytes, when it was sent)"""
         self._flight_bytes = 0
-        self._limit_bytes = WINDOW_BYTES_MAX
+        self._limit_bytes = self._most_bytes = limits.follower_bytes
+        self._least_bytes = min(limits.follower_bytes_min, limits.follower_bytes)
         self._fastest_us = NEVER
         self._slack_us = slack_us
 
@@ -63,18 +59,18 @@ class Window:
             self._flight_bytes -= size
             took_us = now_us - sent_us
             # A delay at the smallest window is not of its making: the route or the follower's disk has become slower.
-            if took_us < self._fastest_us or self._limit_bytes == WINDOW_BYTES_MIN:
+            if took_us < self._fastest_us or self._limit_bytes == self._least_bytes:
                 self._fastest_us = took_us
             if took_us > self._fastest_us + max(self._fastest_us, self._slack_us):
-                self._limit_bytes = max(self._limit_bytes - size // 2, WINDOW_BYTES_MIN)
-            elif self._limit_bytes < WINDOW_BYTES_MAX:
-                self._limit_bytes = min(self._limit_bytes + size, WINDOW_BYTES_MAX)
+                self._limit_bytes = max(self._limit_bytes - size // 2, self._least_bytes)
+            elif self._limit_bytes < self._most_bytes:
+                self._limit_bytes = min(self._limit_bytes + size, self._most_bytes)
 
     def restart(self) -> None:
         """Count everything in flight as lost, and begin with the smallest window."""
         self._flight.clear()
         self._flight_bytes = 0
-        self._limit_bytes = WINDOW_BYTES_MIN
+        self._limit_bytes = self._least_bytes
 
     def state(self) -> tuple[object, ...]:
         """Return the state for digests."""

@@ -28,14 +28,14 @@ class Progress:
 
     __slots__ = ("match", "next", "probing", "window", "heard_us", "round", "told")
 
-    def __init__(self, next_: int, now_us: int, slack_us: int) -> None:
+    def __init__(self, next_: int, now_us: int, window: Window) -> None:
         self.match = 0
         """The follower's log equals the leader's up to here, on disk."""
         self.next = next_
         """The index of the next entry to send."""
         self.probing = False
         """True after a refusal. Only a question about `next - 1` is sent until the follower agrees."""
-        self.window = Window(slack_us)
+        self.window = window
         self.heard_us = now_us
         self.round = 0
         """The latest round that it answered. It still followed when that round began."""
@@ -103,7 +103,10 @@ class Leadership(abc.ABC):
         state = self.state
         state.role, state.leader = Role.LEADER, state.me
         state.announce("leader")
-        self.progress = {peer: Progress(state.log.last + 1, state.now.mono_us, state.retry_us) for peer in state.others}
+        self.progress = {
+            peer: Progress(state.log.last + 1, state.now.mono_us, Window(state.retry_us, state.limits))
+            for peer in state.others
+        }
         self.round = 1
         self.accepting = True
         entries = (state.log.entry(index).payload for index in range(state.commit + 1, state.log.last + 1))

@@ -31,9 +31,6 @@ from epaxos.storage.damage import damaged
 ERASED_FOR_EACH: Final = 2
 """The records that are deleted for each entry that executes. Above 1, so that deletion keeps up. Large: syncs take
 longer behind a checkpoint."""
-ERASED_MAX: Final = 512
-"""The most that are deleted in one save. Small: a replica that executes much at once falls behind with deleting.
-Large: one sync takes long."""
 
 
 class Role(enum.Enum):
@@ -65,6 +62,7 @@ class Member(abc.ABC):
         self.n = config.n
         self.window = config.window
         self.retry_us = config.retry_us
+        self.limits = config.limits
         self.preferred = config.preferred
         self.has_first = config.first is not None
         self.is_first = config.first == config.me
@@ -74,7 +72,7 @@ class Member(abc.ABC):
         self.quorum = quorum
         """The replicas that commit an entry or confirm a leader. Every election must include one of them."""
         self.others = tuple(p for p in range(config.n) if p != config.me)
-        self.dedup = Dedup(base.decided)
+        self.dedup = Dedup(base.decided, config.limits.dedup_numbers)
         self.role = Role.FOLLOWER
         self.term = 0
         """A number that grows and has at most one leader: a term, ballot, view or epoch."""
@@ -174,7 +172,7 @@ class Member(abc.ABC):
             self.log.begin_behind(index)
             self.dedup.forget(index)
             puts = ((BASE_KEY, encode_base(Base(index, self.log.term(index), self.dedup.decided()))),)
-        drops = tuple(map(entry_key, self.log.erase(min(ERASED_FOR_EACH * executed, ERASED_MAX))))
+        drops = tuple(map(entry_key, self.log.erase(min(ERASED_FOR_EACH * executed, self.limits.erased_entries))))
         if puts or drops:
             self._save(puts, drops, urgent=False)
         return bool(puts)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import Final
 
 from epaxos.command import NOP
 from epaxos.ids import ReplicaId, next_ballot
@@ -21,10 +20,6 @@ from epaxos.protocols.leader.member import Role
 from epaxos.protocols.paxos.messages import Preempted, Prepare, Promise
 from epaxos.protocols.paxos.state import State
 from epaxos.protocols.paxos.synod import Decree, may_join
-
-LAG_MAX: Final = 64
-"""An acceptor ignores a proposer that lacks more chosen slots, and proposes itself. Small: more duels under load.
-Large: clients wait while the proposer reads and proposes all those slots again."""
 
 
 @dataclass(slots=True)
@@ -166,7 +161,8 @@ class Elect(BallotElection):
     def _lags(self, message: Prepare) -> bool:
         """True if the proposer is far behind. Compacted votes cannot be reported, and it would take them for gaps."""
         state = self.state
-        return 0 < message.first <= max(state.log.base, 0 if message.transfer else state.commit - LAG_MAX)
+        lagging = 0 if message.transfer else state.commit - state.limits.proposer_lag_slots
+        return 0 < message.first <= max(state.log.base, lagging)
 
     def _promise(self, peer: ReplicaId, message: Prepare) -> None:
         state, ballot, first = self.state, message.ballot, message.first
@@ -177,7 +173,7 @@ class Elect(BallotElection):
         if not first:
             return
         pauses = False
-        for slot, (voted, payload), pauses in page(state.log.votes(first)):
+        for slot, (voted, payload), pauses in page(state.log.votes(first), state.limits.page_bytes):
             state.send(
                 (peer,), Promise(ballot=ballot, first=first, slot=slot, voted=voted, payload=payload, pauses=pauses)
             )

@@ -147,7 +147,7 @@ class Elect(BallotElection):
         state, log = self.state, self.state.log
         if message.view == state.term and message.op >= log.base:
             entries = ((op, log.entry(op)) for op in range(message.op + 1, log.last + 1))
-            for op, (op_view, payload), pauses in page(entries):
+            for op, (op_view, payload), pauses in page(entries, state.limits.page_bytes):
                 state.send((peer,), NewLog(view=state.term, op=op, op_view=op_view, payload=payload, pauses=pauses))
 
     def on_new_log(self, peer: ReplicaId, message: NewLog) -> None:

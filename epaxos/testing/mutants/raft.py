@@ -117,7 +117,7 @@ RAFT: Final[tuple[Mutant, ...]] = (
     of_leader(
         "raft-progress-of-an-earlier-term",
         "a leader that is elected again goes on with what its followers acknowledged in an earlier term",
-        ("leader.leadership", "{peer: Progress(", "{peer: self.progress.get(peer) or Progress("),
+        ("leader.leadership", "peer: Progress(", "peer: self.progress.get(peer) or Progress("),
         inside=True,
     ),
     of_leader(

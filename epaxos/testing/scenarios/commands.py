@@ -500,11 +500,11 @@ CLUSTER: Final = Usage(
     f"the first command of a file: 1 to {MAX_REPLICAS} replicas, called {LETTERS[0]}, {LETTERS[1]}, …; `preferred`"
     " is the replica that should lead, if the protocol has a leader; `eager` replicas recover at once; with `chance`"
     " they draw as in the simulator with that seed; `spare` more replicas can `join`."
-    f" LIMIT is one of {', '.join(Limits._fields)}",
-    ("protocol", "spare", "retry", "preferred", "chance", *Limits._fields),
+    f" LIMIT is one of {', '.join(Limits().numbers())}",
+    ("protocol", "spare", "retry", "preferred", "chance", *Limits().numbers()),
 )
 
-_LIMITS: Final = {**Limits()._asdict(), "batch_age_us": 0, "patience_us": 0}
+_LIMITS: Final = {**Limits().numbers(), "batch_age_us": 0, "patience_us": 0}
 """The limits of a file that names none. Commands are proposed at once, not a millisecond later."""
 
 USUAL: Final[Mapping[str, Any]] = {"retry_us": RETRY_US, "preferred": None, "eager": False, "chance": None, **_LIMITS}

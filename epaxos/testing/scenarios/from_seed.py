@@ -75,7 +75,7 @@ def tape(
         "preferred": swarm.preferred,
         "eager": swarm.eager,
         "chance": seed,
-        **swarm.limits._asdict(),
+        **swarm.limits.numbers(),
     }
     held: list[events.Event] = [*map(events.HoldDisk, range(n)), *map(events.HoldTurns, range(n))]
     keys = play.make_commands(Forks(seed)["workload.commands"]).keys

@@ -209,7 +209,7 @@ class Node:
         world, swarm, epoch = self._world, self._swarm, self._world.epoch_of(configuration)
         preferred = None if swarm.preferred is None else LETTERS[swarm.preferred]
         config = configuration.settings(lane, window=swarm.limits.window, retry_us=swarm.retry_us, preferred=preferred)
-        config = config._replace(eager=swarm.eager, hold_us=swarm.limits.hold_ms * 1_000)
+        config = config._replace(eager=swarm.eager, hold_us=swarm.limits.hold_ms * 1_000, limits=swarm.limits.internal)
         is_first = configuration.protocol == world.founding.protocol
         build = world.build if is_first else PROTOCOLS[configuration.protocol].build
         protocol, executor = build(config, world.forks[f"core.{self.me}"], log)

@@ -240,7 +240,7 @@ def test_the_engine_gets_its_part_of_the_bounds() -> None:
 
 def test_every_bound_is_explained_and_its_default_stands_inside_its_range() -> None:
     docs = explain_limits()
-    assert {doc.name for doc in docs} >= set(Limits._fields)
+    assert {doc.name for doc in docs} >= set(Limits._fields) - {"internal"}
     for doc in docs:
         assert doc.range.low <= doc.default <= doc.range.high, doc.name
         assert doc.range.unit and doc.bounds and doc.too_small and doc.too_large, doc.name

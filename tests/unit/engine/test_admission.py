@@ -8,9 +8,10 @@ from collections.abc import Callable
 from epaxos.command import HEADER, READ, WHOLE, Entry
 from epaxos.engine.admission import Admission
 from epaxos.engine.batching.pieces import Outstanding
-from epaxos.engine.batching.rounds import CROWD, ROUND_MAX_US
+from epaxos.engine.batching.rounds import ROUND_MAX_US
 from epaxos.engine.submission import Cancel, Limits, Submit
 from epaxos.errors import Rejected, Unknown
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.packing import barrier_run, count_commands, decode_run, encode_run
 
 SECRET = bytes(16)
@@ -490,7 +491,7 @@ def test_a_run_is_cut_in_two_unless_the_halves_conflict() -> None:
 
 
 def crowd(adm: Admission, stream: int, now_us: int) -> list[Outstanding]:
-    submit(adm, *[write(b"cold")] * CROWD, write(b"hot"), stream=stream, now_us=now_us)
+    submit(adm, *[write(b"cold")] * INTERNAL_LIMITS.round_commands, write(b"hot"), stream=stream, now_us=now_us)
     return adm.close(now_us)
 
 
@@ -503,8 +504,8 @@ def test_near_replicas_go_in_rounds_that_a_blocked_key_does_not_stop() -> None:
     adm.flight.answered(cold.batch.name)
     adm.flight.decided(hot.batch.name)
     assert adm.close(6_000) == [] and adm.queue.wake_us == 9_000
-    assert adm.lacks == CROWD + 1
-    assert len(keys(crowd(adm, 3, 6_100)[0])) == 2 * CROWD and adm.lacks == 0
+    assert adm.lacks == INTERNAL_LIMITS.round_commands + 1
+    assert len(keys(crowd(adm, 3, 6_100)[0])) == 2 * INTERNAL_LIMITS.round_commands and adm.lacks == 0
     assert crowd(adm, 4, 6_100 + ROUND_MAX_US), "an undecided round is not waited for any longer"
 
 

@@ -12,7 +12,7 @@ from epaxos.testing.conformance import group
 @pytest.mark.parametrize("lost", [1, 2])
 def test_a_missing_applied_record_is_found(lost: int) -> None:
     disk = MemoryDisk()
-    log = ExecutedLog(disk, lambda *_: None)
+    log = ExecutedLog(disk, lambda *_: None, found_max=1)
     for number in sorted({1, 2, 3} - {lost}):
         disk.write(group(number, log.mark(number, [[InstanceId(0, number, 0)]], []).items()))
     disk.sync()

@@ -8,7 +8,6 @@ from itertools import pairwise
 import pytest
 
 from epaxos.command import Batch
-from epaxos.engine.epochs import supply
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.install import seed_records
@@ -170,9 +169,8 @@ def test_a_batch_larger_than_the_window_arrives_although_pieces_are_lost_swapped
     assert cluster.states()[D] == cluster.states()[A]
 
 
-def test_a_source_does_not_scan_its_whole_log_for_a_missed_stop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supply, "ANCHOR_SCCS", 4)
-    cluster = ByHand(pull_sccs=2)
+def test_a_source_does_not_scan_its_whole_log_for_a_missed_stop() -> None:
+    cluster = ByHand(pull_sccs=2, anchor_sccs=4)
     for _ in range(30):
         write(cluster, A)
     cluster.sites[C].up = False

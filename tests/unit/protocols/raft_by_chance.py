@@ -15,6 +15,7 @@ from epaxos.command import NOP, Batch, Payload
 from epaxos.engine.gate import Gate, Timers
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, Frontier, ReplicaId
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import (
@@ -42,7 +43,7 @@ from epaxos.protocols.interface import (
     Wake,
 )
 from epaxos.protocols.leader.base import BASE_KEY
-from epaxos.protocols.leader.member import ERASED_MAX, index_id
+from epaxos.protocols.leader.member import index_id
 from epaxos.protocols.leader.messages import Forward
 from epaxos.protocols.raft.protocol import Raft
 from epaxos.storage.memory import MemoryDisk
@@ -125,7 +126,9 @@ class Replica:
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Save):
             deletes = all(key == BASE_KEY for key, _ in effect.puts)
-            assert effect.urgent is not deletes and (effect.urgent or len(effect.drops) <= ERASED_MAX)
+            assert effect.urgent is not deletes and (
+                effect.urgent or len(effect.drops) <= INTERNAL_LIMITS.erased_entries
+            )
             self.gate.save(effect)
         elif isinstance(effect, Send | Decide):
             if self.gate.passes(effect):

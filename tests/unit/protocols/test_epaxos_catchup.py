@@ -8,8 +8,9 @@ import pytest
 
 from epaxos.errors import Rejected
 from epaxos.ids import MAX_SLOT, InstanceId, Lane, ReplicaId
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import SlotRange
-from epaxos.protocols.epaxos.catchup import ANSWER_BYTES_MAX, FLOWING_US, STEP_IDS, STEP_US, UNDER_WAY_MIN, Ask, CatchUp
+from epaxos.protocols.epaxos.catchup import FLOWING_US, STEP_US, UNDER_WAY_STEPS, Ask, CatchUp
 from epaxos.protocols.epaxos.lead import HOLD_US
 from epaxos.protocols.epaxos.messages import Commit, CommitQuery, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.protocol import EPaxos
@@ -17,6 +18,8 @@ from epaxos.protocols.epaxos.query import ANSWER_AGAIN_US, SWEEPS_TO_OPEN_END
 from epaxos.protocols.interface import Now, PeerDown, PeerUp, Receive
 from epaxos.testing.byhand import RETRY_US, ByHand, set_
 
+STEP_IDS, ANSWER_BYTES_MAX = INTERNAL_LIMITS.catch_up_ids, INTERNAL_LIMITS.catch_up_bytes
+UNDER_WAY_MIN = UNDER_WAY_STEPS * STEP_IDS
 MISSED = 5 * STEP_IDS
 
 

@@ -13,10 +13,10 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.engine.submission import Change
 from epaxos.ids import Frontier
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.interface import Evidence, PeerDown, PeerUp, ProtocolConfig, Salvaged
 from epaxos.protocols.leader import flow
 from epaxos.protocols.leader.election import ELECTION
-from epaxos.protocols.paxos import elect
 from epaxos.protocols.paxos.messages import Accept
 from epaxos.protocols.registry import build
 from epaxos.quorums import MAX_REPLICAS, commit_options, flexible
@@ -58,9 +58,8 @@ def b_campaigns_after_missing(cluster: ByHand, writes: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", ["paxos", "vr"])
-def test_a_new_leader_fetches_a_long_log_page_by_page(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow, "PAGE_BYTES", 3 * flow.ENTRY_BYTES)
-    cluster = led(protocol)
+def test_a_new_leader_fetches_a_long_log_page_by_page(protocol: str) -> None:
+    cluster = led(protocol, page_bytes=3 * flow.ENTRY_BYTES)
     b_campaigns_after_missing(cluster, 10)
     assert leaders(cluster) == [B]
     read = cluster.submit(B, get("k"))
@@ -70,7 +69,7 @@ def test_a_new_leader_fetches_a_long_log_page_by_page(protocol: str, monkeypatch
 
 def test_an_acceptor_proposes_in_place_of_a_replica_that_is_far_behind() -> None:
     cluster = led("paxos")
-    b_campaigns_after_missing(cluster, elect.LAG_MAX + 1)
+    b_campaigns_after_missing(cluster, INTERNAL_LIMITS.proposer_lag_slots + 1)
     assert leaders(cluster) == [C]
 
 
@@ -161,11 +160,11 @@ def disturb(cluster: ByHand, rng: Random, old: list[Flight]) -> None:
     ("protocol", "n", "quorum"), [("paxos", 3, None), ("paxos", 4, 2), ("vr", 3, None), ("zab", 3, None)]
 )
 def test_messages_of_earlier_terms_and_incarnations_change_no_decision(
-    protocol: str, n: int, quorum: int | None, monkeypatch: pytest.MonkeyPatch
+    protocol: str, n: int, quorum: int | None
 ) -> None:
-    monkeypatch.setattr(flow, "PAGE_BYTES", 2 * flow.ENTRY_BYTES)
+    small = {"page_bytes": 2 * flow.ENTRY_BYTES, "log_bytes": 0, "away_bytes": 0}
     for seed in range(int(os.environ.get("EPAXOS_LATE_SEEDS", "4"))):
-        cluster = led(protocol, n, quorum, checkpoint_bytes=300 if seed % 2 else 1 << 30, log_bytes=0, away_bytes=0)
+        cluster = led(protocol, n, quorum, checkpoint_bytes=300 if seed % 2 else 1 << 30, **small)
         rng, old = Random(seed), list[Flight]()
         for _ in range(800):
             disturb(cluster, rng, old)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.leader import flow
 from epaxos.protocols.leader.election import ELECTION
 from epaxos.protocols.leader.member import Role
@@ -78,7 +79,7 @@ def _ok(term: int, index: int) -> AppendOK:
 
 
 def test_entries_leave_without_waiting_for_answers_as_far_as_the_window_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow, "ENTRY_BYTES", flow.WINDOW_BYTES_MAX // 4)
+    monkeypatch.setattr(flow, "ENTRY_BYTES", INTERNAL_LIMITS.follower_bytes // 4)
     cluster = led()
     waiters = [cluster.submit(0, set_(f"k{stream}", "v"), stream=stream) for stream in range(8)]
     sent = [f.message.prev_index + 1 for f in cluster.pick(AppendEntries, target=1) if f.message.payload is not None]
@@ -159,7 +160,7 @@ def test_a_laggard_is_served_from_the_leaders_disk() -> None:
 
 
 def test_the_window_shrinks_while_entries_queue_and_grows_again_on_a_route_that_stays_slow() -> None:
-    window, index, now_us, sizes = flow.Window(slack_us=10), 0, 0, []
+    window, index, now_us, sizes = flow.Window(10, INTERNAL_LIMITS), 0, 0, []
     for took_us in (100, *20 * (500,)):
         first = index
         while window.is_open():

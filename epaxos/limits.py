@@ -1,0 +1,79 @@
+"""The limits of the engine and the protocols that are no settings of `cluster.toml`.
+
+A seed of the simulator has some fifty small commands, so it would never reach these values. Seeds and scenario files
+therefore shrink them, and so run the code on the far side of each. `config/limits.py` has the limits that users set.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class InternalLimits(NamedTuple):
+    """The internal limits. All replicas of a cluster must have the same. A replica ships with the defaults."""
+
+    # -- the engine
+
+    round_commands: int = 16
+    """The commands, waiting or in the last round, from which on near replicas close batches in rounds."""
+    results_bytes: int = 1 << 22
+    """The most results for sessions that one record keeps. After a restart, copies of the other commands are answered
+    `Unknown`."""
+    outdated_marks: int = 256
+    """The most apply marks that one scan finds to be deleted."""
+    cleaner_bytes: int = 8 << 20
+    """The most that one step of the cleaner reads to find the records of closed epochs."""
+
+    # -- pulling
+
+    anchor_sccs: int = 1_024
+    """The interval at which a source notes its executed ids. These anchors spare it a scan from the last checkpoint."""
+    beyond_ids: int = 2_048
+    """The most ids above the watermarks that a Pull names. Others may arrive again, and are skipped."""
+    pull_part_bytes: int = 60_001
+    """The data of one `Pulled`, at most `messages.MAX_PART_BYTES`. It is also the smallest window of a Pull."""
+    pull_window_bytes: int = 8 << 20
+    """The most that one Pull may ask for."""
+    staged_bytes: int = 1 << 20
+    """The largest record of the SCCs that a voter stages on its disk."""
+
+    # -- EPaxos
+
+    recover_slots: int = 1_024
+    """The most slots that one Recover may name. A recoverer splits longer ranges."""
+    gap_ids: int = 64
+    """The most ids of a lane that are recovered as gaps at a time."""
+    needed_ids: int = 64
+    """The most ids of a lane that waiting reads ask for at a time."""
+    repeated_bytes: int = 512
+    """The largest batch that Accept and Commit repeat for a peer whose answer to PreAccept is still on its way.
+    Repeating a larger one would double the traffic to every replica outside the quorum."""
+    catch_up_ids: int = 64
+    """The most ids of a lane that a replica requests in one step of catching up, and the most decisions in an answer.
+    A replica is behind if it lacks more."""
+    catch_up_bytes: int = 256 << 10
+    """The most bytes of one answer. The decision that passes the limit is still sent, so requests stay below it."""
+    ahead_ids: int = 4_096
+    """The most slots above the lowest gap of a lane that are requested."""
+    remembered_answers: int = 16_384
+    """The recent answers to queries that are remembered, so that none is repeated while it may be in flight."""
+
+    # -- protocols with a leader
+
+    follower_bytes: int = 16 << 20
+    """The window of a follower that keeps up. Small: long links stand idle. Large: more is repeated after a loss."""
+    follower_bytes_min: int = 64 << 10
+    """The window after a loss, unless `follower_bytes` is less. One entry of any size may exceed the window."""
+    page_bytes: int = 1 << 20
+    """The entries that a candidate gets for one request. Small: more round trips. Large: a loss costs more."""
+    dedup_numbers: int = 1 << 16
+    """The batch numbers that are remembered below the highest of an origin, one bit each. A batch that falls below them
+    on its way to the leader is refused instead of being sent again."""
+    erased_entries: int = 512
+    """The most compacted entries that one save deletes. Small: deletion falls behind. Large: one sync takes long."""
+    proposer_lag_slots: int = 64
+    """A Paxos acceptor ignores a proposer that lacks more chosen slots, and proposes itself. Small: more duels under
+    load. Large: clients wait while the proposer reads and proposes all those slots again."""
+
+
+INTERNAL_LIMITS: Final = InternalLimits()
