@@ -29,6 +29,11 @@ class Report(NamedTuple):
     fetch_bytes: int = 0
     clock_ahead_us: int | None = None
     """For a learner: the skew of its clock against the voters', if that is known."""
+    settings: tuple[str, ...] = ()
+    """`name=value` for each setting that replicas must share (`shell/settings.py`). No value is a secret."""
+    challenge: bytes = b""
+    responses: tuple[str, ...] = ()
+    """With `challenge`, the replica's part in the comparison of passwords (`security/equality.py`)."""
 
     def encode(self) -> bytes:
         """Return the fields that differ from their defaults."""

@@ -17,6 +17,7 @@ from epaxos.net.signal import now_us
 from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
+from epaxos.shell.settings import SharedSettings
 
 LAG_MAX_US: Final = 1_000_000
 """A learner is caught up if it lags by no more than this and the two round trips that the measurement takes."""
@@ -46,6 +47,7 @@ class Membership:
         self.witness = witness
         self._joining = joining
         self._log = log
+        self._settings = SharedSettings(self.roster.file)
         self._configuration = engine.configuration
         self._was_voter = self.is_voter
         self._has_caught_up = False
@@ -208,11 +210,24 @@ class Membership:
         is_drained = self._is_draining and not self._servers
         report = self.roster.me.report._replace(draining=self._draining, is_drained=is_drained)
         report = report._replace(links=tuple(peer.disk for peer in self.roster.peers.values() if peer.up))
+        report = self._settings.add_to(report, self._callers())
         if self.is_voter:
             return report
         status: dict[str, Any] = {**self.engine.checkpoints.status(), **self.engine.status()}
         fields = {key: status[key] for key in ("fetched_bytes", "fetch_bytes", "clock_ahead_us")}
         return report._replace(lag_us=self.engine.lag_us(now_us()), behind=status["pull_behind"], **fields)
+
+    def _callers(self) -> list[Peer]:
+        return [peer for peer in self.roster.peers.values() if peer.hearing is not None]
+
+    def settings_differ(self) -> dict[str, list[str]]:
+        """Return the names of the shared settings that differ from this replica's, for each peer that has any."""
+        found: dict[str, list[str]] = {}
+        for peer in self._callers():
+            is_member = peer in self.roster.others() or self.role_of(peer) != REMOVED
+            if is_member and (names := self._settings.differences(peer)):
+                found[peer.name] = sorted({*names, *found.get(peer.name, ())})
+        return found
 
     def describe(self) -> dict[str, Any]:
         """Return what `epaxos members --json` shows."""

@@ -40,6 +40,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
         "ready": not why_not,
         "not_ready_reason": why_not,
         "not_ready_s": driver.readiness.not_ready_s if why_not else 0,
+        "settings_differ": driver.membership.settings_differ(),
         "peers": driver.links.status(),
         **driver.metrics.status(),
         "recent": driver.recent.status(),
