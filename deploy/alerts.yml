@@ -33,6 +33,30 @@ groups:
           summary: "{{ $labels.instance }} has no link to {{ $labels.peer }}"
           description: The event logs of both replicas give the reason.
 
+      - alert: EpaxosStatesDiffer
+        expr: epaxos_states_differ == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The state of {{ $labels.instance }} differs from that of another voter"
+          description: Replicas may answer the same read differently. See the event states_differ in its log.
+
+      - alert: EpaxosSnapshotFailed
+        expr: epaxos_snapshot_failed == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last snapshot of {{ $labels.instance }} failed"
+          description: Its log grows until a snapshot succeeds. Run `epaxos health` for the cause.
+
+      - alert: EpaxosSettingsDiffer
+        expr: epaxos_settings_differ == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A shared setting of {{ $labels.instance }} differs from that of a peer"
+          description: Finish the rolling restart, or correct the file. `epaxos health` names the setting.
+
       - alert: EpaxosCertificateExpiring
         expr: epaxos_tls_expiry_timestamp_seconds - time() < 14 * 86400
         for: 1m

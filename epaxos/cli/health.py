@@ -1,50 +1,79 @@
-"""`epaxos health`: the state of a cluster in one line."""
+"""`epaxos health`: the state of a cluster in one line, and whether it can spare a replica."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Final
 
 import trio
 
-from epaxos.cli.status import Status, gather, why_not_ready
-from epaxos.config import Config
-from epaxos.engine.room import Shortage
+from epaxos.cli.status import WAIT_EVERY_S, gather, survey
+from epaxos.config import Config, nearest
+from epaxos.errors import ConfigError
+from epaxos.observe.health import Health, Status, members, why_needed, why_not_ready
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 
-
-class Health(NamedTuple):
-    """The verdict on the replicas that were asked."""
-
-    health: str
-    """`healthy`, `degraded`, `down`, or `unknown` if this client cannot log in."""
-    ready: int
-    replicas: int
-    faults: dict[str, str]
-    """By the name of the replica."""
-
-    @classmethod
-    def of(cls, found: list[Status]) -> Health:
-        """Judge the answers."""
-        faults = {status["name"]: " ".join(fault.split()) for status in found if (fault := _fault(status))}
-        ready = sum(not why_not_ready(status) for status in found)
-        worst = "unknown" if any("denied" in status for status in found) else "down"
-        return cls(worst if not ready else "degraded" if faults else "healthy", ready, len(found), faults)
-
-    @property
-    def summary(self) -> str:
-        """The verdict for people, without the faults."""
-        if self.health == "unknown":
-            return "unknown: cannot log in"
-        return f"{self.health}: {self.ready} of {self.replicas} ready"
+CATCH_UP_S: Final = 2.0
+"""The least time that a ready voter gets to execute what another had executed at the first look."""
 
 
-def _fault(status: Status) -> str:
-    full = [space for space in ("disk", "memory") if status.get(space, {}).get("shortage") == Shortage.FULL]
-    return why_not_ready(status) or (f"it takes no writes: its {full[0]} is full" if full else "")
+async def show(config: Config, console: Console, *, at: str | None, within_s: float) -> int:
+    """Ask every replica, or the one named `at`, until there is no fault or the time is over. Returns the exit code."""
+    deadline_s = trio.current_time() + within_s
+    while True:
+        health = Health.of(await survey(config)) if at is None else Health.at(*await gather(config, at))
+        if not health.faults or trio.current_time() >= deadline_s:
+            break
+        console.progress(f"waiting: {health.summary}")
+        await trio.sleep(WAIT_EVERY_S)
+    console.progress_done()
+    console.result(health._asdict(), _line(health))
+    return EXIT_FAILED if health.faults else EXIT_DONE
 
 
-def run(config: Config, at: str | None, console: Console) -> int:
-    """Ask every replica, or the one named `at`. Print the verdict, and return the exit code."""
-    found = Health.of(trio.run(gather, config, at))
-    console.result(found._asdict(), "; ".join([found.summary, *map(": ".join, found.faults.items())]))
-    return EXIT_FAILED if found.faults else EXIT_DONE
+async def show_without(config: Config, console: Console, names: Sequence[str], *, within_s: float) -> int:
+    """Say whether the cluster would serve without these replicas. Wait for that up to `within_s`.
+
+    Returns the exit code. Raises ConfigError for a name that neither the file nor the cluster has.
+    """
+    began_s, wanted = trio.current_time(), None
+    while True:
+        found = await survey(config)
+        _check_names(names, found)
+        why = why_needed(found, names)
+        deadline_s = began_s + (within_s if why else max(within_s, CATCH_UP_S))
+        if not why:
+            if wanted is None:  # under load there is always more to execute, so the goal is set once
+                wanted = max(each.get("executed", 0) for each in members(found))
+            found = [_unless_behind(each, wanted) for each in found]
+            why = why_needed(found, names)
+        if not why or trio.current_time() >= deadline_s:
+            break
+        console.progress(f"waiting: {why}")
+        await trio.sleep(WAIT_EVERY_S)
+    console.progress_done()
+    health, listed = Health.of(found), " ".join(names)
+    answer = f"keep {listed} running: {why}" if why else f"the cluster serves without {listed}"
+    value = {**health._asdict(), "without": list(names), "serves_without": not why, "reason": why}
+    console.result(value, f"{_line(health)}\n{answer}")
+    return EXIT_FAILED if why else EXIT_DONE
+
+
+def _check_names(names: Sequence[str], found: list[Status]) -> None:
+    """Raise ConfigError for an unknown name. If no replica answers, the names of the voters are not known."""
+    known = [each["name"] for each in found]
+    for name in names:
+        if name not in known and not all("error" in each for each in found):
+            raise ConfigError(f"--without {name}: neither the file nor the voters have that name{nearest(name, known)}")
+
+
+def _unless_behind(status: Status, wanted: int) -> Status:
+    """Return the status, as not ready if it has executed less. Commits would wait until such a voter has caught up."""
+    if why_not_ready(status) or status["executed"] >= wanted:
+        return status
+    return {**status, "not_ready_reason": f"it is catching up: {wanted - status['executed']} commands to go"}
+
+
+def _line(health: Health) -> str:
+    notes = [f"{name} does not count: {note}" for name, note in health.notes.items()]
+    return "; ".join([health.summary, *map(": ".join, health.faults.items()), *notes])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -14,6 +14,7 @@ from epaxos.client import Client
 from epaxos.client.link import ResponseError
 from epaxos.config import Address, Config, ReplicaConfig
 from epaxos.errors import ConfigError, EpaxosError, Rejected
+from epaxos.observe.health import Status, broken_links, defects, members, newest, why_not_ready
 from epaxos.observe.metrics import fast_share
 from epaxos.storage.identity import FIRST_VERSION, JOINING_VERSION
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
@@ -27,13 +28,6 @@ _CLOCK_OFF_US: Final = 1_000_000
 """From this error on, the clock of a replica is reported."""
 _PAGE_BYTES_MAX: Final = 1 << 20
 _DENIALS: Final = ("NOAUTH", "WRONGPASS")
-_NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"
-
-Status = dict[str, Any]
-"""What a replica reports of itself, or its `name` and the `error` if it does not answer.
-
-`denied` marks an error in the credentials of this client, which says nothing about the replica. `running`
-marks one that the replica itself gave, on its HTTP port."""
 
 
 async def show(config: Config, console: Console, *, at: str | None, watch: bool) -> int:
@@ -96,13 +90,6 @@ async def wait(config: Config, console: Console, within_s: float, *, at: str | N
         await trio.sleep(WAIT_EVERY_S)
 
 
-def why_not_ready(status: Status) -> str:
-    """Return why a replica is not ready, or an empty text. Earlier releases report only their quorum, or nothing."""
-    if "error" in status:
-        return str(status["error"])
-    return str(status.get("not_ready_reason", "" if status.get("quorum", True) else _NO_QUORUM))
-
-
 def _apart(found: list[Status]) -> Iterator[str]:
     """Yield a line for each replica that does not answer, lacks a link to one that does, or is not ready."""
     silent = {status["name"] for status in found if "error" in status}
@@ -125,26 +112,37 @@ def metrics(config: Config, console: Console, at: str) -> int:
 
 
 async def gather(config: Config, at: str | None) -> list[Status]:
-    """Return the status of every replica, or of the one named `at`, in the order of the file.
+    """Return the status of the replica named `at`, or those of `survey` without learners and removed replicas."""
+    return members(await survey(config)) if at is None else await _ask([config.only(at)])
 
-    A replica that does not answer in time has an `error`. Voters that the file lacks are added, and learners
-    and removed replicas are left out.
+
+async def survey(config: Config) -> list[Status]:
+    """Return the statuses of the replicas of the file, in its order, and then of the voters that it lacks.
+
+    A replica that does not answer in time has an `error`. A voter that is not at its address in the file is asked at
+    the one that the cluster has for it.
     """
-    found = await _ask([config.only(name) for name in (config.names if at is None else (at,))])
-    newest = max(found, key=lambda status: status.get("epoch", -1))
-    voters = dict(newest.get("voters", ()))
-    if at is not None or not voters:
-        return found
-    rows = {each["name"]: each for each in found if each["name"] in voters or each.get("role") == "read replica"}
+    rows = dict(zip(config.names, await _ask([config.only(name) for name in config.names]), strict=True))
+    known = newest(list(rows.values()))
     asked = {(each.name, str(each.client)) for each in config.replicas}
-    absent = [
-        name for name in voters if name not in rows or "error" in rows[name] or rows[name].get("role") == "removed"
-    ]
-    moved = [name for name in absent if voters[name] and (name, voters[name]) not in asked]
-    for each in await _ask([config.only(name, Address.parse(voters[name])) for name in moved]):
-        if "error" in each or each.get("cluster_id") == newest["cluster_id"]:
+    moved = {
+        name: Address.parse(client)
+        for name, client in known.get("voters", ())
+        if client and (name, client) not in asked and not _votes(rows.get(name, {}), known["epoch"])
+    }
+    for each in await _ask([config.only(name, client) for name, client in moved.items()]):
+        has_no_answer = rows.get(each["name"], {}).get("role", "removed") == "removed"
+        if has_no_answer if "error" in each else each.get("cluster_id") == known["cluster_id"]:
             rows[each["name"]] = each
+    for replica in config.replicas:
+        if replica.read_replica:
+            rows[replica.name]["read_replica"] = True
     return list(rows.values())
+
+
+def _votes(status: Status, epoch: int) -> bool:
+    """True if the replica votes in this epoch. A replaced one may not know of its removal."""
+    return status.get("role") == "voter" and status["epoch"] == epoch
 
 
 async def _ask(asked: Sequence[Config]) -> list[Status]:
@@ -153,7 +151,11 @@ async def _ask(asked: Sequence[Config]) -> list[Status]:
     async def ask(row: int) -> None:
         try:
             async with Client(asked[row], retry_ms=0) as client:
-                found[row] = json.loads(await client.execute("EPAXOS", "STATUS"))
+                status = json.loads(await client.execute("EPAXOS", "STATUS"))
+            if status["name"] == found[row]["name"]:
+                found[row] = status
+            else:
+                found[row]["error"] = f"{status['name']} answers at its address {asked[row].replicas[0].client}"
         except EpaxosError as error:
             found[row]["error"] = str(error)
             if isinstance(error, ConfigError) or (isinstance(error, ResponseError) and error.code in _DENIALS):
@@ -221,16 +223,18 @@ def table(found: list[Status], names: Sequence[str]) -> str:
         columns.insert(2, Column("core", right=False))
         for row, core in zip(rows, cores, strict=True):
             row.insert(2, core or ABSENT)
-    lines = [f"{each['name']}: {trouble}" for each in found for trouble in troubles(each)]
+    lines = [f"{each['name']}: {trouble}" for each in found for trouble in troubles(each, found)]
     return "\n".join([*([render(columns, rows)] if rows else []), *lines])
 
 
-def troubles(status: Status) -> Iterator[str]:
-    """Yield what is wrong with a replica."""
+def troubles(status: Status, found: Sequence[Status]) -> Iterator[str]:
+    """Yield what is wrong with one of the replicas that were `found`."""
     if why := why_not_ready(status):
         yield why
     elif status.get("role", "voter") != "voter":
         yield f"it is a {status['role']}"
+    yield from broken_links(status, found)
+    yield from defects(status)
     ahead_us = status.get("clock_ahead_us") or 0
     if abs(ahead_us) >= _CLOCK_OFF_US:
         word = "ahead of" if ahead_us > 0 else "behind"

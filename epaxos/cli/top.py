@@ -19,9 +19,9 @@ from rich.live import Live
 from rich.table import Column, Table
 from rich.text import Text
 
-from epaxos.cli.health import Health
-from epaxos.cli.status import WATCH_EVERY_S, Status, gather, troubles, why_not_ready
+from epaxos.cli.status import WATCH_EVERY_S, gather, troubles
 from epaxos.config import Config
+from epaxos.observe.health import Health, Status, why_not_ready
 from epaxos.observe.recent import RECENT_S
 from epaxos.quorums import quorums
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console, escaped
@@ -130,7 +130,7 @@ class View:
         )
         yield Text("  ").join(head)
         yield _table([_row(status, self._rates[status["name"]]) for status in found], _SPARE, options.max_width)
-        if lines := [f"{status['name']}: {trouble}" for status in found for trouble in troubles(status)]:
+        if lines := [f"{status['name']}: {trouble}" for status in found for trouble in troubles(status, found)]:
             yield _text("\n".join(["", *lines]), "yellow")
         if answered and len(found) > 1:
             names = [status["name"] for status in found]

@@ -11,6 +11,7 @@ from epaxos.cli.status import WAIT_EVERY_S, cluster_version, gather, newest_vers
 from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config
 from epaxos.errors import ConfigError, Unknown
+from epaxos.observe.health import Status
 from epaxos.terminal.console import Console
 
 AGREE_WITHIN_S: Final = 10.0
@@ -23,7 +24,7 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
 
     Raises ResponseError if replicas must be upgraded or started before, and Unknown if one does not answer in time.
     """
-    statuses = await gather(config, None)
+    statuses = await _statuses(config)
     up = [each for each in statuses if "error" not in each]
     if running := [each["name"] for each in up if each["name"] in without]:
         raise ConfigError(f"--without is for members that are down: upgrade or stop {' '.join(running)}")
@@ -40,8 +41,13 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
     newest = newest_version(asked)
     with trio.move_on_after(AGREE_WITHIN_S):
         while True:
-            if all(cluster_version(each) >= newest or each["name"] in without for each in await gather(config, None)):
+            if all(cluster_version(each) >= newest or each["name"] in without for each in await _statuses(config)):
                 console.result({"cluster_version": newest}, f"cluster version {newest}")
                 return
             await trio.sleep(WAIT_EVERY_S)
     raise Unknown(f"cluster version {newest} begins as soon as every replica is up: see `epaxos status`; {IF_LOST}")
+
+
+async def _statuses(config: Config) -> list[Status]:
+    """Return the statuses that count. A read replica that is down blocks no upgrade."""
+    return [each for each in await gather(config, None) if not ("error" in each and each.get("read_replica"))]

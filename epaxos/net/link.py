@@ -72,6 +72,8 @@ class PeerStatus(TypedDict):
     """What people are shown of a peer."""
 
     up: bool
+    outbound: bool
+    inbound: bool
     rtt_us: int | None
     queue_bytes: int
     sent_bytes: int
@@ -164,7 +166,9 @@ class Links:
         """By the name of the voter."""
         return {
             peer.name: PeerStatus(
-                up=peer.up,
+                up=peer.is_linked,
+                outbound=peer.up,
+                inbound=peer.hearing is not None,
                 rtt_us=peer.rtt_us,
                 queue_bytes=peer.outbox.queue_bytes,
                 sent_bytes=peer.outbox.taken_bytes,

@@ -50,6 +50,7 @@ class Peer:
         self.told: Report | None = None
         """The last report on the link to it."""
         self.up = False
+        """True while the connection to it stands. Its answers need the one from it too: see `is_linked`."""
         self.checksums = False
         """True if frames on the link to it have checksums."""
         self.newest = 0
@@ -70,6 +71,11 @@ class Peer:
         """Of the link to it that is in use."""
         self.hearing: trio.CancelScope | None = None
         """Of the link from it that is in use."""
+
+    @property
+    def is_linked(self) -> bool:
+        """True if messages flow in both directions. Only such a peer counts for a quorum."""
+        return self.up and self.hearing is not None
 
     def tell(self, news: Control | Report) -> None:
         """Queue a frame of the link's own, however full the queue is."""
@@ -202,13 +208,13 @@ class Roster:
 
     @property
     def has_quorum(self) -> bool:
-        """True if this replica has links to a majority of the newest voters."""
+        """True if this replica has links in both directions to a majority of the newest voters."""
         return self.has_quorum_without(())
 
     def has_quorum_without(self, names: Container[str]) -> bool:
         """True if it has them without the peers of these names."""
         voters = self.voters(self.newest)
-        linked = sum((peer.up and peer.name not in names) or peer is self.me for peer in voters)
+        linked = sum((peer.is_linked and peer.name not in names) or peer is self.me for peer in voters)
         return bool(voters) and linked >= quorums(len(voters)).majority
 
     def objection(self, theirs: Hello) -> str:

@@ -166,6 +166,13 @@ def _replica_families(status: Mapping[str, Any]) -> Iterator[Family]:
     yield _family("epaxos_up_seconds", "gauge", "time since the start", [({}, status["up_s"])])
     yield _family("epaxos_quorum", "gauge", "1 if this replica is connected to a majority", [({}, status["quorum"])])
     yield readiness_family(status["ready"])
+    checkpoints = status["checkpoints"]
+    for name, about, found in (
+        ("epaxos_states_differ", "1 if the state differs from another voter's", checkpoints["differs_from"]),
+        ("epaxos_snapshot_failed", "1 if the last snapshot failed", checkpoints["snapshot_failure"]),
+        ("epaxos_settings_differ", "1 if a shared setting differs from a peer's", status["settings_differ"]),
+    ):
+        yield _family(name, "gauge", about, [({}, bool(found))])
     yield _family(
         "epaxos_cluster_version",
         "gauge",
@@ -216,7 +223,7 @@ _CHECKPOINTS: Final = (
 """Name, type, help, key in the status of the checkpoints, and the unit in seconds."""
 
 _PEER: Final = (
-    ("epaxos_peer_up", "gauge", "1 if there is a link to the peer", "up", 1),
+    ("epaxos_peer_up", "gauge", "1 if the link to the peer works in both directions", "up", 1),
     ("epaxos_peer_rtt_seconds", "gauge", "the newest round trip to the peer", "rtt_us", 1e-6),
     ("epaxos_peer_queue_bytes", "gauge", "bytes waiting for the link to the peer", "queue_bytes", 1),
     ("epaxos_peer_sent_bytes_total", "counter", "bytes handed to the link to the peer", "sent_bytes", 1),

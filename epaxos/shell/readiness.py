@@ -8,7 +8,10 @@ import trio
 
 from epaxos.config import Config
 from epaxos.engine.core import Engine
+from epaxos.observe.health import NO_MAJORITY, NO_QUORUM
 from epaxos.observe.log import Log
+from epaxos.protocols.registry import spec_of
+from epaxos.quorums import quorums
 from epaxos.shell.membership import Membership
 from epaxos.storage.interface import LiveStore
 
@@ -39,7 +42,7 @@ class Readiness:
 
     @property
     def has_quorum(self) -> bool:
-        """True if the replica has links to a majority."""
+        """True if the replica has links in both directions to a majority."""
         return self._membership.roster.has_quorum
 
     def why_not(self) -> str:
@@ -51,16 +54,34 @@ class Readiness:
         if not self._membership.takes_clients:
             return self._membership.obstacle()
         if not self.has_quorum:
-            return "no quorum: it serves no command but stale reads until it connects to more peers"
+            return self._why_no_quorum()
         if self._engine.checkpoints.needs_snapshot:
             transfer = self._engine.checkpoints.fetching.transfer
             return "it is fetching a snapshot" + ("" if transfer is None else f": {transfer.progress}")
         is_starting = not self.not_ready_s and trio.current_time() < self._membership.entered_s + NEW_EPOCH_S
-        if self._membership.is_voter and not is_starting and (obstacle := self._engine.protocol.obstacle()):
+        if self._membership.is_voter and not is_starting and (obstacle := self._protocol_obstacle()):
             return obstacle
         if self._stall_s >= self._timeout_s and not self.has_executed:
             return f"commands wait, and none has executed for {self._stall_s} s: check the other replicas"
         return ""
+
+    def _why_no_quorum(self) -> str:
+        """Return the effect of the missing links, and their direction if only one is missing."""
+        roster, text = self._membership.roster, NO_QUORUM
+        if (entered := roster.configuration) is not None and self._membership.is_voter:
+            commit = spec_of(entered.protocol).quorums(entered.n, entered.options).commit
+            text = NO_MAJORITY if commit < quorums(entered.n).majority else text
+        if unheard := [peer.name for peer in roster.others() if peer.up and not peer.is_linked]:
+            return f"{text}. It reaches {' '.join(unheard)}, but no connection comes back to {roster.me.report.peer}"
+        return text
+
+    def _protocol_obstacle(self) -> str:
+        """Return why a voter's commands wait although it has links to a majority, or an empty text."""
+        roster, protocol = self._membership.roster, self._engine.protocol
+        lane, voters = protocol.status().get("leader"), roster.voters(self._engine.configuration)
+        if isinstance(lane, int) and voters[lane] is not roster.me and not voters[lane].is_linked:
+            return f"its link to the leader {voters[lane].name} is down"
+        return protocol.obstacle()
 
     async def run(self) -> None:
         """Sample until cancelled, and log the changes."""

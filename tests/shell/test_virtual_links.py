@@ -217,10 +217,10 @@ async def test_a_link_that_stops_in_the_middle_of_a_queue_is_given_up_in_time(
     assert cluster.replicas["CA"].status()["peers"]["IR"]["queue_bytes"] > 0
     wire.stall()
     for _ in range(SILENCE_US // 1_000_000):
-        assert cluster.replicas["CA"].status()["peers"]["IR"]["up"]
+        assert cluster.replicas["CA"].status()["peers"]["IR"]["outbound"]
         await trio.sleep(1)
     await trio.sleep(1)
-    assert not cluster.replicas["CA"].status()["peers"]["IR"]["up"]
+    assert not cluster.replicas["CA"].status()["peers"]["IR"]["outbound"]
     cluster.network.heal()
     wire.bytes_per_s = None
     await linked(cluster)

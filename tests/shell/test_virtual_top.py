@@ -10,9 +10,8 @@ import trio
 from rich.console import Console
 from trio.testing import MockClock
 
-from epaxos.cli.health import Health
-from epaxos.cli.status import Status
 from epaxos.cli.top import View, optimum_us
+from epaxos.observe.health import Health, Status
 from epaxos.observe.recent import RECENT_S
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
@@ -59,8 +58,8 @@ async def test_verdicts_and_widths(autojump_clock: MockClock, make_config: MakeC
     dead = {"name": "IR", "error": "no\nanswer [/] \x1b[2J"}
     full = {**ir, "memory": {**ir["memory"], "shortage": 2}}
     earlier = {key: value for key, value in va.items() if key not in ("recent", "memory", "ready", "not_ready_reason")}
-    assert Health.of([ca, earlier, ir]).summary == "healthy: 3 of 3 ready"
-    assert Health.of([ca, va, dead]).summary == "degraded: 2 of 3 ready"
+    assert Health.of([ca, earlier, ir]).summary == "healthy: 3 of 3 ready, 1 voter may fail"
+    assert Health.of([ca, va, dead]).summary == "degraded: 2 of 3 ready, no voter may fail"
     assert Health.of([ca, va, full]).faults == {"IR": "it takes no writes: its memory is full"}
     assert "down: 0 of 1 ready" in shown([dead], 80)
     for width in (30, 50, 120):

@@ -3,31 +3,56 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import click
 
 from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
 from epaxos.config import Config
+from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
 
 @click.command()
-@click.option("--at", metavar="NAME", help="Ask only this replica.")
+@click.option("--at", metavar="NAME", help="Ask only this replica, about itself and its links.")
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NAME",
+    help="Exit 0 only if the cluster would serve reads and writes without this replica.",
+)
+@click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="Ask again until the exit code is 0.")
 @config_option
 @set_option
 @user_option
 @json_option
-def health(at: str | None, config_path: str, overrides: Sequence[str], as_json: bool) -> int:
-    """Say in one line whether the cluster is healthy, degraded or down.
+def health(
+    at: str | None,
+    without: Sequence[str],
+    wait_s: float | None,
+    config_path: str,
+    overrides: Sequence[str],
+    as_json: bool,
+) -> int:
+    """Say in one line whether the cluster is healthy, degraded or down, and how many more voters may fail.
 
-    Exit 0 if every replica that was asked is ready and takes writes; otherwise 1. A degraded cluster still serves, but
-    may not survive the restart of another replica.
+    Exit 0 if all voters and read replicas are ready, linked in both directions and take writes, and if their states and
+    settings agree and their snapshots succeed; otherwise 1. Before you stop a replica, ask with --without.
 
     Example: epaxos health --at CA
+
+    Example: epaxos health --without VA --wait 60
     """
+    import trio
+
     from epaxos.cli import health as module
 
-    return module.run(config_with(at, config_path, overrides), at, Console(as_json))
+    if without and at is not None:
+        raise click.UsageError("--without needs the answers of all replicas: leave out --at")
+    config, console = config_with(at, config_path, overrides), Console(as_json)
+    if without:
+        return trio.run(partial(module.show_without, config, console, without, within_s=wait_s or 0))
+    return trio.run(partial(module.show, config, console, at=at, within_s=wait_s or 0))
 
 
 @click.command()

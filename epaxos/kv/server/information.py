@@ -104,8 +104,8 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
             ("pubsubshard_channels", len(channels.names(SHARD))),
         ],
     )
-    serves = bool(status.get("ready", True)) and status.get("role", "voter") == "voter"
-    yield "Replication", _replication(serves=serves, age_ms=status.get("state_age_ms"))
+    is_ready, is_voter = bool(status.get("ready", True)), status.get("role", "voter") == "voter"
+    yield "Replication", _replication(is_ready=is_ready, is_voter=is_voter, age_ms=status.get("state_age_ms"))
     yield "CPU", [("used_cpu_sys", f"{usage.ru_stime:.6f}"), ("used_cpu_user", f"{usage.ru_utime:.6f}")]
     yield "Cluster", [("cluster_enabled", 0)]
     yield "Keyspace", [("db0", f"keys={keys},expires={ends},avg_ttl=0")] if keys else []
@@ -113,12 +113,13 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
     yield "Epaxos", [(name, _plain(value)) for name, value in figures.items() if isinstance(value, int | str | float)]
 
 
-def _replication(*, serves: bool, age_ms: object) -> Lines:
+def _replication(*, is_ready: bool, is_voter: bool, age_ms: object) -> Lines:
     """Return the role, and the age of the state or -1 if it is unknown.
 
-    Load balancers send clients to a master, so a replica that is not ready calls itself a slave.
+    Load balancers send clients to a master, so only a ready voter calls itself one.
     """
-    role = [("role", "master")] if serves else [("role", "slave"), ("master_link_status", "down")]
+    link = ("master_link_status", "up" if is_ready else "down")
+    role = [("role", "master")] if is_ready and is_voter else [("role", "slave"), link]
     return [*role, ("connected_slaves", 0), ("state_age_ms", -1 if age_ms is None else age_ms)]
 
 

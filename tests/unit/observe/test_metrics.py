@@ -49,7 +49,16 @@ def status(**changes: Any) -> dict[str, Any]:
         "cluster_version": 1,
         "newest_version": 2,
         "clock_ahead_us": -1_500_000,
-        "checkpoints": {"executed": 9, "kept": 8, "kept_everywhere": 7, "snapshot_bytes": 600, "pause_us_max": 1_500},
+        "checkpoints": {
+            "executed": 9,
+            "kept": 8,
+            "kept_everywhere": 7,
+            "snapshot_bytes": 600,
+            "pause_us_max": 1_500,
+            "differs_from": [],
+            "snapshot_failure": "",
+        },
+        "settings_differ": {},
         "peers": {
             "VA": {"up": True, "rtt_us": 72_000, "queue_bytes": 10, "sent_bytes": 900, "dropped": 0},
             "IR": {"up": False, "rtt_us": None, "queue_bytes": 0, "sent_bytes": 0, "dropped": 7},
@@ -158,3 +167,15 @@ def test_certificates_have_metrics_only_with_tls() -> None:
     found = samples(Metrics(SECRET).prometheus(status(tls={"expires_at_s": 1_800_000_001, "reload_error": "no key"})))
     assert (found["epaxos_tls_expiry_timestamp_seconds"], found["epaxos_tls_reload_failed"]) == (1_800_000_001, 1)
     assert "tls" not in Metrics(SECRET).prometheus(status(tls=None))
+
+
+def test_each_defect_of_a_ready_replica_has_a_metric() -> None:
+    sound = status()["checkpoints"]
+    defects: dict[str, dict[str, Any]] = {
+        "epaxos_states_differ": {"checkpoints": {**sound, "differs_from": ["VA"]}},
+        "epaxos_snapshot_failed": {"checkpoints": {**sound, "snapshot_failure": "no space"}},
+        "epaxos_settings_differ": {"settings_differ": {"VA": ["password"]}},
+    }
+    for name, changes in defects.items():
+        found = samples(Metrics(SECRET).prometheus(status(**changes)))
+        assert [each for each in defects if found[each]] == [name]

@@ -1,0 +1,250 @@
+"""The health of a cluster, as a pure function of the statuses of its replicas.
+
+The verdict counts only what the statuses show. Earlier releases report fewer fields, and know a link only from the end
+that calls. So a link counts if neither end says that it is down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from itertools import combinations
+from typing import Any, Final, NamedTuple
+
+from epaxos.engine.room import Shortage
+from epaxos.quorums import quorums
+
+NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"
+NO_MAJORITY: Final = "no majority: it serves commands only while its leader keeps a commit quorum"
+"""In place of `NO_QUORUM`, if the commit quorum is below the majority."""
+
+Status = dict[str, Any]
+"""What a replica reports of itself, or its `name` and the `error` if it does not answer.
+
+`denied` marks an error in the credentials of the client, which says nothing about the replica. `running` marks one that
+the replica itself gave, on its HTTP port. `read_replica` marks a replica that the client's file declares as one."""
+
+
+class Health(NamedTuple):
+    """The verdict on a cluster."""
+
+    health: str
+    """`healthy`, `degraded`, `down`, or `unknown` if the client cannot log in."""
+    ready: int
+    replicas: int
+    """The number of voters and read replicas."""
+    faults: dict[str, str]
+    """By the name of the replica."""
+    may_fail: int | None
+    """Any this many more voters may fail, and the others still serve. None if only one replica was asked."""
+    writable: list[str]
+    """The voters at which a write succeeds, as far as the statuses prove it."""
+    notes: dict[str, str]
+    """By name: why a replica that was asked does not count."""
+
+    @classmethod
+    def of(cls, found: Sequence[Status]) -> Health:
+        """Judge a cluster by the answers of its replicas. A voter that has no entry counts as down."""
+        counted = members(found)
+        voters = _Voters(counted)
+        notes = {each["name"]: _note(each) for each in found if each not in counted}
+        return cls._judge(counted, voters.found, voters.writable(), voters.may_fail(), notes)
+
+    @classmethod
+    def at(cls, status: Status) -> Health:
+        """Judge one replica and its links."""
+        return cls._judge([status], [status], [], None, {})
+
+    @classmethod
+    def _judge(
+        cls, found: list[Status], needed: list[Status], writable: list[str], may_fail: int | None, notes: dict[str, str]
+    ) -> Health:
+        """Return the verdict on `found`. It is `down` only if none of the `needed` ones serves."""
+        faults = {each["name"]: " ".join(text.split()) for each in found if (text := ". ".join(_faults(each, found)))}
+        if writable or not all(map(why_not_ready, needed)):
+            health = "degraded" if faults else "healthy"
+        else:
+            health = "unknown" if any("denied" in each for each in found) else "down"
+        ready = sum(not why_not_ready(each) for each in found)
+        return cls(health, ready, len(found), faults, may_fail, writable, notes)
+
+    @property
+    def summary(self) -> str:
+        """The verdict for people, without the faults."""
+        if self.health == "unknown":
+            return "unknown: cannot log in"
+        text = f"{self.health}: {self.ready} of {self.replicas} ready"
+        if self.health == "down" or self.may_fail is None:
+            return text
+        return f"{text}, {self.may_fail or 'no'} {'voters' if self.may_fail > 1 else 'voter'} may fail"
+
+
+def why_needed(found: Sequence[Status], names: Collection[str]) -> str:
+    """Return why the cluster might not serve reads and writes without these replicas, or an empty text."""
+    voters = _Voters(members(found), without=names)
+    if not voters.quorums():
+        left = f"only {' '.join(voters.sound)}" if voters.sound else "none"
+        what = "a new leader" if voters.has_leader else "a commit"
+        if len(voters.sound) < voters.election:
+            return f"{what} needs {voters.election} of the {voters.n} voters, and {left} would be ready and have room"
+        return f"{what} needs {voters.election} linked voters, and links between {' '.join(voters.sound)} are down"
+    if full := [each["name"] for each in voters.found if _is_full(each, "memory")]:
+        return f"the memory of {' '.join(full)} is full, so all replicas refuse writes"
+    return ""
+
+
+def newest(found: Sequence[Status]) -> Status:
+    """Return the status that knows the voters best: that of the latest epoch, and of a voter if there is one."""
+    return max(found, key=lambda each: ("error" not in each, each.get("epoch", 0), _role(each) == "voter"))
+
+
+def members(found: Sequence[Status]) -> list[Status]:
+    """Return the statuses of the voters and the read replicas, with an error for each voter that `found` lacks."""
+    voters = [name for name, _ in newest(found).get("voters", ())]
+    if not voters:
+        return list(found)
+    kept = [each for each in found if each["name"] in voters or _is_read_replica(each)]
+    asked = {each["name"] for each in kept}
+    return kept + [{"name": name, "error": "no address of it is known"} for name in voters if name not in asked]
+
+
+def why_not_ready(status: Status) -> str:
+    """Return why a replica is not ready, or an empty text. Earlier releases report only their quorum, or nothing."""
+    if "error" in status:
+        return str(status["error"])
+    return str(status.get("not_ready_reason", "" if status.get("quorum", True) else NO_QUORUM))
+
+
+def defects(status: Status) -> Iterator[str]:
+    """Yield what is wrong with the state or the settings of a replica, although it may be ready."""
+    checkpoints = status.get("checkpoints", {})
+    if others := checkpoints.get("differs_from"):
+        yield f"its state differs from that of {' '.join(others)}: see the event `states_differ` in its log"
+    if failure := checkpoints.get("snapshot_failure"):
+        yield f"its last snapshot failed, so its log grows: {failure}"
+    for peer, settings in status.get("settings_differ", {}).items():
+        yield f"its settings differ from those of {peer}: {', '.join(settings)}"
+
+
+def broken_links(status: Status, found: Sequence[Status]) -> Iterator[str]:
+    """Yield the links of a replica that are down. A peer that `found` shows as silent is a fault of its own."""
+    answers = {each["name"]: each for each in found}
+    links = {name: link for name, link in status.get("peers", {}).items() if "error" not in answers.get(name, ())}
+    if unreached := [name for name, link in links.items() if not link.get("outbound", link["up"])]:
+        yield f"it cannot connect to {' '.join(unreached)}"
+    # A peer that was asked reports its own end. It lists only the voters, so it does not report a read replica.
+    untold = [name for name in links if status["name"] not in answers.get(name, {}).get("peers", ())]
+    if unheard := [name for name in untold if name not in unreached and not links[name]["up"]]:
+        yield f"{' '.join(unheard)} cannot connect to it"
+
+
+def _faults(status: Status, found: Sequence[Status]) -> Iterator[str]:
+    name, why = status["name"], why_not_ready(status)
+    if why:
+        yield why
+    if "error" in status:
+        if not status.keys() & {"denied", "running"} and any(_is_up(each, name) for each in found):
+            yield "Its peers have links to it, so check its client address"
+        return
+    if (known := newest(found)).get("cluster_id") != status.get("cluster_id") and status.get("cluster_id"):
+        yield f"its cluster id is {status['cluster_id']}, and that of {known['name']} is {known.get('cluster_id')}"
+    if status.get("read_replica") and _role(status) == "voter":
+        yield f"the file declares it a read replica, but it votes until `epaxos members remove {name}`"
+    for space in ("disk", "memory"):
+        if _is_full(status, space):
+            yield f"it takes no writes: its {space} is full"
+    yield from broken_links(status, found)
+    yield from defects(status)
+
+
+def _note(status: Status) -> str:
+    if "error" in status and "running" not in status:
+        return "it is no voter, and does not answer: delete its table from the file, or set `read_replica = true` there"
+    return why_not_ready(status) or "it has not learned that it is no voter"
+
+
+def _role(status: Status) -> str:
+    return str(status.get("role", "voter"))
+
+
+def _is_read_replica(status: Status) -> bool:
+    return bool(status.get("read_replica")) or _role(status) == "read replica"
+
+
+def _is_full(status: Status, space: str) -> bool:
+    return bool(status.get(space, {}).get("shortage") == Shortage.FULL)
+
+
+def _is_up(status: Status, peer: str) -> bool:
+    return bool(status.get("peers", {}).get(peer, {}).get("up"))
+
+
+class _Voters:
+    """The voters of the latest epoch, their links, and the quorums that they can form."""
+
+    def __init__(self, found: Sequence[Status], without: Collection[str] = ()) -> None:
+        known = newest(found)
+        self._lanes = [name for name, _ in known.get("voters", ())]
+        self._lanes = self._lanes or [each["name"] for each in found if not _is_read_replica(each)]
+        self._epoch = (known.get("cluster_id"), known.get("epoch"))
+        detail = known.get("detail", {})
+        self.n = len(self._lanes)
+        self.has_leader = "leader" in detail
+        self.election: int = detail.get("election_quorum", quorums(max(1, self.n)).majority)
+        """The number of voters that a new leader needs. Without a leader, a commit and a recovery need as many."""
+        self._commit: int = detail.get("commit_quorum", self.election)
+        self.found = [each for each in found if each["name"] in self._lanes and each["name"] not in without]
+        self.sound = {each["name"]: each for each in self.found if self._is_sound(each)}
+        """The statuses of the voters that can be relied on for a vote, by name."""
+        self._linked = {
+            name: {name, *(peer for peer, other in self.sound.items() if _is_up(own, peer) and _is_up(other, name))}
+            for name, own in self.sound.items()
+        }
+        """Name -> the sound voters to which it has a link in both directions, and itself."""
+
+    def _is_sound(self, status: Status) -> bool:
+        """True if a voter answers its peers. One that lacks only links does: the links are counted apart."""
+        why = why_not_ready(status)
+        return (
+            (not why or why.startswith((NO_QUORUM, NO_MAJORITY)))
+            and "error" not in status
+            and _role(status) == "voter"
+            and (status.get("cluster_id"), status.get("epoch")) == self._epoch
+            and not (_is_full(status, "disk") or _is_full(status, "memory"))
+        )
+
+    def quorums(self) -> list[set[str]]:
+        """Return the smallest sets of voters that serve when all others have failed.
+
+        Without a leader, one voter needs links to the others of the set. With a leader all need links to each other:
+        the logs decide which of them can be elected.
+        """
+        enough = all if self.has_leader else any
+        sets = map(set, combinations(self.sound, self.election))
+        return [each for each in sets if enough(each <= self._linked[name] for name in each)]
+
+    def may_fail(self) -> int:
+        """Return the highest number of voters whose failure leaves a quorum, whichever they are."""
+        found = self.quorums()
+        for count in range(len(self.sound) - self.election, 0, -1):
+            if all(any(each.isdisjoint(lost) for each in found) for lost in combinations(self.sound, count)):
+                return count
+        return 0
+
+    def writable(self) -> list[str]:
+        """Return the voters at which a write succeeds now."""
+        full = [each["name"] for each in self.found if _is_full(each, "memory")]
+        return [
+            name
+            for name, status in self.sound.items()
+            if len(self._linked.get(leader := self._leader(status), ())) >= self._commit
+            and leader in self._linked[name]
+            and self._leader(self.sound[leader]) == leader
+            and not any(_is_up(status, peer) for peer in full)
+        ]
+
+    def _leader(self, status: Status) -> str:
+        """Return the voter that commits the commands of this one, or an empty text if it knows none."""
+        if not self.has_leader:
+            return str(status["name"])
+        lane = status["detail"].get("leader")
+        return "" if lane is None or lane >= self.n else self._lanes[lane]
