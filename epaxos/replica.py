@@ -268,8 +268,13 @@ class Replica:
 
     def members(self) -> dict[str, Any]:
         """Return the epoch, the protocol, the voters and the learners, as `epaxos members --json` shows them."""
-        job = self.changes.active
-        return {**self._driver.membership.describe(), "change": "" if job is None else f"{job.plan}: {job.text}"}
+        job, membership = self.changes.active, self._driver.membership
+        return {
+            "cluster": self.config.cluster,
+            **membership.describe(),
+            "change": "" if job is None else f"{job.plan}: {job.text}",
+            "not_serving_reason": membership.why_not_serving(),
+        }
 
     @property
     def changes(self) -> Changes:

@@ -174,10 +174,16 @@ class Membership:
         disk = self.roster.me.disk
         return disk in self._draining or any(disk in peer.report.draining for peer in self.roster.peers.values())
 
+    def why_not_serving(self) -> str:
+        """Return why the client port refuses commands, or an empty text if it takes them."""
+        if self.is_voter and not self.is_restoring:
+            return "it drains its clients, to be removed from the cluster" if self._is_draining else ""
+        return self.obstacle()
+
     @property
     def takes_clients(self) -> bool:
-        """True if the client port should be open."""
-        return not self._is_draining if self.is_voter and not self.is_restoring else not self.obstacle()
+        """True if the client port takes commands. Otherwise it only reports on the replica."""
+        return not self.why_not_serving()
 
     async def wait(self, *, takes_clients: bool) -> None:
         """Return when the property has this value."""
