@@ -48,6 +48,8 @@ COMPACTING: Final = {"checkpoint_bytes": 65_536, "log_bytes": 0}
 """Limits with which a few commands lead to a snapshot, and to the deletion of the log before it."""
 FILLER_BYTES: Final = 200_000
 """A command of this size makes a checkpoint due."""
+BACKUP: Final = "backup"
+"""The name of the backup file beside the directories."""
 
 
 class Call(NamedTuple):
@@ -288,13 +290,18 @@ def cluster(protocol: str) -> str:
     return "".join([f'cluster = "kept"\nsecret = "shared"\nprotocol = "{protocol}"\n', *tables, patience])
 
 
+def configuration(protocol: str, limits: dict[str, int]) -> epaxos.Config:
+    """`cluster` with these limits."""
+    overrides = [f"limits.{name}={value}" for name, value in limits.items()]
+    return epaxos.Config.parse(cluster(protocol), overrides=overrides)
+
+
 @asynccontextmanager
 async def users(
     folder: Path, protocol: str, machine: str, **limits: int
 ) -> AsyncIterator[tuple[Users, list[epaxos.Replica]]]:
     """Three replicas on the directories of `folder` that serve, and their users."""
-    overrides = [f"limits.{name}={value}" for name, value in limits.items()]
-    config, kind = epaxos.Config.parse(cluster(protocol), overrides=overrides), USERS[machine]
+    config, kind = configuration(protocol, limits), USERS[machine]
     with trio.fail_after(WITHIN_S):
         async with AsyncExitStack() as stack:
             opened = [
@@ -314,26 +321,44 @@ async def users(
 async def write(folder: Path, protocol: str, machine: str, note: Path) -> None:
     """Fill the directories, write down in `note` what the users know, and die in the middle of a load.
 
-    A release that takes snapshots gets its commands twice: before a snapshot, and in the log after it.
+    A release that takes snapshots gets its commands twice: before a snapshot, and in the log after it. One that has
+    epochs changes its protocol and its voters at both times, and takes a backup.
     """
     limits = COMPACTING if hasattr(epaxos, "LogTruncated") else {}
+    has_epochs, known = hasattr(epaxos.Replica, "switch_protocol"), {}
     async with users(folder, protocol, machine, **limits) as (asked, replicas), trio.open_nursery() as nursery:
         await say_all(asked, asked.lines())
         calls = await _calls(asked)
         cuts = dict.fromkeys(NAMES, 0)
+        if has_epochs:
+            await _change_epochs(replicas, protocol)
         if limits:
             await say_all(asked, [*asked.later_lines("saved:"), asked.filler])
-            await _compacted(replicas[0])
+            await compacted(replicas[0])
             await say_all(asked, asked.later_lines("logged:"))
             calls += await _calls(asked)
-            cuts = {replica.name: await _compacted(replica) for replica in replicas}
+            if has_epochs:
+                await _change_epochs(replicas, protocol)
+                known["backed_up"] = await asked.everything(0)
+                await replicas[0].backup(folder / BACKUP)
+            cuts = {replica.name: await compacted(replica) for replica in replicas}
         logs: dict[str, list[Any]] = {name: [] for name in NAMES}
         for replica in replicas:
             nursery.start_soon(_follow, replica, cuts[replica.name], logs[replica.name])
-        known = {"logs": logs, "cuts": cuts}
+        known |= {"logs": logs, "cuts": cuts}
         load = _Load(asked, lambda last, unsure: _die(note, {"calls": [*calls, *last], "unsure": unsure, **known}))
         for client in range(CLIENTS):
             nursery.start_soon(load.client, client)
+
+
+async def _change_epochs(replicas: Sequence[epaxos.Replica], protocol: str) -> None:
+    """Run another protocol for a while, and give the last voter a new member id."""
+    await replicas[0].switch_protocol("raft" if protocol == "epaxos" else "epaxos")
+    await replicas[1].remove_members(NAMES[-1])
+    await replicas[0].add_members(NAMES[-1])
+    await replicas[1].switch_protocol(protocol)
+    for replica in replicas:
+        await replica.barrier()
 
 
 async def say_all(asked: Users, lines: Iterable[str], first: int = 0) -> list[Any]:
@@ -341,7 +366,7 @@ async def say_all(asked: Users, lines: Iterable[str], first: int = 0) -> list[An
     return [await asked.say(at % len(NAMES), line) for at, line in enumerate(lines, first)]
 
 
-async def _compacted(replica: epaxos.Replica) -> int:
+async def compacted(replica: epaxos.Replica) -> int:
     """Wait until a snapshot has replaced the log. Return the cursor after which the log goes on."""
     while True:
         await replica.barrier()
@@ -404,6 +429,11 @@ class _Load:
 
 def _die(note: Path, known: dict[str, Any]) -> None:
     note.write_text(json.dumps(known), encoding="utf-8")
+    die()
+
+
+def die() -> None:
+    """End the process without closing anything."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -421,7 +451,13 @@ async def read(folder: Path, protocol: str, machine: str, known: dict[str, Any])
             assert answered <= len(values.pop(key)[-1]) <= sent, f"{key} has another value than its client gave it"
         for replica in replicas:
             await _check_log(replica, known["logs"][replica.name], known.get("cuts", {}).get(replica.name, 0))
-        return {"outcomes": outcomes, "values": values}
+        seen = {"outcomes": outcomes, "values": values}
+        return seen | {"members": _members(replicas[0])} if "backed_up" in known else seen
+
+
+def _members(replica: epaxos.Replica) -> list[Any]:
+    found = replica.members()
+    return [found["protocol"], *([row["name"], row["id"], row["disk"]] for row in found["members"])]
 
 
 async def _check_log(replica: epaxos.Replica, entries: list[Any], cut: int) -> None:

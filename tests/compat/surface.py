@@ -34,9 +34,13 @@ Fact = tuple[str, str]
 
 NAMES: Final[Mapping[str, tuple[str, ...]]] = {
     "epaxos": tuple(epaxos.__all__),
+    "epaxos.client.lock": ("Held",),
     "epaxos.gateway.server": ("serve_clients",),
+    "epaxos.kv.machine": (),
+    "epaxos.kv.server.gateway": ("serve_clients",),
     "epaxos.machines.kv": (),  # its compiled twin has no signatures; `program` uses it
     "epaxos.net.tcp": ("listen_on",),
+    "epaxos.observe.log": ("Log",),
     "epaxos.quorums": (),
     "epaxos.testing": tuple(testing.__all__),
     "epaxos.testing.byhand": (),
@@ -47,9 +51,20 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = {
     "epaxos.testing.history": ("History", "Load"),
     "epaxos.testing.linearizability": (),
     "epaxos.testing.mutants": (),
+    "epaxos.testing.scenarios.writing": ("write_scenario",),
     "epaxos.testing.seeds": (),
+    "epaxos.testing.sim.faults": ("KINDS",),
     "epaxos.testing.virtual.cluster": ("open_cluster",),
     "epaxos.testing.writing": ("write_scenario",),
+    "epaxos.topology": ("load",),
+    "epaxos.topology.bounds": (
+        "optimum_us",
+        "epaxos_fast_us",
+        "epaxos_slow_us",
+        "raft_us",
+        "best_leader",
+        "worst_leader",
+    ),
 }
 """Each import path that a page, an example or a docstring shows -> the names that it shows there."""
 
@@ -92,6 +107,7 @@ FOR_THE_FRONT_END: Final = frozenset(
         "new_session",
         "new_stream",
         "now_us",
+        "pool",
         "running",
         "secret",
         "submit",
@@ -99,6 +115,7 @@ FOR_THE_FRONT_END: Final = frozenset(
 )
 """Members of a replica that no page shows."""
 
+PROTOCOLS: Final = ("epaxos", "raft", "paxos", "vr", "zab")
 ANY_NUMBER: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 WORDS_MAX: Final = 7
 """The longest command whose number of words is listed, its name included."""
@@ -147,7 +164,10 @@ def _words(text: str) -> set[str]:
 
 def _python() -> Iterator[Fact]:
     for module, names in NAMES.items():
-        found = importlib.import_module(module)
+        try:
+            found = importlib.import_module(module)
+        except ModuleNotFoundError:  # a later release brought the path
+            continue
         yield f"import {module}", "works"
         for name in names:
             yield from _value(f"{module}.{name}", getattr(found, name))
@@ -280,12 +300,14 @@ def accepts(key: str, value: str) -> bool:
 
 
 async def _served() -> list[Fact]:
-    """What replicas of both protocols say of themselves, and the commands of their clients."""
+    """What replicas of each protocol say of themselves, and the commands of their clients."""
     facts: list[Fact] = []
     with TemporaryDirectory() as folder:
-        for protocol in ("epaxos", "raft"):
+        for protocol in (each for each in PROTOCOLS if accepts("protocol", each)):
             async with program.users(Path(folder) / protocol, protocol, "store") as (asked, replicas):
                 facts += ((f"status of {protocol}", field) for field in _fields(replicas[0].status()))
+                if hasattr(replicas[0], "members"):
+                    facts += await _reports(replicas[0], Path(folder) / f"{protocol}.backup")
                 facts += _metrics(replicas[0].prometheus())
                 for row in (await asked.say(0, "COMMAND"))[0]:
                     facts += _redis(row)
@@ -300,6 +322,13 @@ async def _served() -> list[Fact]:
                         facts += ((f"{name}.{each}", "exists") for each in vars(value) if _is_public(each))
                         facts += _members(name, type(value))
     return facts
+
+
+async def _reports(replica: epaxos.Replica, backup: Path) -> list[Fact]:
+    """The fields of `members --json` and `inspect FILE --json`."""
+    members = replica.members()
+    reports = {"members": members, "a member": members["members"][0], "a backup": await replica.backup(backup)}
+    return [(f"report of {name}", field) for name, report in reports.items() for field in _fields(report)]
 
 
 def _fields(value: object, path: str = "") -> Iterator[str]:

@@ -8,14 +8,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+import trio
 
+import epaxos
 from epaxos.kv.parse.table import TABLE
-from tests.compat import program
+from tests.compat import objects, program
 from tests.compat.releases import HERE, RELEASES, extract
 
 READS = {spec.op for spec in TABLE.values() if "readonly" in spec.flags}
 
 ARCHIVES = sorted((HERE / "data").glob("*.tar.xz"))
+OBJECTS = sorted((HERE / "data" / "objects").glob("*.tar.xz"))
 
 
 @pytest.mark.quick
@@ -40,12 +43,16 @@ class Written(NamedTuple):
 )
 def written(request: pytest.FixtureRequest, tmp_path: Path) -> Written:
     """The directories of three replicas that were killed in the middle of a load."""
-    with tarfile.open(request.param) as archive:
-        extract(archive, tmp_path)
-    name = request.param.name.removesuffix(".tar.xz")
+    return unpack(request.param, tmp_path)
+
+
+def unpack(path: Path, folder: Path) -> Written:
+    with tarfile.open(path) as archive:
+        extract(archive, folder)
+    name = path.name.removesuffix(".tar.xz")
     known = json.loads((HERE / "data" / f"{name}.json").read_text(encoding="utf-8"))
     _, protocol, machine = name.split("-")
-    return Written(tmp_path, protocol, machine, known)
+    return Written(folder, protocol, machine, known)
 
 
 @pytest.mark.trio
@@ -63,3 +70,32 @@ async def test_directories_of_a_release_open_whole(written: Written) -> None:
     seen = await program.read(folder, protocol, machine, known)
     assert seen["values"].pop("later")[-1] == "x" * len(program.NAMES)
     assert seen == known["seen"], "what this version wrote, it opens as well"
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("path", [each for each in ARCHIVES if not each.name.startswith("0.1.0")], ids=lambda p: p.name)
+async def test_a_backup_of_a_release_is_restored_whole(path: Path, tmp_path: Path) -> None:
+    folder, protocol, machine, known = unpack(path, tmp_path)
+    kind, name = program.USERS[machine], program.NAMES[0]
+    alone = "[[replica]]".join(program.cluster(protocol).split("[[replica]]")[:2])
+    report = epaxos.restore(folder / program.BACKUP, epaxos.Config.parse(alone), name, data=folder / "restored")
+    config = epaxos.Config.parse(f'cluster_id = "{report["cluster_id"]}"\n{alone}')
+    with trio.fail_after(program.WITHIN_S):
+        async with epaxos.open_replica(config, name, kind.machine(), data=folder / "restored") as replica:
+            asked = kind(config, [replica])
+            async with asked.served():
+                assert await asked.everything(0) == known["backed_up"]
+
+
+@pytest.mark.quick
+@pytest.mark.trio
+@pytest.mark.parametrize("path", OBJECTS, ids=lambda path: path.name)
+async def test_a_replicated_object_of_a_release_opens_whole(path: Path, tmp_path: Path) -> None:
+    with tarfile.open(path) as archive:
+        extract(archive, tmp_path)
+    epaxos.load_state(tmp_path / program.BACKUP, backed_up := objects.Shop())
+    assert backed_up.everything() == objects.expected()
+    async with objects.shops(tmp_path) as handles:
+        assert [await handle.everything() for handle in handles] == [objects.expected()] * len(handles)
+        await handles[0].pay("saved:plain")
+        assert (await handles[1].everything())["orders"]["saved:plain"].status is objects.Status.PAID

@@ -27,9 +27,9 @@ def test_this_version_goes_back_behind_no_release() -> None:
     assert max(each.schema for each in RELEASES) <= SCHEMA_VERSION
 
 
-def codes(release: Release, module: str, line: str) -> set[int]:
-    """The numbers in such lines of a module of that release."""
-    words = ["git", "show", f"{release.commit}:epaxos/{module}"]
+def codes(release: Release, path: str, line: str) -> set[int]:
+    """The numbers in such lines of a file or a folder of that release."""
+    words = ["git", "grep", "-h", "", release.commit, "--", path]
     source = subprocess.run(words, cwd=ROOT, capture_output=True, check=True, text=True).stdout
     return {int(code, 0) for code in re.findall(f"^{line}", source, re.MULTILINE)}
 
@@ -39,12 +39,14 @@ def test_no_replica_meets_an_operation_or_message_that_its_release_does_not_know
     """0.1.0 executes an unknown operation as an error without effect, and breaks the link at an unknown message."""
     if not release.in_history:
         pytest.skip(f"the history here does not reach back to {release.version}")
-    known = codes(
-        release, "machines/kv.py" if release.schema == 1 else "machines/codes.py", r"    [A-Z_]+ = (0x[0-9A-F]{2})$"
-    )
+    if release.schema < 3:
+        module = "kv.py" if release.schema == 1 else "codes.py"
+        known = codes(release, f"epaxos/machines/{module}", r"    [A-Z_]+ = (0x[0-9A-F]{2})$")
+    else:
+        known = codes(release, "tests/golden/operations.txt", r"(0x[0-9a-f]{2}) ")
     assert known and known <= set(OPERATIONS)
     assert all(op in known or PyKv().since().get(op, 1) > release.schema for op in OPERATIONS)
-    known = codes(release, "messages.py", r"@_message\((\d+)[,)]")
+    known = codes(release, "epaxos/*messages.py", r"@_?message\((\d+)[,)]")
     assert known and known <= set(all_messages())
     for spec in PROTOCOLS.values():
         assert all(

@@ -4,7 +4,8 @@
 
 The source of the release comes from the history of the repository and runs in a temporary folder. For each protocol and
 machine that makes an archive of three directories, whose replicas were killed in the middle of a load, and beside it
-what the same release said of them when it was started again.
+what the same release said of them when it was started again. From schema 3 on each archive also has a backup, and
+one more has a replicated object.
 """
 
 from __future__ import annotations
@@ -23,8 +24,14 @@ from tests.compat import program
 from tests.compat.releases import HERE, release, run_released
 
 DATA = HERE / "data"
-MACHINES = {1: ("store", "notes"), 2: ("types", "notes")}
-"""Schema -> the keys of `program.USERS` that write its directories."""
+WRITERS = {
+    1: list(product(("epaxos", "raft"), ("store", "notes"))),
+    2: list(product(("epaxos", "raft"), ("types", "notes"))),
+    3: [*product(("epaxos", "raft", "paxos", "vr", "zab"), ("types",)), ("epaxos", "notes")],
+}
+"""Schema -> the protocols, and the keys of `program.USERS`, that write its directories."""
+OBJECTS_SINCE = 3
+"""The first schema with replicated objects."""
 
 
 def write(version: str, source: Path, protocol: str, machine: str) -> None:
@@ -33,12 +40,23 @@ def write(version: str, source: Path, protocol: str, machine: str) -> None:
         folder, note = Path(name) / "data", Path(name) / "note.json"
         _run(source, "write", folder, protocol, machine, note)
         target = DATA / f"{version}-{protocol}-{machine}"
-        with tarfile.open(f"{target}.tar.xz", "w:xz") as archive:
-            for each in program.NAMES:
-                archive.add(folder / each, each)
+        _pack(folder, target)
         _run(source, "read", folder, protocol, machine, note)
         lines = [f"{json.dumps(key)}: {_text(value)}" for key, value in json.loads(note.read_text()).items()]
         Path(f"{target}.json").write_text("{" + ",\n".join(lines) + "}\n", encoding="utf-8")
+
+
+def write_object(version: str, source: Path) -> None:
+    """Make the archive of the replicated object."""
+    with TemporaryDirectory() as name:
+        _run(source, "write-object", name)
+        _pack(Path(name), DATA / "objects" / version)
+
+
+def _pack(folder: Path, target: Path) -> None:
+    with tarfile.open(f"{target}.tar.xz", "w:xz") as archive:
+        for each in sorted(folder.iterdir()):
+            archive.add(each, each.name)
 
 
 def _text(value: object) -> str:
@@ -52,7 +70,7 @@ def _text(value: object) -> str:
 
 def _run(source: Path, *words: str | Path) -> None:
     """Have the released code run one half of the program."""
-    expected = -signal.SIGKILL if words[0] == "write" else 0
+    expected = -signal.SIGKILL if words[0] != "read" else 0
     code = run_released(source, "write_data", *words).returncode
     if code != expected:
         sys.exit(f"{' '.join(map(str, words))}: exit code {code}, not {expected}")
@@ -66,6 +84,10 @@ def _read(folder: Path, protocol: str, machine: str, note: Path) -> None:
 
 def main(words: list[str]) -> None:
     """Make all archives of a release; or, run by itself with the released code, one half of the program."""
+    if words[0] == "write-object":
+        from tests.compat import objects  # earlier releases cannot import it
+
+        trio.run(objects.write, Path(words[1]))  # ends with the process
     if words[0] in ("write", "read"):
         half, folder, protocol, machine, note = words
         if half == "write":
@@ -75,8 +97,10 @@ def main(words: list[str]) -> None:
     (version,) = words
     with TemporaryDirectory() as name:
         source = release(version).unpack(Path(name))
-        for protocol, machine in product(("epaxos", "raft"), MACHINES[release(version).schema]):
+        for protocol, machine in WRITERS[release(version).schema]:
             write(version, source, protocol, machine)
+        if release(version).schema >= OBJECTS_SINCE:
+            write_object(version, source)
 
 
 if __name__ == "__main__":
