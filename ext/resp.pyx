@@ -556,7 +556,7 @@ cdef class Parser:
         if RUN_HEADER + ENTRY + words[0].size + size > self.run_limit:
             return False
         self.room_for(1, ENTRY + words[0].size + size)
-        self.entry(op, flags, words[0], Word(NULL, 0))
+        self.entry(op, flags, words[0], Word(words[0].at, 0))  # memcpy takes no NULL, even for 0 bytes
         for i in range(1, count):
             store_u32(buffer_extend(&self.body, 4), <uint32_t>words[i].size)
             buffer_append(&self.body, words[i].at, words[i].size)
