@@ -7,6 +7,7 @@ probe that failed meanwhile would restart the replica for ever.
 from __future__ import annotations
 
 import math
+import re
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
@@ -108,7 +109,7 @@ class _Server:
             self._report("http_refused", cause, host=host)
             return _encode(connection, Page(code, f"{cause}\n"), has_body=True)
         try:
-            page = await self._pages.get(request.target.partition(b"?")[0])
+            page = await self._pages.get(_path(request.target))
         except Exception as error:  # noqa: BLE001 - a fault of one page must not end the liveness probe
             self._report("http_failed", type(error).__name__, error=str(error))
             page = Page(HTTPStatus.INTERNAL_SERVER_ERROR, "the event log has the cause\n")
@@ -141,6 +142,11 @@ async def _receive(stream: trio.SocketStream, connection: h11.Connection) -> h11
     if event.method not in (b"GET", b"HEAD", b"OPTIONS"):  # HAProxy checks with OPTIONS by default
         raise _Refused(HTTPStatus.METHOD_NOT_ALLOWED, "this port changes nothing: use GET")
     return event
+
+
+def _path(target: bytes) -> bytes:
+    """Return the path of a request's target. A proxy may send the absolute form, with a scheme and a host."""
+    return re.sub(rb"(?i)^https?://[^/?]*", b"", target).partition(b"?")[0] or b"/"
 
 
 def _encode(connection: h11.Connection, page: Page, *, has_body: bool) -> bytes:

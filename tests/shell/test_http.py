@@ -77,6 +77,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 def test_the_pages(site: Site) -> None:
     assert site.get("/livez") == site.get("/readyz?verbose") == site.get("/readyz", "OPTIONS") == (200, "ok\n")
+    assert site.get("http://ca:9400/livez") == site.get("HTTP://[::1]/readyz?a=/b") == (200, "ok\n")
     assert site.send(b"HEAD /readyz HTTP/1.0\r\n\r\n").endswith(b"\r\n\r\n")
     assert json.loads(site.get("/status")[1]).keys() == site.replica.status().keys()
     families = {family.name: family for family in text_string_to_metric_families(site.get("/metrics")[1])}
