@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import re
 import resource
 import sys
 from collections.abc import Iterator
@@ -59,7 +60,7 @@ def allowed(now: Sizes) -> tuple[int, str]:
 
 
 def _cgroup_limits() -> Iterator[int]:
-    """Yield the limits of this process's cgroup and of all visible ones above it, in either version."""
+    """Yield the limits of this process's cgroup and of those above it. Only version 1 tells of invisible ones."""
     groups = {}
     for line in os.fsdecode((PROC / "cgroup").read_bytes()).splitlines():
         _, controllers, path = line.split(":", 2)
@@ -75,6 +76,9 @@ def _cgroup_limits() -> Iterator[int]:
             for name in _CGROUP_FILES[system[0]]:
                 with suppress(OSError, ValueError):  # another controller's mount, or "max"
                     yield int(Path(mount[4], folder, name).read_bytes())
+        with suppress(OSError):
+            statistics = Path(mount[4], own, "memory.stat").read_bytes()
+            yield from map(int, re.findall(rb"^hierarchical_memory_limit (\d+)$", statistics, re.MULTILINE))
 
 
 class _MallocInfo(ctypes.Structure):

@@ -25,8 +25,9 @@ from tests.shell.virtual import History, linked
         ("0::/a/b", "/", "cgroup2", {"a/b/memory.max": "max", "a/memory.max": "5000"}),
         ("0::/", "/", "cgroup2", {"memory.max": "9000", "memory.high": "5000"}),
         ("4:memory:/docker/x\n3:cpu:/other\n0::/", "/docker/x", "cgroup", {"memory.limit_in_bytes": "5000"}),
+        ("4:memory:/pod/x", "/pod/x", "cgroup", {"memory.stat": "rss 7\nhierarchical_memory_limit 5000"}),
     ],
-    ids=["a slice above the service", "a container", "a container of version 1"],
+    ids=["a slice above the service", "a container", "a container of version 1", "an invisible parent"],
 )
 def test_the_lowest_limit_of_the_cgroups_counts(
     groups: str, root: str, kind: str, files: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
