@@ -6,11 +6,20 @@ certainly not applied. Or the outcome is `Unknown`.
 
 from __future__ import annotations
 
+import re
+
 OUT_OF_MEMORY = (
     "out of memory: the system refused an allocation. Give the process more memory, or set limits.memory_bytes lower "
     "so that writes are refused earlier. Nothing acknowledged is lost"
 )
 """What a replica says when it has to stop for that reason."""
+
+_URL_PASSWORD = re.compile(r"(?<=:/)[^\s@]*:\S*(?=@)|(?<=://)\S+(?=@)|(?<=[?&]password=)[^\s&'\"]+")
+
+
+def redacted(text: str) -> str:
+    """Return a text without the user and the password of any URL in it. A path has turned `://` into `:/`."""
+    return _URL_PASSWORD.sub(lambda found: "/…" if found[0].startswith("/") else "…", text)
 
 
 class EpaxosError(Exception):
@@ -49,6 +58,9 @@ class Refused(EpaxosError):
 
 class ConfigError(EpaxosError):
     """The configuration or the command line is wrong; the message says where and what is allowed."""
+
+    def __str__(self) -> str:
+        return redacted(super().__str__())  # a Redis URL is easily given for a file, a name or an address
 
 
 class ConfigWarning(UserWarning):

@@ -43,7 +43,8 @@ def greeting(config: Config) -> bytes:
     elif user == DEFAULT_USER:
         return b""
     else:
-        raise ConfigError(f"no password for user {user}: check the name, or set EPAXOS_PASSWORD")
+        name = user.partition(":")[0]  # other programs take `user:password`
+        raise ConfigError(f"no password for user {name}: check the name, or set EPAXOS_PASSWORD")
     return encode(("AUTH", password) if user == DEFAULT_USER else ("AUTH", user, password))
 
 

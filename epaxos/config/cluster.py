@@ -42,6 +42,9 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _NAME_ALLOWED: Final = "1 to 64 letters, digits, '-' or '_'"
 _HOST: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*\.?")
 _NUMERIC: Final = re.compile(r"[0-9.]+")
+_KEY: Final = re.compile(r"\s*[\w-]*(\s*\.\s*[\w-]*)*\s*")
+_HARMLESS: Final = re.compile(r"(?!.*(pass|secret))(cluster|leader|limit|protocol|raft|replica|tls)[\w.]*=[\w.:\[\]-]*")
+"""An override that an error may repeat. Any other may be a secret under a mistyped key."""
 
 
 class Address(NamedTuple):
@@ -53,6 +56,8 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Address:
         """Read `host:port` or `[v6]:port`; spaces around it do not count. Raises ValueError saying what is wrong."""
+        if "@" in text or "://" in text:
+            raise ValueError("expected host:port, without a scheme, a user or a password")
         host, colon, port = (part.strip() for part in text.rpartition(":"))
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
@@ -160,6 +165,8 @@ class Config:
         _check_replicas(self.replicas)
         object.__setattr__(self, "replicas", tuple(sorted(self.replicas, key=lambda each: each.read_replica)))
         _check_users(self.users, has_default=self.password is not None)
+        if self.login.user:
+            _check_user_name(self.login.user, ("login", "user"))
         for table, name in (("leader", self.leader.preferred), ("raft", self.raft.preferred)):
             if name is not None and name not in self.names:
                 raise BadValue((table, "preferred"), name, f"the name of a replica{nearest(name, self.names)}")
@@ -271,11 +278,16 @@ def _check_replicas(replicas: Sequence[ReplicaConfig]) -> None:
             raise BadValue(("replica", at, "http"), str(replica.http), "another address than for peers and clients")
 
 
+def _check_user_name(name: str, path: KeyPath) -> None:
+    if not _NAME.fullmatch(name):
+        user, colon, _ = name.partition(":")  # other programs take `user:password`
+        raise BadValue(path, f"{user}:…" if colon else name, _NAME_ALLOWED)
+
+
 def _check_users(users: Sequence[UserConfig], *, has_default: bool) -> None:
     tags: set[int] = set()
     for at, user in enumerate(users):
-        if not _NAME.fullmatch(user.name):
-            raise BadValue(("user", at, "name"), user.name, _NAME_ALLOWED)
+        _check_user_name(user.name, ("user", at, "name"))
         if user.tag in tags or (has_default and user.name == DEFAULT_USER):
             raise BadValue(("user", at, "name"), user.name, f"unique; the top-level password is that of {DEFAULT_USER}")
         tags.add(user.tag)
@@ -388,6 +400,8 @@ def _secret(value: Any, path: KeyPath, base: Path) -> Secret:
 def _file(value: Any, path: KeyPath) -> str:
     if not (text := _string(value, path)) or "\0" in text:
         raise BadValue(path, value, "a path")
+    if "-----BEGIN" in text:
+        raise BadValue(path, "…", "the path of a file, not its content")
     return text
 
 
@@ -477,7 +491,7 @@ def _override(document: dict[str, Any], override: str) -> KeyPath:
     """Put `key=value` into the document and return its path. Replicas go by name: `replica.CA.client=…`."""
     key, equals, text = override.partition("=")
     names = [part.strip() for part in key.split(".")]
-    if not equals or not all(names):
+    if not equals or not all(names) or not _KEY.fullmatch(key):
         raise ConfigError(f"--set {_shown(override)}: expected key=value, such as limits.window=512")
     value = _value(text.strip())
     if names[0] == "replica":
@@ -507,9 +521,13 @@ def _override_replica(document: Mapping[str, Any], override: str, names: Sequenc
 
 
 def _shown(override: str) -> str:
-    """Return an override for an error, without the value of a secret."""
-    key = override.partition("=")[0]
-    return f"{key}=…" if "pass" in key or "secret" in key else override
+    """Return an override for an error, without a value that may be a secret."""
+    key = _KEY.match(override)
+    assert key is not None
+    name = key[0].strip()
+    if _HARMLESS.fullmatch(override) or name == override:
+        return override
+    return f"{name}=…" if override[key.end() :].startswith("=") else f"{name}…"
 
 
 def _value(text: str) -> Any:

@@ -37,9 +37,19 @@ def dotted(path: KeyPath) -> str:
 
 
 def _shown(value: object) -> str:
-    if value is None:
-        return "(absent)"
-    return f'"{value}"' if isinstance(value, str) else str(value).lower() if isinstance(value, bool) else str(value)
+    """Return a value as in TOML, without the parts that may be a password in the wrong place."""
+    match value:
+        case None:
+            return "(absent)"
+        case bool():
+            return str(value).lower()
+        case str():
+            return f'"…{value[value.rindex("@") :]}"' if "@" in value else f'"{value}"'
+        case list():
+            return f"[{', '.join(map(_shown, value))}]"
+        case dict():
+            return "{…}"
+    return str(value)
 
 
 class Range(NamedTuple):

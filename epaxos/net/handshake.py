@@ -157,7 +157,8 @@ def body_length(prefix: bytes) -> int:
     """How many bytes of body stand behind the `PREFIX.size` bytes of `prefix`. Raises ProtocolError."""
     magic, _, _, length = PREFIX.unpack(prefix)
     if magic != MAGIC:
-        raise ProtocolError(f"not a replica: its first bytes are {magic!r}")
+        shown = magic[:4] if magic.upper().startswith(b"AUTH") else magic  # a password follows
+        raise ProtocolError(f"not a replica: its first bytes are {shown!r}")
     if not 1 <= length <= MAX_BODY_BYTES:
         raise ProtocolError(f"a hello of {length} bytes; at most {MAX_BODY_BYTES} are allowed")
     return int(length)

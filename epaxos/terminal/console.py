@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import sys
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from epaxos.errors import AddressUnavailable, ConfigError, ConfigWarning, EpaxosError, Unknown
+from epaxos.errors import AddressUnavailable, ConfigError, ConfigWarning, EpaxosError, Unknown, redacted
 
 if TYPE_CHECKING:
     from epaxos.terminal.progress import ProgressLine
@@ -138,12 +139,13 @@ def leaves(error: BaseException) -> Iterator[BaseException]:
 def report(error: BaseException, as_json: bool) -> None:
     """Print an error for people, and for a program that reads JSON."""
     if isinstance(error, click.ClickException):
-        error.show()
-        text = error.format_message()
+        error.show(shown := io.StringIO())
+        echo(redacted(shown.getvalue()).removesuffix("\n"), err=True)
+        text = redacted(error.format_message())
     elif isinstance(error, (click.Abort, KeyboardInterrupt)):
         return
     else:
-        text = str(error) or type(error).__name__
+        text = redacted(str(error)) or type(error).__name__
         echo(f"epaxos: {text}", err=True)
     if as_json:
         echo(json.dumps({"error": text, "kind": type(error).__name__, "exit": exit_code(error)}))

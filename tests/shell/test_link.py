@@ -447,6 +447,7 @@ async def test_only_so_many_may_say_nothing_at_once(autojump_clock: MockClock, n
     ("data", "why"),
     [
         (b"GET / HTTP/1.1\r\n\r\n", "not a replica: its first bytes are b'GET / HT'"),
+        (b"AUTH a-long-password\r\n", "not a replica: its first bytes are b'AUTH'"),
         (PREFIX.pack(MAGIC, 1, 1, 0xFFFF), "a hello of 65535 bytes"),
         (PREFIX.pack(MAGIC, 1, 1, 4) + b"\xff\xff\xff\xff", "not CBOR"),
     ],

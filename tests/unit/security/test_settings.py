@@ -36,6 +36,9 @@ def test_secrets_come_from_files_and_variables(
         Users(None, config.users)
     with pytest.raises(ConfigError, match="no password for user ap:"):
         Client(config, user="ap")
+    monkeypatch.setenv("EPAXOS_USER", "app:98765")
+    with pytest.raises(ConfigError, match="no password for user app: check"):
+        Client(Config.parse(cluster_text()))
     monkeypatch.setenv("KEY", "")
     with pytest.raises(ConfigError, match="variable KEY must hold a secret"):
         Config.load(tmp_path / "c.toml")
@@ -58,12 +61,38 @@ def test_secrets_come_from_files_and_variables(
         ("[tls]\ndir = 1", "must be a string"),
         ("login.password=98765", "--set login.password=…"),
         ("login.passwd=98765", "did you mean login.password"),
+        ("login.pwd=98765", "unknown key login.pwd"),
+        ("pasword=98765", "did you mean password"),
+        ("password:98765", "--set password…: expected key=value"),
+        ("password 98765==", "expected key=value"),
+        ('login={user="app",password="98765"}', "--set login=…"),
+        ("login.user=app:98765", 'login.user = "app:…"'),
+        ("replica.CA.client=app:98765@ca:6379", "without a scheme, a user or a password"),
+        ("replica.CA.client=redis://ca:6379?db=0&password=98765", "without a scheme"),
+        ("tls.key=-----BEGIN PRIVATE KEY----- 98765", "not its content"),
+        ('[[replica]]\nname = "X"\npeer = "x:1"\nclient = "rediss://app:98765@x:2"', "without a scheme"),
+        ('[[tls]]\npassword = "98765"', r"tls = \[{…}\]: must be a table"),
+        (USER.replace('"app"', '"app:98765"'), "1 to 64 letters"),
     ],
 )
 def test_wrong_settings_are_explained_without_the_secret(cluster_text: ClusterText, extra: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error) as caught:
         Config.parse(cluster_text(extra=extra)) if "\n" in extra else Config.parse(cluster_text(), overrides=[extra])
     assert "98765" not in str(caught.value)
+
+
+@pytest.mark.parametrize("url", ["rediss://app:98765@ca:6379/0", "redis://:9@8/98765@ca", "redis://ca?password=98765"])
+def test_a_redis_url_in_the_wrong_place_is_repeated_without_its_password(
+    tmp_path: Path, cluster_text: ClusterText, capsys: pytest.CaptureFixture[str], url: str
+) -> None:
+    (file := tmp_path / "cluster.toml").write_text(cluster_text())
+    for arguments in ([url], [Path(url)], [file, url]):
+        with pytest.raises(ConfigError, match="…") as caught:
+            Client(*arguments)
+        assert "98765" not in str(caught.value)
+    for line in (f"status --config {url}", f"status --wait {url}", f"certs new --host {url}", url):
+        assert run([*line.split(), "--json"]) == 2
+        assert "98765" not in "".join(capsys.readouterr())
 
 
 def test_a_new_subcommand_is_for_admins() -> None:
