@@ -146,7 +146,7 @@ def restore(path: Path, config_path: str, config: Config, console: Console, name
     name = name or config.names[0]
     with _working(console) as progress:
         found = restoring.restore(path, config, name, progress=progress, **chosen)
-    text = rewritten(config_path, cluster_id=found["cluster_id"], protocol=config.protocol)
+    text = rewritten(config_path, cluster=config.cluster, cluster_id=found["cluster_id"], protocol=config.protocol)
     console.result(found | {"config": text}, text.rstrip())
     if has_comments(config_path):
         console.warn(f"the comments of {config_path} are not copied")

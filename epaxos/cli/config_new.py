@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final
 
 from epaxos.config import Address, Config
@@ -45,9 +47,12 @@ def text(
     listen = None if listen is None else _host(listen)
     found = (_LOCAL_HEAD if local else _HOST_HEAD) + f"cluster = {json.dumps(cluster)}\n"
     hosts: list[str] = []
+    _check_ports(max(Counter(each.partition("=")[2].strip("[]") for each in replicas).values()), peers, clients, http)
     for replica in replicas:
         name, _, host = replica.partition("=")
         host = "127.0.0.1" if local else _host(host)
+        if host in ("0.0.0.0", "::", "*"):
+            raise ConfigError(f"no replica can reach {name} at {host}: name its host, and add --listen {host}")
         found += f"\n[[replica]]\nname = {json.dumps(name)}\n"
         for key, at, port in (
             ("peer", host, peers),
@@ -62,6 +67,13 @@ def text(
     found += "\n[tls]\n" if tls else ""
     Config.parse(found, source="the new file")
     return found
+
+
+def _check_ports(count: int, *firsts: int | None) -> None:
+    """Raise ConfigError if `count` replicas on one host would need a port twice."""
+    for low, high in pairwise(sorted(filter(None, firsts))):
+        if low < high < low + count:
+            raise ConfigError(f"{count} replicas on one host take the ports from {low} on, so {high} is not free")
 
 
 def _host(text: str) -> str:

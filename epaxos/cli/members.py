@@ -11,9 +11,10 @@ from typing import Any, Final, NamedTuple
 import click
 import trio
 
+from epaxos.cli.members_file import current_tables
 from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config, nearest
-from epaxos.config.writing import has_comments, rewritten
+from epaxos.config.writing import has_comments, replica_tables, rewritten
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.net.nursery import bare_nursery
 from epaxos.shell.plan import UNDECIDED, Plan
@@ -134,12 +135,14 @@ async def show(config: Config, path: str | None, console: Console) -> None:
     if path is None:
         console.result(view.said, table(view))
         return
-    rows: dict[str, dict[str, str]] = {}
-    for row in view.said["members"]:
-        if row["role"] != "removed" and row["peer"]:
-            rows.setdefault(row["name"], {key: row[key] for key in ("name", "peer", "client")})
-    text = rewritten(path, list(rows.values()), cluster_id=view.said["cluster_id"], protocol=view.said["protocol"])
+    if not view.voters:
+        raise Rejected("closed", f"only {view.own['name']} answers, and it knows no voter yet: start a voter")
+    tables, warnings = current_tables(view.said["members"], replica_tables(path))
+    keys = {"cluster": config.cluster, "cluster_id": view.said["cluster_id"], "protocol": view.said["protocol"]}
+    text = rewritten(path, tables, **keys)
     console.result(text, text.removesuffix("\n"))
+    for warning in warnings:
+        console.warn(warning)
     if has_comments(path):
         console.warn(f"the comments of {path} are not copied")
 
@@ -198,7 +201,8 @@ async def change(config: Config, plan: Plan, timeout_s: float, console: Console)
         again = f"epaxos protocol {after.said['protocol']} --commit-quorum N"
         console.say(f"Commits need a majority again. `{again}` chooses a quorum for the new voters.")
     peers = {name: row["peer"] for name, row in after.voters.items()}
-    if (peers, after.said["protocol"]) != ({each.name: str(each.peer) for each in config.replicas}, config.protocol):
+    listed = {name: str(config.replica(name).peer) for name in config.voters}
+    if (peers, after.said["protocol"]) != (listed, config.protocol):
         console.say("`epaxos members --toml` prints the new cluster.toml.")
 
 

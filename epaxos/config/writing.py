@@ -10,18 +10,20 @@ from typing import Any
 from epaxos.config.text_file import decode, parse_toml
 
 
-def rewritten(path: str | Path, replicas: Sequence[Mapping[str, str]] | None = None, **keys: str) -> str:
-    """Return a valid file with these top-level keys, and with these replicas. All other settings stay; comments do not.
+def replica_tables(path: str | Path) -> list[dict[str, Any]]:
+    """Return the `[[replica]]` tables of a valid file."""
+    return list(_document(path)["replica"])
 
-    A replica that the file has by that name keeps its other keys.
-    """
-    old = parse_toml(decode(Path(path).read_bytes()))
+
+def rewritten(path: str | Path, replicas: Sequence[Mapping[str, Any]] | None = None, **keys: str) -> str:
+    """Return a file with these top-level keys and these `[[replica]]` tables. Other settings stay; comments do not."""
+    old = _document(path)
     document = {"cluster": old.get("cluster", ""), **keys, **old, **keys}
     if replicas is not None:
-        tables = {table["name"]: table for table in old.get("replica", ())}
-        document["replica"] = [{**tables.get(each["name"], {}), **each} for each in replicas]
+        document["replica"] = list(replicas)
+        voters = [each["name"] for each in replicas if not each.get("read_replica")]
         for key in ("leader", "raft"):
-            if all(each["name"] != document.get(key, {}).get("preferred") for each in replicas):
+            if document.get(key, {}).get("preferred") not in voters:
                 document.get(key, {}).pop("preferred", None)
     return "".join(_lines(document, ""))
 
@@ -29,6 +31,10 @@ def rewritten(path: str | Path, replicas: Sequence[Mapping[str, str]] | None = N
 def has_comments(path: str | Path) -> bool:
     """True if a valid file has a `#` outside its strings."""
     return Path(path).read_bytes().count(b"#") > rewritten(path).count("#")
+
+
+def _document(path: str | Path) -> dict[str, Any]:
+    return parse_toml(decode(Path(path).read_bytes()))
 
 
 def _lines(table: Mapping[str, Any], prefix: str) -> Iterator[str]:

@@ -15,6 +15,8 @@ class Report(NamedTuple):
     """Its address for replicas, by its own file."""
     client: str = ""
     """Its address for clients, likewise."""
+    listen: tuple[str, ...] = ()
+    """`key=address` for each listen address of its table, with an empty address for a key that the table lacks."""
     links: tuple[str, ...] = ()
     """The disks to which it has a link."""
     draining: tuple[str, ...] = ()

@@ -121,7 +121,8 @@ class Roster:
         self._ids = itertools.count(NOBODY + 1)
         self.me = self.of_hello(hello)
         own = file.replica(hello.name)
-        self.me.report = Report(str(own.peer), str(own.client))
+        listen = (f"{key}={getattr(own, key) or ''}" for key in ("peer_listen", "client_listen", "http"))
+        self.me.report = Report(str(own.peer), str(own.client), tuple(listen))
         self._seeds = [self._new(name, None) for name in file.names if name != hello.name]
         self.configuration: Configuration | None = None
         """That of the last epoch that this replica has entered."""

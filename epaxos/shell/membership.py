@@ -131,15 +131,25 @@ class Membership:
             return f"it is restoring the cluster: {self.restore_step}"
         if newest is not None and newest.restored:
             return f"{newest.names[0]} is restoring the cluster, which serves once all members have joined"
+        if newest is None:
+            return self._why_alone()
         if self.role == READ_REPLICA:
             return "" if self._is_readable() else "it is a read replica, and is catching up"
         if self.role == REMOVED:
             return self._removal()
-        if newest is None:
-            return "it is a learner, and no voter has accepted it yet. A new cluster starts without `cluster_id`"
         if self.roster.me in self.roster.voters(newest):
             return "it has been promoted, and is catching up"
         return f"it is a learner: `epaxos members {'replace' if name in newest.names else 'add'} {name}` promotes it"
+
+    def _why_alone(self) -> str:
+        """Return why a replica that has joined knows no voters."""
+        name, text = self.roster.me.name, f"it is a {self.role}, and no voter has accepted it yet"
+        if self.roster.file.n == 1:
+            text += (
+                f": its file names no other replica to call. To move the only voter {name}, list both machines under "
+                f"different names, and run `epaxos members replace {name} --with NAME`"
+            )
+        return f"{text}. A new cluster starts without `cluster_id`" if self.roster.file.cluster_id else text
 
     def _removal(self) -> str:
         name, newest = self.roster.me.name, self.roster.newest
@@ -215,7 +225,7 @@ class Membership:
         """Return what the peers are told of this replica."""
         is_drained = self._is_draining and not self._servers
         report = self.roster.me.report._replace(draining=self._draining, is_drained=is_drained)
-        report = report._replace(links=tuple(peer.disk for peer in self.roster.peers.values() if peer.up))
+        report = report._replace(links=tuple(peer.disk for peer in self.roster.peers.values() if peer.is_linked))
         report = self._settings.add_to(report, self._callers())
         if self.is_voter:
             return report
@@ -256,6 +266,7 @@ class Membership:
     def _row(self, peer: Peer, role: str) -> dict[str, Any]:
         is_me = peer is self.roster.me
         report = self.report() if is_me else peer.report
+        listen = {key: address for key, _, address in (each.partition("=") for each in report.listen) if address}
         return {
             "name": peer.name,
             "role": role,
@@ -263,7 +274,8 @@ class Membership:
             "disk": peer.disk,
             "peer": report.peer,
             "client": report.client,
-            "up": is_me or peer.up,
+            "listen": listen if report.listen else None,
+            "up": is_me or peer.is_linked,
             "epoch": peer.epoch,
             "lag_us": None if role == VOTER else report.lag_us,
             "fetched_bytes": report.fetched_bytes,

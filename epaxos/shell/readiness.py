@@ -49,10 +49,8 @@ class Readiness:
         """Return why the replica is not ready, or an empty text if it is."""
         if self._disk_stall_s >= DISK_STALL_S:
             return f"its disk has completed no write for {self._disk_stall_s} s"
-        if self._membership.is_voter and not (self._membership.takes_clients or self._membership.is_restoring):
-            return "it drains its clients, to be removed from the cluster"
-        if not self._membership.takes_clients:
-            return self._membership.obstacle()
+        if why := self._membership.why_not_serving():
+            return why
         if not self.has_quorum:
             return self._why_no_quorum()
         if self._engine.checkpoints.needs_snapshot:

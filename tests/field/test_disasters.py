@@ -21,7 +21,7 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
-from epaxos.config.writing import rewritten
+from epaxos.config.writing import replica_tables, rewritten
 from epaxos.net.nursery import bare_nursery
 from tests.conftest import NAMES, WITHIN_S
 from tests.manual.examples import ROOT
@@ -158,7 +158,7 @@ async def test_three_of_five_are_destroyed(tmp_path):
         assert "With 2 of 5 voters acknowledged writes MAY BE MISSING" in report
         assert "greeting" in await run(read)
         file = tmp_path / "cluster.toml"
-        file.write_text(rewritten(file, [{"name": name} for name in NAMES[:3]]))
+        file.write_text(rewritten(file, replica_tables(file)[:3]))
         await run(restore.replace(">", "--token-base 1000 >"))
         async with epaxos.Client(tmp_path / "restored.toml", "IR") as client:
             assert set(await client.execute("MGET", *seen, *writers.keys("CA", "VA"))) == {b"1"}

@@ -61,7 +61,10 @@ def restore(path: Path, config_path: str, overrides: Sequence[str], as_json: boo
     """
     from epaxos.cli import backup as module
 
-    module.restore(path, config_path, Config.load(config_path, overrides), Console(as_json), **chosen)
+    console = Console(as_json)
+    module.restore(path, config_path, Config.load(config_path, overrides), console, **chosen)
+    if lacking := {each.partition("=")[0].strip() for each in overrides} - {"cluster", "cluster_id", "protocol"}:
+        console.warn(f"--set is not copied into the printed file: set {', '.join(sorted(lacking))} there")
 
 
 @click.command()

@@ -30,6 +30,8 @@ def test_containers_listen_elsewhere(capsys: pytest.CaptureFixture[str]) -> None
         ("CA=", "host"),
         ('C"A=ca.test', "letters"),
         ("CA=ca.test --http 6379", "another address"),
+        ("CA=one.test VA=one.test --http 7401", "7401 is not free"),
+        ("CA=0.0.0.0 VA=va.test", "--listen 0.0.0.0"),
     ],
 )
 def test_a_mistake_prints_no_file(words: str, why: str, capsys: pytest.CaptureFixture[str]) -> None:
