@@ -31,7 +31,6 @@ from epaxos.command import (
     Command,
     Entry,
     Footprint,
-    count_entries,
 )
 from epaxos.errors import ProtocolError, Rejected
 
@@ -39,8 +38,9 @@ SECRET_BYTES: Final = 16
 """The length of the cluster's secret, which keys the hash so that collisions cannot be made on purpose."""
 
 _U64: Final = (1 << 64) - 1
-_ORDINARY: Final = bytes(f for f in range(256) if not (f & CONT if f & READ else f & WHOLE))
-"""All flags except those of an entry that reads one more key of its command, or writes the whole state."""
+_ORDINARY: Final = bytes(f for f in range(256) if not f & WHOLE and not (f & CONT and f & READ))
+"""All flags except those of an entry that reads one more key of its command, or touches the whole state."""
+_WITHOUT_READ: Final = bytes(f & ~READ for f in range(256))
 _ANY_KEY: Final = -1
 """Instead of a hash: the whole state."""
 
@@ -280,11 +280,27 @@ def writing_run(run: bytes) -> bytes:
     return bytes(found)
 
 
-def may_overtake(run: bytes) -> bool:
-    """True if `firm_reads` may change the run. Most runs only have commands on one key."""
-    first = RUN_HEADER.size + ENTRY.size - 1
-    unusual = run[first : first + count_entries(run) * ENTRY.size : ENTRY.size].translate(None, _ORDINARY)
-    return bool(unusual) and 1 in read_mask(run)
+def exclusive_run(run: bytes) -> bytes:
+    """Return a run that conflicts with every command on the keys that `run` reads or writes. It is only for comparing.
+
+    A run without a pure read stays as it is: the commands of a session all read its key, and need no order for that.
+    """
+    if 1 not in read_mask(run):
+        return run
+    found, flags = bytearray(run), _flags(run, 0)
+    found[flags] = found[flags].translate(_WITHOUT_READ)
+    return bytes(found)
+
+
+def _flags(run: bytes, at: int) -> slice:
+    """Return the positions of the flags of all entries."""
+    first = at + RUN_HEADER.size + ENTRY.size - 1
+    return slice(first, first + RUN_HEADER.unpack_from(run, at)[0] * ENTRY.size, ENTRY.size)
+
+
+def may_overtake(run: bytes, at: int = 0) -> bool:
+    """True if a command may overtake a read that finds an ended key. Most runs only have commands on one key."""
+    return bool(run[_flags(run, at)].translate(None, _ORDINARY)) and 1 in read_mask(run, at)
 
 
 def firm_reads(run: bytes, written: set[int]) -> bytes:
@@ -292,6 +308,7 @@ def firm_reads(run: bytes, written: set[int]) -> bytes:
 
     A read that finds an ended key is proposed again, behind its batch. Ended keys that the batch writes are removed
     before it. So a write overtakes a read if that has another key as well, or if the write is one of the whole state.
+    A read of the whole state, and a read that this turns into a write, count as writes for the reads before them.
     `written` has the hashes of the keys that are written behind the run, and gets those that the run writes.
     """
     entries = list(walk(run))
@@ -304,7 +321,8 @@ def firm_reads(run: bytes, written: set[int]) -> bytes:
         keys = {_ANY_KEY if entries[each][4] & WHOLE else entries[each][0] for each in command}
         if not all(entries[each][4] & READ for each in command):
             written |= keys
-        elif _ANY_KEY in written or (len(command) > 1 and written and (_ANY_KEY in keys or keys & written)):
+        elif _ANY_KEY in written or _ANY_KEY in keys or (len(command) > 1 and keys & written):
+            written |= keys
             for each in command:
                 if not entries[each][4] & WHOLE:
                     found[RUN_HEADER.size + (each + 1) * ENTRY.size - 1] &= ~READ

@@ -21,14 +21,14 @@ from typing import Final
 
 from epaxos.command import MAX_ENTRIES, Batch, count_entries, is_barrier, operations
 from epaxos.engine.batching.flight import Flight
-from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece
+from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
-from epaxos.engine.batching.streams import firm
+from epaxos.engine.batching.streams import firm, overlaps
 from epaxos.engine.key_window import NO_KEYS, keys_of
 from epaxos.engine.submission import Cancel, Limits
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import conflicting, count_engine_entries, keys_read, may_overtake, merge_runs
+from epaxos.packing import count_engine_entries, keys_read, may_overtake, merge_runs
 from epaxos.protocols.interface import NEVER
 from epaxos.storage.identity import FIRST_VERSION
 
@@ -59,6 +59,14 @@ class _Closing:
             self.ahead[piece.stream].setdefault(place, []).append(piece.run)
         else:
             self.ahead[piece.stream] = {place: [piece.run]}
+
+    def entangles(self, piece: Piece) -> bool:
+        """True if the piece only reads, and shares a key with an entangled command of its stream that goes now.
+
+        It joins that batch. Otherwise a pipeline that alternates between both kinds would take a round trip for each.
+        """
+        runs = self.ahead[piece.stream].get(ENTANGLED)
+        return runs is not None and keys_read(piece.run) > 0 and overlaps(runs, piece.run)
 
 
 class Admission:
@@ -173,6 +181,8 @@ class Admission:
                 closing.placed[STAYS].append(piece)  # so does the rest of its stream
             else:
                 for part, kind in self._parts(piece, reads):
+                    if not kind and part.stream in closing.ahead and closing.entangles(part):
+                        kind = ENTANGLED
                     closing.put(part, self._place(closing, part, kind | reads))
         return closing.placed
 
@@ -194,7 +204,7 @@ class Admission:
         if 1 - mask[0] not in mask:
             return ((piece, mask[0]),)
         zeros, ones = piece.select(mask.translate(_INVERSE)), piece.select(mask)
-        is_ordered = self._tells(piece) or conflicting(zeros.run, ones.run)
+        is_ordered = self._tells(piece) or overlaps((zeros.run,), ones.run)
         parts = list(piece.split(mask)) if is_ordered else [(zeros, 0), (ones, 1)]
         self.queue.replace(piece, [part for part, _ in parts])
         return parts
@@ -243,12 +253,10 @@ class Admission:
         if self._time_ms and not kind & READS and may_overtake(run):
             run = merge_runs(firm(pieces))
         batch = Batch.of(self.flight.new_name(), run, count_engine_entries(run), self._time_ms, self.version)
-        submitted: dict[int, int] = defaultdict(int)
         for piece in pieces:
-            submitted[piece.submitted_us] += piece.count
             piece.is_proposed = True
             self.queue.leave(piece)
         busy = keys_of(run) if kind & (ENTANGLED | BARRIER) else NO_KEYS
-        outstanding = Outstanding(batch, pieces, kind, busy, submitted)
+        outstanding = Outstanding(batch, pieces, kind, busy, submission_times(pieces))
         self.flight.add(outstanding)
         return outstanding

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import islice
 
-from epaxos.command import HEADER, Batch
+from epaxos.command import HEADER, Batch, Footprint
 from epaxos.engine.applier import Applier
 from epaxos.engine.batching.pieces import Outstanding, Piece
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import MachineError, Unknown
-from epaxos.packing import cut_run, writing_run
+from epaxos.packing import cut_run, footprint, may_overtake, writing_run
+from epaxos.sessions.table import Outcome
 
 
 class Answers:
     """Has batches of this replica applied or read, and answers their clients.
 
-    A read may find a key that has just ended, and then gets no reply: it is queued again as a write.
+    A read may find a key that has just ended, and then gets no reply: it is queued again as a write. Later reads of
+    its stream in the same batch must not overtake it. Those that share a key with it are queued again behind it.
     """
 
     def __init__(self, queue: Queue, applier: Applier) -> None:
@@ -39,11 +42,20 @@ class Answers:
         counts: list[int] = []
         for _, of_piece in spans:
             counts += of_piece
+        # Only separate replies can be withheld. Reads of one key need none: all or none of them find it ended.
+        is_apart = self._applier.has_ends() and may_overtake(batch.data, HEADER.size)
         try:
-            replies = run(batch, counts)
+            replies = run(batch, [1] * sum(counts) if is_apart else counts)
         except MachineError:
             _tell_unknown(pieces)
             raise
+        if is_apart:
+            if self._applier.unanswered:
+                missed = {each.span for each in self._applier.unanswered}
+                self._deliver(pieces, batch, [None if at in missed else data for at, data in enumerate(replies)])
+                return
+            apart = iter(replies)
+            replies = [b"".join(islice(apart, count)) for count in counts]
         assert len(replies) == len(counts), "the machine gives one reply for each span"
         if self._applier.unanswered:
             self._answer_partly(pieces, batch, replies)
@@ -69,7 +81,7 @@ class Answers:
                 if piece.waiter is not None and at > first:
                     piece.waiter.reply(base + first, at - first, data[start:offset])
                 if at < count:
-                    self._ask_again(piece, base + at, batch, number + at)
+                    self._queue.again(piece, base + at, writing_run(_command(batch, number + at)))
                 first, start = at + 1, offset
             number += count
         for piece in pieces:
@@ -78,25 +90,57 @@ class Answers:
     def _answer_each(self, pieces: list[Piece], batch: Batch) -> None:
         """Answer the commands one by one: the session table may have refused some."""
         try:
-            outcomes = enumerate(self._applier.apply_judged(batch))
+            outcomes = self._applier.apply_judged(batch)
         except MachineError:
             _tell_unknown(pieces)
             raise
+        self._deliver(pieces, batch, outcomes)
+
+    def _deliver(self, pieces: list[Piece], batch: Batch, outcomes: Sequence[Outcome | None]) -> None:
+        """Give each command its outcome. Queue those with None again, and the reads that would overtake them."""
+        each = enumerate(outcomes)
+        requeued: dict[int, _Keys] = {}
         for piece in pieces:
-            for at, (number, outcome) in zip(piece.numbers, outcomes, strict=False):
+            for at, (number, outcome) in zip(piece.numbers, each, strict=False):
                 if piece.waiter is None:
                     continue
-                if outcome is None:
-                    self._ask_again(piece, at, batch, number)
+                if outcome is None or (requeued and _overtakes(batch, number, requeued.get(piece.stream))):
+                    run = _command(batch, number)
+                    requeued.setdefault(piece.stream, _Keys()).add(footprint(run))
+                    self._queue.again(piece, at, writing_run(run))
                 elif isinstance(outcome, bytes):
                     piece.waiter.reply(at, 1, outcome)
                 else:
                     piece.waiter.fail(at, 1, outcome)
             piece.waiter = None
 
-    def _ask_again(self, piece: Piece, at: int, batch: Batch, number: int) -> None:
-        """Queue command `at` of a submission as a write. It is command `number` of its batch."""
-        self._queue.again(piece, at, writing_run(cut_run(batch.data, number, 1, HEADER.size)))
+
+class _Keys:
+    """The keys of the reads of one stream that are queued again."""
+
+    def __init__(self) -> None:
+        self.hashes: set[int] = set()
+        self.is_whole = False
+
+    def add(self, read: Footprint) -> None:
+        """Add the keys of one more read."""
+        self.hashes |= read.reads
+        self.is_whole |= read.whole_read
+
+
+def _overtakes(batch: Batch, number: int, requeued: _Keys | None) -> bool:
+    """True if that command of the batch only reads, and one of its keys is among `requeued`."""
+    if requeued is None:
+        return False
+    read = footprint(_command(batch, number))
+    if read.writes or read.whole_write:
+        return False
+    return requeued.is_whole or read.whole_read or not requeued.hashes.isdisjoint(read.reads)
+
+
+def _command(batch: Batch, number: int) -> bytes:
+    """Return one command of a batch as a run."""
+    return cut_run(batch.data, number, 1, HEADER.size)
 
 
 def _tell_unknown(pieces: Sequence[Piece]) -> None:

@@ -145,6 +145,10 @@ class Applier:
         """The reads without a reply in the batch that was run last."""
         return self._machine.unanswered
 
+    def has_ends(self) -> bool:
+        """True if some key has an end, so that a read may stay unanswered."""
+        return self._machine.has_ends()
+
     def apply_judged(self, batch: Batch) -> list[Outcome | None]:
         """Run a batch with engine entries. Return an outcome for each command, or None for an unanswered read."""
         found, judged = self._judge_all(batch)

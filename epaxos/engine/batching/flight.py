@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.command import HEADER
-from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding
+from epaxos.command import HEADER, Batch
+from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.streams import Streams
-from epaxos.engine.key_window import WEIGHT, BusyKeys
+from epaxos.engine.key_window import NO_KEYS, WEIGHT, BusyKeys
 from epaxos.engine.submission import Limits
 from epaxos.ids import BatchNumber
-from epaxos.packing import cut_run
+from epaxos.packing import cut_run, merge_runs
 
 PAUSE_US: Final = 250
 """Entangled commands pause after a scheduled batch, this long for each unanswered one. The window then never fills."""
@@ -29,7 +29,7 @@ class Flight:
         """The number of batches of each kind."""
         self.busy = {0: BusyKeys(limits.entangled_window), READS: BusyKeys(limits.entangled_window * WEIGHT)}
         """The windows of logged batches, and of reads. Those form no cycles, so theirs is larger."""
-        self.streams = Streams()
+        self.streams = Streams(queue.streams)
         self.growing = 0
         """The memory that the large pieces may need."""
         self.pause_until_us = 0
@@ -70,7 +70,7 @@ class Flight:
 
     def decided(self, name: BatchNumber) -> Outstanding | None:
         """Mark a batch as decided and return it, or None if it is not of this replica. Its streams may continue, except
-        behind a read that may find an ended key."""
+        behind a read."""
         outstanding = self.batches.get(name)
         if outstanding is None or outstanding.decided:
             return None
@@ -83,10 +83,7 @@ class Flight:
         outstanding = self.batches.get(name)
         if outstanding is not None:
             self.decided(name)
-            self._queue.stirred = True
-            for piece in outstanding.pieces:
-                piece.run = b""  # its deadline may be watched for long
-                self.growing -= piece.growth
+            self._release(outstanding.pieces)
             del self.batches[name]
             self.streams.leave(outstanding)
             self.open[outstanding.kind] -= 1
@@ -94,6 +91,36 @@ class Flight:
             if self.busy[outstanding.kind & READS].leave(outstanding.busy, 1 if outstanding.is_scheduled else WEIGHT):
                 self._queue.unpark()
         return outstanding
+
+    def serve(self, outstanding: Outstanding) -> Outstanding | None:
+        """Take the reads that may be answered now out of a batch of reads, and return them as a batch, if any.
+
+        The deferred ones stay under its name, and count as entangled. So they hold up no read of another stream.
+        """
+        deferred = self.streams.deferred(outstanding)
+        if not deferred:
+            return self.answered(outstanding.batch.name)
+        self.decided(outstanding.batch.name)
+        self.open[outstanding.kind] -= 1
+        outstanding.kind |= ENTANGLED
+        self.open[outstanding.kind] += 1
+        stays = set(deferred)
+        ready = [piece for piece in outstanding.pieces if piece not in stays]
+        if not ready:
+            return None
+        served = Outstanding(_part(outstanding.batch, ready), ready, READS, NO_KEYS, submission_times(ready))
+        self.streams.leave(outstanding)
+        outstanding.batch, outstanding.pieces = _part(outstanding.batch, deferred), deferred
+        outstanding.submitted = submission_times(deferred)
+        self.streams.enter(outstanding)
+        self._release(ready)
+        return served
+
+    def _release(self, pieces: list[Piece]) -> None:
+        self._queue.stirred = True
+        for piece in pieces:
+            piece.run = b""  # its deadline may be watched for long
+            self.growing -= piece.growth
 
     def enter(self, me: int) -> None:
         """Begin an epoch as member `me`. Unanswered batches never execute, so their commands wait again."""
@@ -106,3 +133,9 @@ class Flight:
                 first += piece.count
         self._me, self.credit = me, 0
         self._queue.unpark()
+
+
+def _part(batch: Batch, pieces: list[Piece]) -> Batch:
+    """Return a batch of reads with only these pieces."""
+    run = merge_runs([piece.run for piece in pieces])
+    return Batch.of(batch.name, run, time_ms=batch.time_ms, version=batch.version)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress, groupby, pairwise
 from typing import Final
@@ -75,6 +76,10 @@ class Piece:
         """Its position among all submitted commands."""
         return self.order, self.numbers[0]
 
+    def precedes(self, other: Piece) -> bool:
+        """True if it was submitted before `other`."""
+        return self.order < other.order or (self.order == other.order and self.numbers[0] < other.numbers[0])
+
     def spans(self) -> tuple[Sequence[int], Sequence[int]]:
         """Return the arguments `first` of all calls of its waiter, and their `count`."""
         numbers = self.numbers
@@ -91,6 +96,14 @@ class Piece:
         if waiter is not None:
             for first, count in zip(*self.spans(), strict=True):
                 waiter.fail(first, count, error)
+
+
+def submission_times(pieces: Iterable[Piece]) -> dict[int, int]:
+    """Return the number of commands for each time of submission."""
+    found: dict[int, int] = defaultdict(int)
+    for piece in pieces:
+        found[piece.submitted_us] += piece.count
+    return found
 
 
 @quick

@@ -34,6 +34,8 @@ class Queue:
         """Entangled commands whose key has no room in its window. They are not looked at until `unpark`."""
         self.commands = self.bytes = 0
         """Of both lists."""
+        self.streams: dict[int, dict[Piece, None]] = {}
+        """stream -> its pieces in both lists."""
         self.growth: Callable[[bytes], int] = lambda run: 0
         """See `BatchMachine.growth`."""
         self.growth_max = 0
@@ -89,8 +91,7 @@ class Queue:
         """Queue a piece whose batch will never execute. It keeps its place, and its deadline is still watched."""
         piece.run, piece.is_proposed = run, False
         self.pieces.append(piece)
-        self.commands += piece.count
-        self.bytes += len(run)
+        self._enter(piece)
         self.unpark()
 
     def _sift(self, piece: Piece, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
@@ -117,6 +118,13 @@ class Queue:
 
     def _count(self, piece: Piece) -> None:
         heapq.heappush(self._deadlines, (piece.deadline_us, next(self.orders), piece))
+        self._enter(piece)
+
+    def _enter(self, piece: Piece) -> None:
+        if piece.stream in self.streams:
+            self.streams[piece.stream][piece] = None
+        else:
+            self.streams[piece.stream] = {piece: None}
         self.commands += piece.count
         self.bytes += len(piece.run)
 
@@ -137,6 +145,10 @@ class Queue:
     def leave(self, piece: Piece) -> None:
         """Count a piece no more. The caller takes it out of its list."""
         self.stirred = True
+        others = self.streams[piece.stream]
+        del others[piece]
+        if not others:
+            del self.streams[piece.stream]
         self.commands -= piece.count
         self.bytes -= len(piece.run)
 

@@ -1,24 +1,36 @@
-"""The order of one stream (a connection) across batches.
+"""The order of one stream (a connection) across batches: its commands on one key take effect as sent, reads included.
 
-- Conflicting commands take effect in their order. A command waits while an earlier conflicting one is in an undecided
-  batch, since that batch may be given up and proposed again later. A read may find an expired key and be proposed
-  again, so it counts until it is answered.
+- A logged command waits in the queue while an earlier conflicting one is in an undecided batch, since that batch may
+  be given up and proposed again later.
+- It also waits until every earlier read of its keys is answered. That read may find an expired key and be proposed
+  again. And the log gives two reads no order, so a write of another client may execute between them either way.
+- An unlogged read does not wait in the queue for earlier reads, which would cost it a second round trip. It asks its
+  quorum at once, and is *deferred* if the answers come first: it reads the state only after those reads. The state of a
+  replica never goes back, so it finds nothing older. A stale read is deferred in the same way.
 - A message tells others of all that its stream did before. So it waits until every earlier command of its stream has
   executed, or shares a batch with it. Decided is not enough: an undecided command that conflicts with the earlier one
   may still be ordered before it, and after the commands of a receiver of the message.
+
+`engine/answers.py` keeps the order within a batch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from epaxos.command import HEADER
-from epaxos.engine.batching.pieces import Outstanding, Piece
-from epaxos.packing import conflicting, firm_reads, read_mask
+from epaxos.engine.batching.pieces import READS, Outstanding, Piece
+from epaxos.engine.submission import NO_CLIENT
+from epaxos.packing import conflicting, exclusive_run, firm_reads, read_mask
 
 
 class Streams(dict[int, dict[Outstanding, list[Piece]]]):
     """stream -> unanswered batch -> the pieces of the stream in it, in order."""
+
+    def __init__(self, queued: Mapping[int, Collection[Piece]]) -> None:
+        """`queued` has the pieces of each stream that wait for a batch."""
+        super().__init__()
+        self._queued = queued
 
     def enter(self, outstanding: Outstanding) -> None:
         """Add a batch that is proposed."""
@@ -42,21 +54,52 @@ class Streams(dict[int, dict[Outstanding, list[Piece]]]):
         `ahead` has the earlier waiting runs of its stream, by where they go. `tells` is true if it has a message.
         """
         for other, runs in ahead.items():
-            if other != kind and (tells or any(conflicting(run, piece.run) for run in runs)):
+            if other != kind and (tells or overlaps(runs, piece.run)):
                 return True
+        run = piece.run if kind & READS else exclusive_run(piece.run)
         for outstanding, pieces in self.get(piece.stream, {}).items():
-            if pieces[0].place < piece.place if tells else _blocks(outstanding, pieces, piece.run):
+            if outstanding.kind & kind & READS:  # `deferred` orders two unlogged reads
+                continue
+            if pieces[0].precedes(piece) and (tells or _blocks(outstanding, pieces, piece, run)):
                 return True
         return False
 
+    def deferred(self, outstanding: Outstanding) -> list[Piece]:
+        """Return the pieces of a batch of reads that may not read the state yet."""
+        found: list[Piece] = []
+        for piece in outstanding.pieces:
+            if piece.waiter is None or (len(self[piece.stream]) == 1 and piece.stream not in self._queued):
+                continue
+            if self.is_behind(piece, outstanding) or (found and _follows(piece, found)):
+                found.append(piece)
+        return found
 
-def _blocks(outstanding: Outstanding, pieces: list[Piece], run: bytes) -> bool:
+    def is_behind(self, piece: Piece, own: Outstanding | None = None) -> bool:
+        """True if a client awaits an earlier command of this stream on a key of this piece, outside the batch `own`."""
+        for outstanding, pieces in self.get(piece.stream, {}).items():
+            if outstanding is not own and pieces[0].order <= piece.order and _follows(piece, pieces):
+                return True
+        return piece.stream in self._queued and _follows(piece, self._queued[piece.stream])
+
+
+def overlaps(runs: Iterable[bytes], run: bytes) -> bool:
+    """True if one of `runs` conflicts with `run`, or reads a key that `run` reads."""
+    exclusive = exclusive_run(run)
+    return any(conflicting(each, exclusive) for each in runs)
+
+
+def _follows(piece: Piece, others: Iterable[Piece]) -> bool:
+    earlier = (each for each in others if each.stream == piece.stream and each.precedes(piece))
+    return overlaps((each.run for each in earlier if each.waiter not in (None, NO_CLIENT)), piece.run)
+
+
+def _blocks(outstanding: Outstanding, pieces: list[Piece], piece: Piece, run: bytes) -> bool:
     if len(pieces) > 1 and not conflicting(outstanding.batch.data, run, HEADER.size):  # one call instead of many
         return False
     return any(
-        not outstanding.decided or (outstanding.batch.time_ms and any(read_mask(before.run)))
+        not outstanding.decided or any(read_mask(before.run))
         for before in pieces
-        if conflicting(before.run, run)
+        if conflicting(before.run, run) and before.precedes(piece)
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 from epaxos.command import HEADER, Batch
@@ -307,18 +308,22 @@ class Seat:
             self._measure(self._out.turn.executions, outstanding)
 
     def _serve(self) -> None:
-        """Answer the reads whose point in the order has been reached."""
+        """Answer the reads whose point in the order has been reached. The oldest go first: others may be deferred."""
         waiting: list[Serve] = []
+        if len(self._serving) > 1:
+            self._serving.sort(key=attrgetter("name"))
         for serve in self._serving:
             outstanding = self._flight.batches.get(serve.name)
             if outstanding is None:
                 if self._freshness.waits(serve, self.executor, self._applier.groups):
                     waiting.append(serve)
                 continue
+            served = None
             if self.executor.reached(serve.order, outstanding.batch):
-                self._flight.answered(serve.name)
-                self._answers.read(outstanding)
-                self._measure(self._out.turn.executions, outstanding)
-            else:
+                served = self._flight.serve(outstanding)
+            if served is not None:
+                self._answers.read(served)
+                self._measure(self._out.turn.executions, served)
+            if served is not outstanding:
                 waiting.append(serve)
         self._serving[:] = waiting

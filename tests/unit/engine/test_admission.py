@@ -191,7 +191,7 @@ def test_reads_go_apart_when_the_protocol_serves_them() -> None:
     assert not writes.read and keys(writes) == [b"a", b"a"], "apart, the read would take a second round trip"
     submit(adm, read(b"a"), stream=1)
     assert adm.close(0) == [], "the read of a waits for the write before it"
-    adm.flight.decided(writes.batch.name)
+    adm.flight.answered(writes.batch.name)
     (late,) = adm.close(0)
     assert late.read and keys(late) == [b"a"]
 

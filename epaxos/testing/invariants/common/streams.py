@@ -1,22 +1,59 @@
-"""Conflicting commands of one stream take effect in the order of their submission."""
+"""The commands of one stream on one key take effect in the order of their submission, reads included."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from itertools import combinations
+from typing import NamedTuple
 
-from epaxos.command import Command
-from epaxos.testing.checkers.record import EVERYTHING, Call, touches
+from epaxos.command import Command, writing
+from epaxos.ids import Frontier
+from epaxos.testing.checkers.record import EVERYTHING, Call, Life, Record, touches
 from epaxos.testing.invariants.base import Final, Invariant
 
 
+class _Read(NamedTuple):
+    """A read that was answered."""
+
+    rank: float
+    """Its place among the calls of the run."""
+    command: Command
+    state: list[Command]
+    """The commands that its replica had applied when it read."""
+
+    def __str__(self) -> str:
+        return f"the read of {b' '.join(entry.key for entry in self.command)!r} at call {self.rank}"
+
+
 class StreamOrder(Invariant):
-    """This includes a first command that became a NOP and was proposed again (S43)."""
+    """This includes a first command that became a NOP and was proposed again (S43), and reads outside the log."""
 
     name = "stream_order"
-    reason = "A Redis client that pipelines SET k 1, SET k 2 must find 2."
+    reason = "A Redis client that pipelines SET k 1, SET k 2 must find 2, and GET k, GET k must never give 2, then 1."
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(record)
+        self._reads: dict[tuple[Life, int], list[_Read]] = defaultdict(list)
+
+    def replied(self, call: Call, executed: Frontier) -> None:
+        if call.form.pure:
+            command, log = call.form.command, self.record.logs[call.life]
+            state = [each for applied in log for each in applied.commands]
+            for at, each in enumerate(log[-1].commands if log else ()):
+                if each in (command, writing(command)):  # a logged read is answered as its batch executes
+                    del state[at - len(log[-1].commands) :]
+            self._reads[call.life, call.stream].append(_Read(call.number, command, state))
 
     def finished(self, final: Final) -> None:
+        self._judge_logged()
+        for (life, stream), reads in self._reads.items():
+            for earlier, later in combinations(sorted(reads), 2):
+                shared = _shared(earlier.command, later.command)
+                for command in earlier.state[len(later.state) :]:
+                    if any(writes and _meet(key, each) for key, writes in touches(command) for each in shared):
+                        raise self.no(f"{life}, stream {stream}: {earlier} saw {command}, and {later} did not")
+
+    def _judge_logged(self) -> None:
         streams: dict[int, list[Call]] = defaultdict(list)
         for call in self.record.calls:
             streams[call.stream].append(call)
@@ -28,12 +65,18 @@ class StreamOrder(Invariant):
             for stream, calls in streams.items():
                 executed = [(places[call.form.command], call) for call in calls if call.form.command in places]
                 for (place, earlier), (later_place, later) in combinations(executed, 2):
-                    if place > later_place and _conflict(earlier, later):
+                    if place > later_place and _conflict(earlier.form.command, later.form.command):
                         raise self.no(f"replica {replica}, stream {stream}: {later} executed before {earlier}")
 
 
-def _conflict(a: Call, b: Call) -> bool:
-    mine, theirs = touches(a.form.command), touches(b.form.command)
-    return any(
-        (x.writes or y.writes) and (x.key == y.key or EVERYTHING in (x.key, y.key)) for x in mine for y in theirs
-    )
+def _conflict(a: Command, b: Command) -> bool:
+    return any(_meet(x.key, y.key) and (x.writes or y.writes) for x in touches(a) for y in touches(b))
+
+
+def _shared(a: Command, b: Command) -> list[bytes]:
+    """Return the keys that both commands touch."""
+    return [y.key if x.key == EVERYTHING else x.key for x in touches(a) for y in touches(b) if _meet(x.key, y.key)]
+
+
+def _meet(a: bytes, b: bytes) -> bool:
+    return a == b or EVERYTHING in (a, b)
