@@ -5,14 +5,55 @@ from __future__ import annotations
 import shutil
 import ssl
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import patch
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from epaxos.config import Config
 from epaxos.config.security import TlsConfig
 from epaxos.security import authority
 from epaxos.security.authority import Authority
+
+
+class Signed:
+    """A certificate from another tool than `epaxos certs`. `days` has its first and its last day, counted from now."""
+
+    def __init__(
+        self,
+        name: str,
+        issuer: Signed | None = None,
+        *,
+        is_ca: bool = False,
+        days: tuple[float, float] = (-1, 400),
+        key: ec.EllipticCurvePrivateKey | None = None,
+    ) -> None:
+        self.key = key or ec.generate_private_key(ec.SECP256R1())
+        self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
+        issuer, public = issuer or self, self.key.public_key()
+        dates = (datetime.now(UTC).replace(tzinfo=None) + timedelta(days=each) for each in days)
+        draft = x509.CertificateBuilder(issuer.subject, self.subject, public, x509.random_serial_number(), *dates)
+        for extension in (
+            x509.BasicConstraints(is_ca, None),
+            x509.SubjectKeyIdentifier.from_public_key(public),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key()),
+            x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"epaxos://test/{name}")]),
+        ):
+            draft = draft.add_extension(extension, critical=False)
+        self.pem = draft.sign(issuer.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+    def write(self, pair: tuple[Path, Path], *intermediates: Signed) -> None:
+        """Write the files of the certificate and of its key."""
+        write_pem(pair[0], self, *intermediates)
+        form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        pair[1].write_bytes(self.key.private_bytes(*form))
+
+
+def write_pem(path: Path, *certificates: Signed) -> None:
+    path.write_bytes(b"".join(each.pem for each in certificates))
 
 
 def secured(config: Config, folder: Path, **modes: str) -> Config:
@@ -39,7 +80,7 @@ def spoil(config: Config, name: str, how: str) -> None:
         cert.unlink()
         key.unlink()
         if how == "expired":
-            with patch.object(authority, "BACKDATED", timedelta(days=2)):
+            with patch.multiple(authority, BACKDATED=timedelta(days=2), objection=lambda *_, **__: ""):
                 Authority(config).add_replica(name, -1)
         elif how == "other cluster":
             Authority(replace(config, cluster="other")).add_replica(name, 1)

@@ -30,6 +30,11 @@ _CAUSES: Final = {
 _UNKNOWN_ISSUER: Final = (2, 18, 19, 20, 21)
 """OpenSSL's codes for a chain that reaches no trusted CA."""
 
+Certificate = dict[str, Any]
+"""The fields of a certificate, as `ssl.SSLSocket.getpeercert` returns them."""
+Chain = tuple[bytes, ...]
+"""The certificates that one end shows, in DER. Its own comes first."""
+
 
 def cause(error: ssl.SSLError) -> str:
     """Return the cause of a TLS error in a few words."""
@@ -45,7 +50,7 @@ def member_uri(cluster: str, name: str) -> str:
     return f"epaxos://{cluster}/{name}"
 
 
-def members_in(certificate: dict[str, Any], cluster: str) -> list[str]:
+def members_in(certificate: Certificate, cluster: str) -> list[str]:
     """Return the replicas that a certificate names. Case counts, and there are no wildcards."""
     start, names = member_uri(cluster, ""), certificate.get("subjectAltName", ())
     return [name.removeprefix(start) for kind, name in names if kind == "URI" and name.startswith(start)]
@@ -70,9 +75,27 @@ class Cipher:
             return False
         return True
 
-    def certificate(self) -> dict[str, Any]:
+    def certificate(self) -> Certificate:
         """Return the verified certificate of the other end; empty if it showed none."""
         return self._tls.getpeercert() or {}
+
+    def chain(self) -> Chain:
+        """Return the certificates that the other end has shown. A resumed session has those of its first handshake."""
+        shown = self._openssl.get_unverified_chain() or ()
+        return tuple(ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in shown)
+
+    def verified_path(self) -> list[Certificate]:
+        """Return the certificates from that of the other end to a trusted one; empty for a resumed session."""
+        return [each.get_info() for each in self._openssl.get_verified_chain() or ()]
+
+    @property
+    def is_resumed(self) -> bool:
+        """True if the handshake has resumed a session, and so has verified no certificate."""
+        return bool(self._tls.session_reused)
+
+    @property
+    def _openssl(self) -> Any:
+        return self._tls._sslobj  # type: ignore[attr-defined]  # chains are public only from Python 3.13 on
 
     def decrypt(self, data: bytes) -> bytes:
         """Return the text of all complete records. None stays in the buffer, where epoll would not see it."""

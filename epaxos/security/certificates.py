@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import ssl
-from functools import cache, lru_cache
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from epaxos.config.security import TlsConfig
 from epaxos.errors import ConfigError
-from epaxos.net.encrypted import Cipher, TlsStream, cause, member_uri, members_in
+from epaxos.net.encrypted import Certificate, Chain, Cipher, TlsStream, cause, member_uri, members_in
+from epaxos.security import chains
 
 FILE_BYTES_MAX: Final = 1 << 22
+RENEW_BEFORE_S: Final = 14 * 86_400
+RENEW_SHARE: Final = 0.25
+"""A renewal is overdue in the last `RENEW_BEFORE_S` of a certificate, or in this share of its life if that is shorter.
+Tools that renew short-lived certificates do so when a third is left."""
+_VERDICTS_MAX: Final = 256
+"""The most chains whose verdict is kept. Many connections show the same one."""
 
 
 class Loaded(NamedTuple):
@@ -22,13 +30,17 @@ class Loaded(NamedTuple):
     for_peers: ssl.SSLContext
     for_clients: ssl.SSLContext
     expires_at_s: int
-    """The expiry time of the certificate or of its CA, whichever is earlier."""
-    authorities: dict[bytes, object]
-    """The certificate of each trusted CA -> its subject."""
+    """The first expiry in the chain from the replica's certificate to its root CA."""
+    renew_at_s: int
+    """The time from which a renewal of that chain is overdue."""
+    authorities: int
+    """The number of trusted certificates."""
+    trusts: Callable[[Chain], bool]
+    """Returns True if a chain leads to a trusted certificate, whatever its dates."""
 
 
-Verified = WeakKeyDictionary[TlsStream, tuple[Loaded, object]]
-"""Connections -> what has verified the certificate of the other end, and its issuer."""
+Verified = WeakKeyDictionary[TlsStream, Loaded]
+"""Connections -> the files that have verified the chain of the other end."""
 
 
 class Certificates:
@@ -69,28 +81,78 @@ def read(path: Path) -> bytes:
 def load(tls: TlsConfig, cluster: str, name: str) -> Loaded:
     """Load the files of a replica, and test them by a handshake in memory. Raises ConfigError."""
     pair = tls.pair(name)
-    calling, for_peers = (_context(tls.ca_path, pair, is_server=each) for each in (False, True))
+    calling = _context(tls.ca_path, pair, is_server=False)
+    for_peers, timeless = (_context(tls.ca_path, pair, is_server=True) for _ in range(2))
     for_clients = _context(tls.ca_path if tls.clients == "mutual" else None, pair, is_server=True)
     calling.minimum_version = for_peers.minimum_version = ssl.TLSVersion.TLSv1_3
-    caller, called = Cipher(calling), Cipher(for_peers)
+    timeless.verify_flags |= chains.NO_CHECK_TIME
     try:
-        while not all([caller.shake(called.outgoing.read()), called.shake(caller.outgoing.read())]):
-            pass
+        called = _shake_hands(calling, for_peers)
     except ssl.SSLError as error:
         raise ConfigError(
             f"{pair[0]}: {cause(error)}. A replica needs a current certificate for serverAuth and clientAuth, from a "
             f"CA in {tls.ca_path}: see `epaxos certs --help`"
         ) from None
-    own = called.certificate()
-    if name not in (named := members_in(own, cluster)):
+    if name not in (named := members_in(called.certificate(), cluster)):
         whose = f"that of {', '.join(named)}" if named else f"that of no replica of {cluster}"
         raise ConfigError(
             f"{pair[0]} is {whose}: it lacks the subject alternative name URI:{member_uri(cluster, name)}"
         )
-    trusted = calling.get_ca_certs()
-    issuers = [each for each in trusted if each["subject"] == own["issuer"]] or trusted or [own]
-    subjects = zip(calling.get_ca_certs(binary_form=True), (each["subject"] for each in trusted), strict=True)
-    return Loaded(calling, for_peers, for_clients, min(_expiry_s(own), max(map(_expiry_s, issuers))), dict(subjects))
+    path = _lasting_path(called, calling, pair)
+    trusts = lru_cache(_VERDICTS_MAX)(partial(chains.is_trusted, timeless))
+    authorities = calling.cert_store_stats()["x509"]
+    return Loaded(calling, for_peers, for_clients, min(map(_expiry_s, path)), _renew_at_s(path), authorities, trusts)
+
+
+def objection(ca: Path, pair: tuple[Path, Path], *, is_replica: bool) -> str:
+    """Return why a handshake refuses a certificate and its key, or nothing. Raises ConfigError for malformed files."""
+    calling, answering = (_context(ca, pair, is_server=each) for each in (False, True))
+    if not is_replica:
+        calling.verify_mode = ssl.CERT_NONE  # a client's certificate is not for servers
+    try:
+        _shake_hands(calling, answering)
+    except ssl.SSLError as error:
+        return cause(error)
+    return ""
+
+
+def _shake_hands(calling: ssl.SSLContext, answering: ssl.SSLContext) -> Cipher:
+    """Do a handshake in memory, and return the called end. Raises SSLError."""
+    caller, called = Cipher(calling), Cipher(answering)
+    while not all([caller.shake(called.outgoing.read()), called.shake(caller.outgoing.read())]):
+        pass
+    return called
+
+
+def _lasting_path(called: Cipher, trusting: ssl.SSLContext, pair: tuple[Path, Path]) -> list[Certificate]:
+    """Return the certificates whose expiry ends the trust in a replica's own. `called` has verified it."""
+    path = called.verified_path()
+    trusted: list[tuple[Certificate, bytes]] = sorted(
+        zip(trusting.get_ca_certs(), trusting.get_ca_certs(binary_form=True), strict=True),
+        key=lambda each: -_expiry_s(each[0]),
+    )
+    for ca, encoded in trusted:  # a CA that was extended may be listed twice, and the later certificate takes over
+        if ca["subject"] == path[-1]["subject"] and _expiry_s(ca) > _expiry_s(path[-1]):
+            alone = _context(None, pair, is_server=True)
+            alone.verify_mode = ssl.CERT_REQUIRED
+            alone.load_verify_locations(cadata=encoded)
+            if chains.is_trusted(alone, called.chain()):
+                path[-1] = ca
+    # Replicas stop at the first trusted CA, while most Redis clients go on to the root.
+    while all(each["subject"] != path[-1]["issuer"] for each in path):
+        if not (issuers := [ca for ca, _ in trusted if ca["subject"] == path[-1]["issuer"]]):
+            break
+        path.append(issuers[0])
+    return path
+
+
+def _renew_at_s(path: Sequence[Certificate]) -> int:
+    """Return when a renewal is overdue. A CA counts as short-lived only if the replica's certificate is so too."""
+    lives_s = [_expiry_s(each) - ssl.cert_time_to_seconds(each["notBefore"]) for each in path]
+    return min(
+        _expiry_s(each) - min(RENEW_BEFORE_S, int(RENEW_SHARE * max(life_s, lives_s[0])))
+        for each, life_s in zip(path, lives_s, strict=True)
+    )
 
 
 def client_context(tls: TlsConfig) -> ssl.SSLContext:
@@ -138,5 +200,5 @@ def _context(ca: Path | None, pair: tuple[Path, Path] | None, *, is_server: bool
     return context
 
 
-def _expiry_s(certificate: dict[str, Any]) -> int:
+def _expiry_s(certificate: Certificate) -> int:
     return ssl.cert_time_to_seconds(certificate["notAfter"])

@@ -12,6 +12,7 @@ import trio
 
 from epaxos.net.encrypted import Cipher, TlsStream, cause, members_in
 from epaxos.net.endpoint import READ_BYTES, reason
+from epaxos.security.chains import verify
 
 FIRST_BYTES: Final = (b"\x16", b"\x15")
 """TLS begins with a handshake record or an alert."""
@@ -88,9 +89,15 @@ async def answer(stream: TlsStream, context: ssl.SSLContext, data: bytes, pace: 
     await pace.admit(limit)
     cipher, has_answered = Cipher(context), False
 
+    def verifying(data: bytes) -> bool:
+        is_done = cipher.shake(data)
+        if is_done and cipher.is_resumed and (chain := cipher.chain()):
+            verify(context, chain)  # a certificate may have expired since the session began
+        return is_done
+
     def shake(data: bytes) -> bool:
         nonlocal has_answered
-        is_done = pace.charge(cipher.shake, data)
+        is_done = pace.charge(verifying, data)
         has_answered |= cipher.outgoing.pending > 0
         return is_done
 

@@ -33,7 +33,8 @@ RENEW_EVERY_S: Final = 2.0
 """The pause between two links that are made anew after a reload."""
 REVOKE_AFTER_S: Final = 10.0
 """From this long after a reload, a call that a removed CA has vouched for ends even if the quorum needs it."""
-WARN_DAYS: Final = 14
+WARN_EVERY_S: Final = 6 * 3_600
+"""The pause between two warnings about the same certificates."""
 _DAY_S: Final = 86_400
 _REVOKED: Final = "its CA is no longer trusted"
 
@@ -47,6 +48,7 @@ class TlsStatus(TypedDict):
     peers: str
     clients: str
     expires_at_s: int
+    renew_at_s: int
     reload_error: str
 
 
@@ -74,8 +76,13 @@ class Tls:
         """Return the modes and the expiry time, or None without TLS."""
         if not self._is_on:
             return None
-        at_s = self._certificates.loaded.expires_at_s
-        return TlsStatus(peers=self._peers, clients=self._clients, expires_at_s=at_s, reload_error=self._reload_error)
+        return TlsStatus(
+            peers=self._peers,
+            clients=self._clients,
+            expires_at_s=self._certificates.loaded.expires_at_s,
+            renew_at_s=self._certificates.loaded.renew_at_s,
+            reload_error=self._reload_error,
+        )
 
     # ---------------------------------------------------------------------------------------------------- connections
 
@@ -170,12 +177,16 @@ class Tls:
             self._log.event("tls_off", text)
 
     async def _warn_of_expiry(self) -> None:
+        warned_of, again_s = 0, -math.inf
         while True:
-            days = (self._certificates.loaded.expires_at_s - time.time()) / _DAY_S
-            if days < WARN_DAYS:
-                when = f"expires in {days:.1f} days" if days > 0 else "has expired"
-                self._log.event("tls_expiring", f"the certificate or its CA {when}: see `epaxos certs renew --help`")
-            await trio.sleep(_DAY_S / 4)
+            loaded, now_s = self._certificates.loaded, time.time()
+            if now_s >= loaded.renew_at_s and (loaded.expires_at_s != warned_of or trio.current_time() >= again_s):
+                warned_of, again_s = loaded.expires_at_s, trio.current_time() + WARN_EVERY_S
+                days = (loaded.expires_at_s - now_s) / _DAY_S
+                when = f"expires in {days:.1f} days" if days >= 1 else f"expires in {24 * days:.1f} hours"
+                text = f"the certificate or a CA of its chain {when if days > 0 else 'has expired'}"
+                self._log.event("tls_expiring", f"{text}: see `epaxos certs show`")
+            await trio.sleep(LOOK_EVERY_S)
 
     async def _follow_files(self) -> None:
         certificates = self._certificates
@@ -203,18 +214,20 @@ class Tls:
         else:
             self._reload_error, loaded = "", self._certificates.loaded
             expires = time.strftime("%Y-%m-%d", time.gmtime(loaded.expires_at_s))
-            self._log.event("tls_reloaded", expires=expires, authorities=len(loaded.authorities))
+            self._log.event("tls_reloaded", expires=expires, authorities=loaded.authorities)
             self._reloaded_s = trio.current_time()
             self._outdated.set()
 
     async def _renew_connections(self, can_spare: CanSpare) -> None:
-        """After a reload, end the connections that a removed CA has vouched for, and call each peer again."""
+        """After a reload, end the connections whose chain is no longer trusted, and call each peer again."""
         certificates = self._certificates
         while True:
             await self._outdated.wait()
-            for stream, (then, issuer) in list(certificates.streams.items()):
-                if _is_revoked(issuer, then, certificates.loaded) and stream.hang_up(_REVOKED):
-                    await trio.sleep(RENEW_EVERY_S if stream.members else 0)
+            outdated = [stream for stream, then in certificates.streams.items() if then is not certificates.loaded]
+            for stream in sorted(outdated, key=lambda each: each.members):  # clients do not wait for the pauses
+                certificates.streams[stream] = certificates.loaded
+                has_ended = self._is_revoked(stream) and stream.hang_up(_REVOKED)
+                await trio.sleep(RENEW_EVERY_S if has_ended and stream.members else 0)
             if self._renew_a_call(can_spare):
                 await trio.sleep(RENEW_EVERY_S)
                 self._outdated.set()
@@ -223,11 +236,10 @@ class Tls:
         """End one outdated call, unless the quorum needs them all. Return False if there was none."""
         loaded, own = self._certificates.loaded, [self._own.name]
         is_late = trio.current_time() >= self._reloaded_s + REVOKE_AFTER_S
-        outdated = [stream for stream, (then, _) in self._calls.items() if then is not loaded]
+        outdated = [stream for stream, then in self._calls.items() if then is not loaded]
         # Replicas that reload together each begin with another peer.
         for stream in sorted(outdated, key=lambda each: (each.members < own, each.members)):
-            then, issuer = self._calls[stream]
-            must_end = is_late and _is_revoked(issuer, then, loaded)
+            must_end = is_late and self._is_revoked(stream)
             if must_end or can_spare(stream.members):
                 del self._calls[stream]
                 if stream.hang_up(_REVOKED if must_end else "calling again with the new certificates"):
@@ -237,13 +249,12 @@ class Tls:
     def _remember(self, streams: Verified, stream: TlsStream, loaded: Loaded) -> None:
         """Keep a connection for `_renew_connections`, if its other end has shown a certificate."""
         assert stream.cipher is not None
-        if certificate := stream.cipher.certificate():
-            streams[stream] = loaded, certificate["issuer"]
+        if stream.cipher.certificate():
+            streams[stream] = loaded
         if loaded is not self._certificates.loaded:  # a reload during its handshake
             self._outdated.set()
 
-
-def _is_revoked(issuer: object, then: Loaded, now: Loaded) -> bool:
-    """True if a CA was removed that may have signed a certificate, directly or through an intermediate CA."""
-    removed = [subject for each, subject in then.authorities.items() if each not in now.authorities]
-    return bool(removed) and (issuer in removed or issuer not in now.authorities.values())
+    def _is_revoked(self, stream: TlsStream) -> bool:
+        """True if the current files do not trust the other end. An expiry does not count: it would end the quorum."""
+        assert stream.cipher is not None
+        return not self._certificates.loaded.trusts(stream.cipher.chain())

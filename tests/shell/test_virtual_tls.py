@@ -351,9 +351,8 @@ async def test_warnings(
 ) -> None:
     config, out = secured(cluster.config, tmp_path, peers=mode, clients=mode), io.StringIO()
     config = replace(config, replicas=(replace(config.replicas[0], peer_listen=Address(host, 1)),))
-    Authority(config).renew(3)
     tls = Tls(config, "CA", Log("CA", out=out))
     tls.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})])
     with trio.move_on_after(1):
         await tls.run(lambda names: True)
-    assert out.getvalue().count("tls_off") == lines and "expires in 3.0 days" in out.getvalue()
+    assert out.getvalue().count("tls_off") == lines and "tls_expiring" not in out.getvalue()
