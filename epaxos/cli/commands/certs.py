@@ -86,6 +86,8 @@ def certs() -> None:
 def new(authority: Authority, days: int, hosts: Sequence[str]) -> str:
     """Make a CA, a certificate for each replica, and one for clients. Nothing is overwritten.
 
+    If the folder has your own CA as ca.crt and ca.key, that CA signs them.
+
     Example: epaxos certs new --host store.example.org
     """
     authority.create(days, hosts)
@@ -122,7 +124,9 @@ def add(authority: Authority, name: str, client: bool, days: int, hosts: Sequenc
 @_host_option
 @_on_files
 def renew(authority: Authority, days: int, hosts: Sequence[str]) -> str:
-    """Replace all certificates and their keys, signed by the newest CA.
+    """Replace all certificates and their keys, signed by the CA of ca.key.
+
+    Nothing is replaced unless every new certificate passes a handshake.
 
     Example: epaxos certs renew --days 90
     """
