@@ -58,7 +58,9 @@ groups:
           description: Finish the rolling restart, or correct the file. `epaxos health` names the setting.
 
       - alert: EpaxosCertificateExpiring
-        expr: epaxos_tls_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: >-
+          epaxos_tls_expiry_timestamp_seconds - time() < 14 * 86400
+          unless epaxos_tls_renewal_timestamp_seconds > time()
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -186,8 +186,10 @@ def _replica_families(status: Mapping[str, Any]) -> Iterator[Family]:
         [({}, status["newest_version"])],
     )
     if tls := status.get("tls"):
-        about = "when the certificate or its CA expires"
+        about = "when the certificate or a CA of its chain expires"
         yield _family("epaxos_tls_expiry_timestamp_seconds", "gauge", about, [({}, tls["expires_at_s"])])
+        about = "from when the renewal of that certificate or CA is overdue"
+        yield _family("epaxos_tls_renewal_timestamp_seconds", "gauge", about, [({}, tls["renew_at_s"])])
         about = "1 if the changed certificates are unusable"
         yield _family("epaxos_tls_reload_failed", "gauge", about, [({}, bool(tls["reload_error"]))])
     if status["clock_ahead_us"] is not None:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 from urllib.parse import urlencode
 
+from epaxos import Config
+from epaxos.security import authority
 from tests.deploy.hosts import DEPLOY, IN_NAMESPACES, OUTSIDE, UNIT_COMMAND, needs, open_hosts, until
 
 pytestmark = [*IN_NAMESPACES, needs("prometheus")]
@@ -44,6 +48,10 @@ def test_alerts_fire_for_a_certificate_a_dead_replica_and_a_lost_quorum(tmp_path
         until(lambda: all(query(each.replace("$__rate_interval", "1m")) for each in expressions))
 
         hosts.run(OUTSIDE, "epaxos", "certs", "renew", "--days", "3")
+        until(lambda: len(query("epaxos_tls_expiry_timestamp_seconds - time() < 4 * 86400")) == 3)
+        assert not query('ALERTS{alertname="EpaxosCertificateExpiring"}')  # it is short-lived, and new
+        with patch.object(authority, "BACKDATED", timedelta(days=30)):
+            authority.Authority(Config.load(tmp_path / "cluster.toml")).renew(3)
         until(lambda: firing("CertificateExpiring") == {*NAMES})
         ir.kill()
         until(lambda: firing("ReplicaDown") == {"ir"} and not firing("QuorumLost"))

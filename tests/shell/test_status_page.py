@@ -20,7 +20,11 @@ ROOT: Final = Path(__file__).parents[2]
 PAGE: Final = (ROOT / "docs" / "reference" / "status.md").read_text(encoding="utf-8")
 CLIENTS: Final = {"clients.connected", "clients.max", "clients.refused"}
 """Fields that the front end adds to the replica's own."""
-WITH_TLS: Final = {"epaxos_tls_expiry_timestamp_seconds", "epaxos_tls_reload_failed"}
+WITH_TLS: Final = {
+    "epaxos_tls_expiry_timestamp_seconds",
+    "epaxos_tls_renewal_timestamp_seconds",
+    "epaxos_tls_reload_failed",
+}
 """Metrics that a replica without TLS lacks."""
 
 

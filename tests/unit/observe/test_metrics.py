@@ -164,7 +164,9 @@ def test_whole_numbers_are_written_for_shell_scripts() -> None:
 
 
 def test_certificates_have_metrics_only_with_tls() -> None:
-    found = samples(Metrics(SECRET).prometheus(status(tls={"expires_at_s": 1_800_000_001, "reload_error": "no key"})))
+    tls = {"expires_at_s": 1_800_000_001, "renew_at_s": 1_700_000_001, "reload_error": "no key"}
+    found = samples(Metrics(SECRET).prometheus(status(tls=tls)))
+    assert found["epaxos_tls_renewal_timestamp_seconds"] == 1_700_000_001
     assert (found["epaxos_tls_expiry_timestamp_seconds"], found["epaxos_tls_reload_failed"]) == (1_800_000_001, 1)
     assert "tls" not in Metrics(SECRET).prometheus(status(tls=None))
 
