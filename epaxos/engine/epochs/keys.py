@@ -4,8 +4,8 @@ ec  u32 epoch                                           an `Epoch`
 ev  u32 epoch | key                                     a record of that epoch's protocol; epoch 0 has no prefix
 ep  u64 SCC                                             the `Base` of a pulled checkpoint
 ep  u64 SCC | u8 lane | u64 slot                        a pulled batch, empty for a NOP
-eq  u32 epoch                                           u64 incarnation, whose staged stretches reach the Stop
-eq  u32 epoch | u64 incarnation | u32 stretch | u32 i   a piece of a staged stretch
+eq  u32 epoch                                           u64 series, whose staged stretches reach the Stop
+eq  u32 epoch | u64 series | u32 stretch | u32 i        a piece of a staged stretch
 """
 
 from __future__ import annotations

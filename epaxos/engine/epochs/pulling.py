@@ -15,6 +15,7 @@ from epaxos import cbor
 from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import UNKNOWN
+from epaxos.engine.epochs.learner import Position
 from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.stretch import Stretch, decoding
 from epaxos.engine.epochs.supply import HOLD_US, Answer
@@ -63,7 +64,7 @@ class Pulling:
         self._checkpoints = checkpoints
         self._history = checkpoints.history
         self._peers = checkpoints.peers
-        self.requests = 0
+        self._requests = 0
         self.behind = 0
         """The SCCs that the source had left after its last answer."""
         self.current_us: int | None = None
@@ -84,8 +85,8 @@ class Pulling:
         self._request, self._due_us = None, 0
         self._through.clear()
 
-    def step(self) -> int:
-        """Send the next request if it is due. Return the latest time for the next call."""
+    def step(self, staged: Position) -> int:
+        """Send the next request if it is due. It omits the `staged` ids. Return the latest time to call again."""
         now_us, request = self._out.now.mono_us, self._request
         sources = self._sources()
         if request is not None and request.source not in sources and request.checksum is None:
@@ -100,7 +101,7 @@ class Pulling:
         if not sources or (fetching.source is not None and not fetching.is_stalled(now_us)):
             return NEVER
         source = min(sources, key=lambda peer: (self._left_us.get(peer, -1), self._rtt_us(peer)))
-        self._request = _Request(source, self._pull(source), self._out.now)
+        self._request = _Request(source, self._pull(source, staged), self._out.now)
         self._ask(self._request)
         return self._due_us
 
@@ -126,13 +127,14 @@ class Pulling:
         self._request = None
         self._left_us[source] = self._news_us = self._out.now.mono_us
 
-    def _pull(self, source: PeerId) -> Pull:
-        self.requests += 1
-        watermark, beyond = self._history.executor.executed()
+    def _pull(self, source: PeerId, staged: Position) -> Pull:
+        self._requests += 1
+        staged.resume(self._history.executor.executed())
+        watermark, beyond = staged.executed()
         named = sorted(beyond)[: self._limits.beyond_ids]
         return Pull(
             incarnation=self._incarnation,
-            request=self.requests,
+            request=self._requests,
             epoch=self._history.current.number,
             checkpoint=self._checkpoints.number,
             executed=b"" if self._history.current is UNKNOWN else cbor.dumps([watermark, named]),

@@ -2,15 +2,18 @@
 
 A protocol cannot continue after ids that it never decided. If the source dies before the Stop has arrived, the other
 voters need this one's votes to decide it again. So the stretches wait on the disk until the last one is there.
+They form one series, which later incarnations continue.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
 from epaxos.engine.epochs.keys import STAGED, Records, epoch_key
+from epaxos.engine.epochs.learner import Position
 from epaxos.engine.epochs.stretch import Stretch
 from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.protocols.interface import LogView
@@ -20,39 +23,63 @@ _PLACE: Final = struct.Struct(">QII")
 
 
 def staged_records(
-    stretch: Stretch, sequence: int, incarnation: int = 0, limits: InternalLimits = INTERNAL_LIMITS
+    stretch: Stretch, sequence: int, series: int = 0, limits: InternalLimits = INTERNAL_LIMITS
 ) -> Records:
-    """Return the records of a stretch. `sequence` rises from each stretch of an incarnation to the next."""
+    """Return the records of a stretch. `sequence` rises from each stretch of a series to the next."""
     prefix, data = epoch_key(STAGED, stretch.epoch), stretch.encode()
     records: Records = {
-        prefix + _PLACE.pack(incarnation, sequence, piece): data[at : at + limits.staged_bytes]
+        prefix + _PLACE.pack(series, sequence, piece): data[at : at + limits.staged_bytes]
         for piece, at in enumerate(range(0, len(data), limits.staged_bytes))
     }
     if stretch.is_last:
-        records[prefix] = incarnation.to_bytes(8, "big")
+        records[prefix] = series.to_bytes(8, "big")
     return records
 
 
 class Staged:
-    """Reads the stretches of one epoch back."""
+    """The stretches of one epoch: writes them, and reads them back."""
 
-    def __init__(self, log: LogView, epoch: int) -> None:
+    def __init__(self, log: LogView, epoch: int, n: int) -> None:
+        """`n` is the number of voters. Earlier releases began a series in each incarnation: the last is continued."""
         self._log = log
         self._epoch = epoch
         self._prefix = epoch_key(STAGED, epoch)
         self._next = b""
+        self._series = self._sequence = 0
+        self.ids = Position(n)
+        """The ids in the series, until it is complete. A Pull does not ask for them again."""
+        for pieces in () if self.is_complete() else self._stretches(self._prefix):
+            series, self._sequence, _ = _PLACE.unpack(max(pieces)[len(self._prefix) :])
+            if series != self._series:
+                self._series, self.ids = series, Position(n)
+            self._count(Stretch.decode(b"".join(pieces.values())))
+
+    def add(self, stretch: Stretch, limits: InternalLimits) -> Records:
+        """Return the records of the next stretch of the series."""
+        self._count(stretch)
+        self._sequence += 1
+        return staged_records(stretch, self._sequence, self._series, limits)
+
+    def _count(self, stretch: Stretch) -> None:
+        for scc in stretch.sccs:
+            self.ids.restore(scc.ids)
+            if scc.base is not None:
+                self.ids.resume(scc.base.executed)  # as in `Seat.follow`
 
     def is_complete(self) -> bool:
         """True if the disk has all stretches up to the Stop."""
-        if not self._next and (incarnation := self._log.get(self._prefix)) is not None:
-            self._next = self._prefix + incarnation
+        if not self._next and (series := self._log.get(self._prefix)) is not None:
+            self._next = self._prefix + series
         return bool(self._next)
 
     def take(self) -> tuple[Stretch, Records]:
         """Return the next stretch of a complete series, and its deletion, to be written with its applied record."""
-        rest = self._log.scan(self._next, epoch_key(STAGED, self._epoch + 1))
-        for _, records in groupby(rest, key=lambda record: record[0][:-4]):
-            pieces = dict(records)
+        for pieces in self._stretches(self._next):
             self._next = max(pieces) + b"\0"
             return Stretch.decode(b"".join(pieces.values())), dict.fromkeys(pieces)
         raise damaged(f"the staged Stop of epoch {self._epoch} is missing")
+
+    def _stretches(self, first: bytes) -> Iterator[dict[bytes, bytes]]:
+        """Yield the records of each stretch, from that key on."""
+        rest = self._log.scan(first, epoch_key(STAGED, self._epoch + 1))
+        return (dict(records) for _, records in groupby(rest, key=lambda record: record[0][:-4]))

@@ -18,7 +18,7 @@ from epaxos.engine.epochs.history import UNKNOWN, Epoch
 from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.pulling import Pulling
 from epaxos.engine.epochs.seat import Seat
-from epaxos.engine.epochs.staging import Staged, staged_records
+from epaxos.engine.epochs.staging import Staged
 from epaxos.engine.epochs.stretch import Stretch
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.snapshots import no_state
@@ -87,7 +87,7 @@ class Succession:
         epoch = self._history.current
         self._take_seat()
         self._admission.enter(self.member, self.seat.executor.entangled, reads_apart=self.seat.protocol.reads_apart)
-        self._staged = Staged(self._history.log, epoch.number)
+        self._staged = Staged(self._history.log, epoch.number, max(1, epoch.configuration.n))
         self._drains = self._staged.is_complete()
         self.is_behind = not epoch.votes or max(self._peers.epochs.values(), default=0) > epoch.number
         """True if every turn calls `catch_up`."""
@@ -200,7 +200,7 @@ class Succession:
         if self._history.following is not None or self._applier.is_full or not self._checkpoints.has_state:
             return NEVER
         if not self._drains:
-            return self.pulling.step()
+            return self.pulling.step(self._staged.ids)
         if self._out.durable >= self._applier.groups and self._staged.is_complete():
             stretch, deletion = self._staged.take()
             self._out.save(deletion)
@@ -226,9 +226,7 @@ class Succession:
 
     def _stage(self, stretch: Stretch) -> None:
         if stretch.sccs:
-            self._out.save(
-                staged_records(stretch, self.pulling.requests, self._incarnation, self._admission.limits.internal)
-            )
+            self._out.save(self._staged.add(stretch, self._admission.limits.internal))
             self._out.gate.hurry()
         if stretch.is_last:
             self._retire()
