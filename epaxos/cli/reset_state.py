@@ -1,17 +1,23 @@
-"""`epaxos reset-state`: discard the state of a stopped replica, so that it fetches a snapshot at its next start."""
+"""`epaxos reset-state`: discard the state of a stopped replica, so that it fetches a snapshot at its next start.
+
+The snapshot stays on the disk until the fetched one replaces it, so a reset can be undone.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import fields
 from pathlib import Path
 
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.epochs.history import stored_configuration
-from epaxos.engine.snapshots import Condition, Snapshots, reset_records
+from epaxos.engine.snapshots import Condition, Snapshots, reset_records, undo_records
 from epaxos.errors import ConfigError
-from epaxos.storage.directory import RECORDS, looked_at
+from epaxos.protocols.interface import LogView
+from epaxos.storage.directory import RECORDS, Identity, looked_at
 from epaxos.storage.identity import Owner
+from epaxos.storage.interface import WriteGroup
 from epaxos.storage.staged import StoredRecords
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.terminal.console import Console
@@ -28,10 +34,27 @@ def run(path: Path, *, force: bool, console: Console) -> None:
         raise ConfigError(f"{path}: there is no snapshot to discard: each start computes the state from the log")
     if snapshots.condition is Condition.SOUND and not force:
         raise ConfigError(f"{path}: this replica was not found to diverge. If a peer has the right state, add --force")
-    owner = Owner(**{each.name: getattr(identity, each.name) for each in fields(Owner)})
-    with DirectoryVolume(path).open(owner, map_bytes=used_bytes + LimitsConfig().map_bytes) as mounted:
-        mounted.store.write(reset_records(mounted.store))
-    if mounted.store.failure is not None:
-        raise mounted.store.failure
+    _write(path, identity, used_bytes, reset_records)
     text = f"the state of {identity.replica} is discarded. Start the replica: it fetches a snapshot from a peer"
     console.result({"replica": identity.replica, "reset": True}, text)
+
+
+def undo(path: Path, console: Console) -> None:
+    """Take the discarded state back. Raises ConfigError if that is not sound, and StorageError as a start does."""
+    with looked_at(path) as identity, closing(StoredRecords(path / RECORDS)) as stored:
+        used_bytes = stored.used_bytes
+        try:
+            undo_records(stored)
+        except ConfigError as error:
+            raise ConfigError(f"{path}: {error}") from None
+    _write(path, identity, used_bytes, undo_records)
+    text = f"{identity.replica} has its state again. Start the replica: peers that were reset fetch its snapshot"
+    console.result({"replica": identity.replica, "reset": False}, text)
+
+
+def _write(path: Path, identity: Identity, used_bytes: int, records: Callable[[LogView], WriteGroup]) -> None:
+    owner = Owner(**{each.name: getattr(identity, each.name) for each in fields(Owner)})
+    with DirectoryVolume(path).open(owner, map_bytes=used_bytes + LimitsConfig().map_bytes) as mounted:
+        mounted.store.write(records(mounted.store))
+    if mounted.store.failure is not None:
+        raise mounted.store.failure

@@ -33,13 +33,15 @@ from epaxos.engine.leases import Leases
 from epaxos.engine.marks import Mark, executed_at, floor_of
 from epaxos.engine.pace import Pace
 from epaxos.engine.room import Shortage, advice, shortage
-from epaxos.engine.snapshots import CONDITION, HEADS, Condition, Failure, Head, Snapshots, heads_record
+from epaxos.engine.snapshots import Condition, Failure, Head, Snapshots, fetched_records
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
+from epaxos.engine.verdicts import Comparison
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, PeerId
 from epaxos.messages import Kept, KeptAs
 from epaxos.protocols.interface import NEVER, Delete, Forget, Install, Note, Order
+from epaxos.quorums import quorums
 from epaxos.sessions.table import Sessions
 from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import Room
@@ -96,7 +98,8 @@ class Checkpoints:
         self._proposed_bytes = 0
         """The size of the log when one was last proposed here, or 0 if one has executed since."""
         self._forgotten = 0
-        self._confirmed = 0
+        self._held: dict[PeerId, int] = {}
+        """Replica -> the checkpoint of the newest snapshot that it has announced, in any epoch."""
         self.deleted = 0
         """The checkpoint up to which the log is compacted."""
         self.version = FIRST_VERSION
@@ -127,8 +130,12 @@ class Checkpoints:
     def enter(self) -> None:
         """Begin the present epoch of the history. Its voters announce their snapshots again."""
         self._count_voters()
+        self._count_own()
+
+    def _count_own(self) -> None:
         for each in self.snapshots.heads:
             self._keepers.take(self._me, self._kept(each))
+        self._compare(is_withdrawal=False)  # a sole voter is a majority
 
     def _is_present(self, mark: Mark) -> bool:
         """True if a checkpoint is of the present epoch."""
@@ -163,9 +170,8 @@ class Checkpoints:
             self.history.executor.resume(head.executed)
         self.deleted = max((mark.number for mark in head.marks if mark.groups <= gone), default=0)
         if self.deleted:  # compaction needed a confirmed snapshot, and only a confirmed one replaces that
-            self._confirmed = heads[0].number
-        for each in heads:
-            self._keepers.take(self._me, self._kept(each))
+            self._confirm(heads[0])  # earlier releases store no verdict
+        self._count_own()
         return True
 
     @property
@@ -327,12 +333,14 @@ class Checkpoints:
     def keeps(self, replica: PeerId, kept: Kept) -> int:
         """Record the snapshot of a replica. Return how many others have another state than this one there."""
         keepers = self._keepers
+        self._held[replica] = max(self._held.get(replica, 0), kept.number)
         if replica != self.peers.me and replica not in self.peers.lanes:
             return 0
         keepers.take(self.peers.lanes.get(replica, self._me), kept)
         if version_of(kept) != NO_STATE:
             self.sent.release(replica, kept.number)
             self.retained.advance(replica, kept.number)
+        self._compare(is_withdrawal=version_of(kept) == NO_STATE)
         differ = keepers.differing(kept.number)
         if keepers.is_outvoted(kept.number):
             self.has_state = False
@@ -340,24 +348,51 @@ class Checkpoints:
             self.failure = _diverged(f"{differ} others after the same {kept.number} checkpoints")
         return differ
 
+    def _compare(self, *, is_withdrawal: bool) -> None:
+        """Store what the voters have said of the own hashes. Only a majority or a peer's reset ends a dispute."""
+        for head in self.snapshots.heads if self.has_state else ():
+            verdict = self.snapshots.verdict(head)
+            if verdict.comparison is Comparison.AGREED or self._keepers.is_agreed(head.number):
+                found = Comparison.AGREED
+            elif self._keepers.differing(head.number):
+                found = Comparison.DISPUTED
+            else:
+                found = Comparison.OPEN if is_withdrawal else verdict.comparison
+            self.snapshots.judge(head, verdict._replace(comparison=found))
+
     def left_behind(self) -> list[PeerId]:
         """Return the peers that may lack commands which are compacted here."""
         return [peer for peer, lane in self.peers.lanes.items() if self._keepers.numbers[lane] < self.deleted]
 
     def confirmed(self) -> Head | None:
-        """Return the newest snapshot that may replace the log, here and at a peer (`Keepers.common`).
+        """Return the newest snapshot that may replace the log, here and at a peer."""
+        for head in reversed(self.snapshots.heads):
+            if self.snapshots.verdict(head).is_confirmed or self._is_held(head):
+                self._confirm(head)
+                return head
+        return None
 
-        Only the voters of its own epoch can confirm it: a voter that installs it may go on to vote there (S58).
+    def _confirm(self, head: Head) -> None:
+        self.snapshots.judge(head, self.snapshots.verdict(head)._replace(is_confirmed=True))
+
+    def _is_held(self, head: Head) -> bool:
+        """True if enough voters hold this snapshot or a later one (`Keepers.common`), also after its epoch has ended.
+
+        Only the voters of its own epoch count: a voter that installs it may go on to vote there (S58).
         """
-        head = self.snapshots.upto(self._keepers.common())
-        if head is not None and self._is_present(head.marks[-1]):
-            self._confirmed = max(self._confirmed, head.number)
-        return self.snapshots.upto(self._confirmed)
+        if self._is_present(head.marks[-1]):
+            return head.number <= self._keepers.common()
+        voters = self.peers.voters_of(self.history.at(head.marks[-1].groups).configuration)
+        holders = sum(voter == self.peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
+        is_disputed = self._keepers.is_disputed() or self.snapshots.verdict(head).comparison is Comparison.DISPUTED
+        return holders >= (len(voters) if is_disputed else quorums(len(voters)).majority)
 
     def agreed(self) -> Head | None:
         """Return the confirmed snapshot if a majority has reported its hash. A learner copies no other."""
         head = self.confirmed()
-        return head if head is not None and self.has_state and self._keepers.is_agreed(head.number) else None
+        if head is None or not self.has_state:
+            return None
+        return head if self.snapshots.verdict(head).comparison is Comparison.AGREED else None
 
     def want_agreed(self) -> None:
         """Have the voters write a snapshot that they can compare, unless their states are known to differ."""
@@ -455,7 +490,7 @@ class Checkpoints:
         if head.number in self._frontiers:  # the own log goes on from there
             marks = [mark for mark in self.marks if mark.number <= head.number]
             own = head._replace(marks=marks, executed=self._frontiers[head.number], configuration=None)
-            return None, {HEADS: heads_record([own]), CONDITION: None}
+            return None, fetched_records(own)
         history, scc, floor = self.history, self._applier.groups + 1, head.marks[-1].floor
         records = head_records(head, scc, self._applier.logged_bytes)
         epoch, theirs, event = history.current, head.configuration, Install(floor=floor, memory=memory)

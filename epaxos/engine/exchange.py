@@ -9,7 +9,7 @@ import cbor2
 
 from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.fetching import UNSYNCED_BYTES, Requests, Transfer
-from epaxos.engine.snapshots import Condition, read_heads
+from epaxos.engine.snapshots import UNDO, Condition, read_heads
 from epaxos.engine.source import Source
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.ids import PeerId
@@ -146,7 +146,8 @@ class Exchange:
         if peers and (fetching.source is None or fetching.wake_us <= now_us):
             self._request(fetching.ask(now_us, peers))
             if fetching.is_stalled(now_us):
-                self._report("fetch_stalled", "no usable snapshot yet: peers may still write one", now_us)
+                advice = "peers may still write one" if checkpoints.has_state else UNDO
+                self._report("fetch_stalled", f"no usable snapshot yet: {advice}", now_us)
         self._tell_protocol(now_us)
 
     def _tell_protocol(self, now_us: int) -> None:

@@ -75,8 +75,8 @@ class Keepers:
         differs: dict[ReplicaId, bool] = {}
         for _, digests in sorted(self._digests.items()):
             if (own := digests.get(self._me)) is not None:
-                compared = ((lane, each) for lane, each in digests.items() if each[0] == own[0])
-                differs |= {lane: each != own for lane, each in compared if lane is not None}
+                compared = ((lane, theirs) for lane, theirs in digests.items() if theirs[0] == own[0])
+                differs |= {lane: theirs != own for lane, theirs in compared if lane is not None}
         return sorted(lane for lane in differs if differs[lane])
 
     def is_agreed(self, number: int) -> bool:

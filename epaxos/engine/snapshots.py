@@ -21,7 +21,8 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.executed import RESULTS, RESULTS_END
 from epaxos.engine.marks import Mark
 from epaxos.engine.parts import Cut, checksum, chunks_of, packed_parts, plain_parts
-from epaxos.errors import Rejected
+from epaxos.engine.verdicts import VERDICTS, Comparison, Verdict, read_verdicts, verdicts_record
+from epaxos.errors import ConfigError, Rejected
 from epaxos.ids import Frontier, InstanceId
 from epaxos.machines.interface import Frozen
 from epaxos.protocols.interface import LogView
@@ -38,6 +39,8 @@ PACKED_VERSION: Final = 2
 """That of a record with a snapshot of cluster version 3: packed parts, a checksum and a snapshot version."""
 CONDITION: Final = b"s\0"
 """Key of the `Condition`, unless that is SOUND. It sorts before all parts, where earlier releases do not look."""
+UNDO: Final = "if no peer has kept its state, stop one replica and run `epaxos reset-state --undo` there"
+"""The advice for a replica whose state is discarded, and that gets no snapshot."""
 STEPS_A_PART: Final = 4
 """A packed part is complete after this many steps at the latest."""
 DELETED_AT_ONCE: Final = 256
@@ -135,8 +138,28 @@ def read_heads(record: bytes) -> list[Head]:
 
 def reset_records(log: LogView) -> WriteGroup:
     """Return the write that discards the state of a stopped replica, with the results that it gave to sessions."""
-    results = tuple(key for key, _ in log.scan(RESULTS, RESULTS_END))
-    return WriteGroup(puts=((CONDITION, Condition.RESET.value),), drops=results, mark=1)
+    snapshots, results = Snapshots(log, 1), tuple(key for key, _ in log.scan(RESULTS, RESULTS_END))
+    verdicts = verdicts_record({(head.number, head.digest): snapshots.verdict(head) for head in snapshots.heads})
+    return WriteGroup(puts=((CONDITION, Condition.RESET.value), (VERDICTS, verdicts)), drops=results, mark=1)
+
+
+def undo_records(log: LogView) -> WriteGroup:
+    """Return the write that gives a stopped replica its discarded state back. Raises ConfigError if that is unsound."""
+    snapshots = Snapshots(log, 1)
+    remedy = "Undo the reset of another replica, or run `epaxos recover` on all directories"
+    if snapshots.condition is not Condition.RESET:
+        raise ConfigError("there is no reset to undo: the state was never discarded, or a fetched one has replaced it")
+    if any(snapshots.verdict(head).comparison is Comparison.OUTVOTED for head in snapshots.heads):
+        raise ConfigError(f"the discarded state had diverged from that of a majority. {remedy}")
+    if not all(map(snapshots.is_intact, snapshots.heads)):
+        raise ConfigError(f"a fetch has begun to overwrite the discarded snapshot, or it has no checksum. {remedy}")
+    return WriteGroup(puts=(), drops=(CONDITION,), mark=1)
+
+
+def fetched_records(head: Head) -> dict[bytes, bytes | None]:
+    """Return the records that make a fetched snapshot the only one. Its source has sent a confirmed one."""
+    verdicts = verdicts_record({(head.number, head.digest): Verdict(is_confirmed=True)})
+    return {HEADS: heads_record([head]), VERDICTS: verdicts, CONDITION: None}
 
 
 class Snapshots:
@@ -150,6 +173,7 @@ class Snapshots:
         self.heads = [] if value is None else read_heads(value)
         """Those of the complete snapshots, the newest last."""
         self.condition = Condition(log.get(CONDITION))
+        self._verdicts = read_verdicts(log.get(VERDICTS))
         self._outdated = dict.fromkeys(self._leftovers())
         """Keys to delete."""
         self.failure = Failure()
@@ -199,6 +223,31 @@ class Snapshots:
     def upto(self, number: int) -> Head | None:
         """Return the head of the newest snapshot that is not after checkpoint `number`."""
         return next((head for head in reversed(self.heads) if head.number <= number), None)
+
+    def is_intact(self, head: Head) -> bool:
+        """True if a snapshot is certainly the one that was written. After a reset, a fetch overwrites its parts."""
+        if self.condition is not Condition.RESET:
+            return True
+        summed = 0
+        for index in range(head.parts):
+            summed ^= checksum(index, self.part(head.number, index) or b"")
+        return summed == head.checksum
+
+    # -- verdicts
+
+    def verdict(self, head: Head) -> Verdict:
+        """Return the verdict on a complete snapshot. A divergence may have begun after the last agreed one."""
+        found = self._verdicts.get((head.number, head.digest), Verdict())
+        is_outvoted = self.condition is Condition.DIVERGED and found.comparison is not Comparison.AGREED
+        return found._replace(comparison=Comparison.OUTVOTED) if is_outvoted else found
+
+    def judge(self, head: Head, verdict: Verdict) -> None:
+        """Record a verdict with the next step, if it is news."""
+        if verdict != self.verdict(head):
+            self._verdicts = {
+                (each.number, each.digest): verdict if each is head else self.verdict(each) for each in self.heads
+            }
+            self._records[VERDICTS] = verdicts_record(self._verdicts)
 
     # -- writing
 

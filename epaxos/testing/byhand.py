@@ -17,7 +17,7 @@ from epaxos.engine import submission
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_of
 from epaxos.engine.epochs.history import builder
-from epaxos.engine.snapshots import reset_records
+from epaxos.engine.snapshots import reset_records, undo_records
 from epaxos.engine.submission import Cancel, Change, Limits, PeerEpoch, StaleRead, Submit, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
@@ -492,10 +492,10 @@ class ByHand:
         """Apply a command to the machine of site `i` alone, as damaged memory would."""
         self.sites[i].machine.apply_batch(Batch.of(BatchNumber(i, 0, 0), encode_run(SECRET, [command])), ())
 
-    def reset_state(self, i: ReplicaId) -> None:
+    def reset_state(self, i: ReplicaId, *, undo: bool = False) -> None:
         """Do what `epaxos reset-state` does, to a site that is down."""
         disk = self.sites[i].disk
-        disk.write(reset_records(disk))
+        disk.write(undo_records(disk) if undo else reset_records(disk))
         disk.sync()
         self.crash(i)
 

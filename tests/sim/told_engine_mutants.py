@@ -132,7 +132,7 @@ _ROWS: Final = (
         "a-snapshot-leaves-the-reserve",
         "a-snapshot-in-the-reserve",
         "a snapshot is written to a full disk",
-        ("epaxos.engine.checkpoints", " and snapshots.abandon():", " and False:"),
+        ("epaxos.engine.checkpoints", "if snapshots.abandon():", "if False:"),
     ),
     (
         "a-snapshot-outruns-the-log",

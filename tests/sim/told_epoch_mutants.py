@@ -97,7 +97,35 @@ _ROWS: Final = (
         "m13-wrong-majority",
         "confirmed-by-new-voters",
         "voters of a later epoch confirm a snapshot",
-        ("epaxos.engine.checkpoints", "head is not None and self._is_present(head.marks[-1])", "head is not None"),
+        (
+            "epaxos.engine.checkpoints",
+            "if self._is_present(head.marks[-1]):\n            return",
+            "if True:\n            return",
+        ),
+    ),
+    (
+        "a-snapshot-across-a-stop",
+        "never-confirmed-later",
+        "a snapshot is not confirmed once its epoch has ended",
+        ("epaxos.engine.checkpoints", "return holders >= ", "return 0 >= "),
+    ),
+    (
+        "a-dispute-across-a-stop",
+        "dispute-forgotten",
+        "a disputed snapshot is confirmed once its epoch has ended",
+        ("epaxos.engine.checkpoints", "len(voters) if is_disputed else ", ""),
+    ),
+    (
+        "a-verdict-outlives-a-restart",
+        "verdicts-in-memory",
+        "a restart forgets that a snapshot was confirmed",
+        ("epaxos.engine.snapshots", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
+    ),
+    (
+        "reset-everywhere",
+        "a-divergence-undone",
+        "a reset forgets that the state had diverged",
+        ("epaxos.engine.snapshots", ", (VERDICTS, verdicts)),", ",),"),
     ),
     (
         "m18-late-stop",
@@ -113,7 +141,7 @@ _ROWS: Final = (
         "m21-cloned-damage",
         "any-hash",
         "a learner gets a snapshot that was never compared",
-        ("epaxos.engine.checkpoints", " and self._keepers.is_agreed(head.number)", ""),
+        ("epaxos.engine.checkpoints", " if self.snapshots.verdict(head).comparison is Comparison.AGREED else None", ""),
     ),
     (
         "m22-unaware-voter",
@@ -172,6 +200,18 @@ _ROWS: Final = (
         "retired-halfway",
         "a voter stops voting with the first answer to a Pull",
         ("epaxos.engine.epochs.succession", "if stretch.is_last:", "if stretch.sccs:"),
+    ),
+    (
+        "m08d-a-pull-resumes",
+        "staged-again",
+        "a restarted voter pulls what it has staged",
+        ("epaxos.engine.epochs.staging", 'self._count(Stretch.decode(b"".join(pieces.values())))', "pass"),
+    ),
+    (
+        "m08d-a-pull-resumes",
+        "staged-over",
+        "a restarted voter overwrites what it has staged",
+        ("epaxos.engine.epochs.staging", "series, self._sequence, _ =", "series, _, _ ="),
     ),
     (
         "reset-while-retired",

@@ -171,11 +171,8 @@ _NEW: Final = (
             name="a-majority-to-lend",
             story="a replica lends its snapshot only while it hears of a majority that keeps it",
             edits=(
-                (
-                    "epaxos.engine.checkpoints",
-                    "self._confirmed = heads[0].number",
-                    "pass",
-                ),
+                ("epaxos.engine.checkpoints", "self._confirm(heads[0])", "pass"),
+                ("epaxos.engine.snapshots", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
             ),
         ),
     ),

@@ -8,7 +8,7 @@ from epaxos.engine.epochs.keys import Records, protocol_prefix, pulled_key
 from epaxos.engine.epochs.stretch import Base
 from epaxos.engine.executed import GROUP_BITS, Gone, cut_record
 from epaxos.engine.gate import Gate
-from epaxos.engine.snapshots import CONDITION, HEADS, Head, heads_record
+from epaxos.engine.snapshots import Head, fetched_records
 from epaxos.protocols.interface import Install, Now, Save, Start
 
 
@@ -17,7 +17,7 @@ def head_records(head: Head, scc: int, logged_bytes: int) -> Records:
     gone = Gone(scc, scc << GROUP_BITS)
     mark = head.marks[-1]._replace(groups=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
     own = head._replace(marks=[mark], configuration=None)
-    return {HEADS: heads_record([own]), CONDITION: None, **cut_record(gone)}
+    return {**fetched_records(own), **cut_record(gone)}
 
 
 def seed_records(configuration: Configuration, head: Head | None = None, base: Base | None = None) -> Records:

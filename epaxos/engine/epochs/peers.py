@@ -42,8 +42,12 @@ class Peers:
 
     def enter(self, configuration: Configuration, lane: Lane | None) -> None:
         """Begin an epoch in which this replica has that lane."""
-        self.voters = tuple(map(self._peer_of, configuration.voters))
+        self.voters = self.voters_of(configuration)
         self.lanes = {peer: at for at, peer in enumerate(self.voters) if at != lane and peer != self.me}
+
+    def voters_of(self, configuration: Configuration) -> tuple[PeerId, ...]:
+        """Return the voters of any epoch, by lane."""
+        return tuple(map(self._peer_of, configuration.voters))
 
     @property
     def others(self) -> tuple[PeerId, ...]:
@@ -60,7 +64,7 @@ class Peers:
 
     def first_in(self, configuration: Configuration) -> Lane:
         """Return the lane that campaigns first: this replica's, else a linked one's, at best a present voter's."""
-        peers = list(map(self._peer_of, configuration.voters))
+        peers = self.voters_of(configuration)
         return peers.index(max(peers, key=lambda peer: (peer == self.me, peer in self.linked, peer in self.lanes)))
 
     def identified(self, configuration: Configuration) -> Configuration:

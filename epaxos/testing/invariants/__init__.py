@@ -24,7 +24,7 @@ from epaxos.testing.invariants.common.convergence import Convergence
 from epaxos.testing.invariants.common.cycles import NoCycles
 from epaxos.testing.invariants.common.databases import BehindTheLog
 from epaxos.testing.invariants.common.delivery import Delivery
-from epaxos.testing.invariants.common.epochs import DurableEntry, OneCut, UnderTheFloor
+from epaxos.testing.invariants.common.epochs import ConfirmedOffers, DurableEntry, OneCut, UnderTheFloor
 from epaxos.testing.invariants.common.history import HistoryLinearizable
 from epaxos.testing.invariants.common.known import KnownOperations
 from epaxos.testing.invariants.common.liveness import Availability, CatchUp
@@ -91,6 +91,7 @@ ALL: tuple[type[Invariant], ...] = (
     OneCut,
     DurableEntry,
     UnderTheFloor,
+    ConfirmedOffers,
     StaleBound,
     KnownOperations,
     AtMostOnce,
@@ -160,6 +161,7 @@ class Watch:
         self.truncated = self._hooks("truncated")
         self.resumed = self._hooks("resumed")
         self.entered = self._hooks("entered")
+        self.shared = self._hooks("shared")
         self.replaced = self._hooks("replaced")
 
     def of_epoch(self, record: Record) -> Watch:

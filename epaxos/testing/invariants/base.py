@@ -9,7 +9,7 @@ from epaxos.command import Payload
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, InstanceId, ReplicaId
-from epaxos.messages import Message
+from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Order
 from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.storage.interface import Room
@@ -81,6 +81,9 @@ class Invariant:
 
     def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
         """This life has entered an epoch by a Stop, after that many batches of its log."""
+
+    def shared(self, life: Life, message: Kept | Part) -> None:
+        """This life announces a snapshot, or sends a part of one."""
 
     def committed(self, life: Life, groups: int) -> None:
         """The database of this life's machine is about to commit that many groups of the log."""

@@ -448,7 +448,10 @@ VERBS: Final[dict[str, Verb]] = {
     "garble": Verb(
         Usage("garble FROM->TO Part [WORD]...", "a bit flips in these parts of a snapshot"), snapshots.garble
     ),
-    "reset-state": Verb(Usage("reset-state SITE", "`epaxos reset-state` runs while SITE is down"), snapshots.reset),
+    "reset-state": Verb(
+        Usage("reset-state SITE [undo]", "`epaxos reset-state` runs while SITE is down, perhaps with `--undo`"),
+        snapshots.reset,
+    ),
     "crash": Verb(
         Usage(
             "crash SITE [keep=N]",

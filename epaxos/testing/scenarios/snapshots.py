@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from epaxos.errors import ConfigError
 from epaxos.messages import Part
 from epaxos.testing.byhand import LETTERS
 from epaxos.testing.scenarios.arguments import ScenarioError, Words, under_way
@@ -29,8 +30,12 @@ def garble(told: Narrator, words: Words) -> Iterator[str]:
 
 
 def reset(told: Narrator, words: Words) -> Iterator[str]:
-    """Discard the state of a replica that is down."""
-    told.cluster.reset_state(words.down())
+    """Discard the state of a replica that is down, or give it back. Yield the reason if that is refused."""
+    i = words.down()
+    try:
+        told.cluster.reset_state(i, undo=words.flag("undo"))
+    except ConfigError as error:
+        return iter([f"{LETTERS[i]}  is refused: {error}"])
     return iter(())
 
 

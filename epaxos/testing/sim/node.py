@@ -18,7 +18,7 @@ from epaxos.errors import LogTruncated, Rejected, StorageError
 from epaxos.execution.interface import Executor
 from epaxos.ids import Lane, ReplicaId
 from epaxos.machines.interface import BatchMachine
-from epaxos.messages import Message
+from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Durable, LogView, Now, PeerDown, Protocol, Receive
 from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
@@ -337,6 +337,8 @@ class Node:
             if self._trace.verbose:
                 self._trace.detail(f"{self.life} notes {note.event} {note.id} {note.detail}")
         for peers, message in turn.sends:
+            for hook in self._world.watch.shared if isinstance(message, Kept | Part) else ():
+                hook(self.life, message)
             self._world.send(self, peers, message)
         if turn.write is not None:
             self._write(turn.write)

@@ -11,9 +11,19 @@ from epaxos.engine import checkpoints
 from epaxos.engine.keepers import Keepers
 from epaxos.engine.marks import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
 from epaxos.engine.parts import PART_BYTES
-from epaxos.engine.snapshots import HEADS, PARTS_END, Snapshots, heads_record, part_key
+from epaxos.engine.snapshots import (
+    CONDITION,
+    HEADS,
+    PARTS_END,
+    Snapshots,
+    heads_record,
+    part_key,
+    reset_records,
+    undo_records,
+)
 from epaxos.engine.submission import Limits
-from epaxos.errors import LogTruncated, MachineError, StorageError
+from epaxos.engine.verdicts import VERDICTS, Comparison, Verdict
+from epaxos.errors import ConfigError, LogTruncated, MachineError, StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks
 from epaxos.messages import Kept, Part
@@ -378,3 +388,47 @@ def test_a_floor_never_falls() -> None:
     assert floor_of((1, 5), None) == (1, 5)
     assert floor_of((1, 5), (3, 4)) == (3, 5)
     assert floor_of(9, 4) == 8
+
+
+# ------------------------------------------------------------------------------------------------------------ verdicts
+
+
+def test_a_compacted_log_proves_a_snapshot_confirmed_that_has_no_stored_verdict() -> None:
+    cluster = ByHand(3, away_bytes=0, **SMALL)
+    works(cluster, 100)
+    cluster.heal()
+    cluster.crash(0)
+    disk = cluster.sites[0].disk
+    disk.write(WriteGroup(mark=disk.newest + 1, puts=(), drops=(VERDICTS,)))  # as 0.2.0 leaves it
+    disk.sync()
+    cluster.crash(0)
+    assert cluster.restart(0, alone=True).engine.checkpoints.confirmed() is not None
+
+
+def test_a_verdict_is_not_taken_for_the_snapshot_that_an_earlier_release_has_put_in_its_place() -> None:
+    disk = MemoryDisk()
+    snapshots = Snapshots(disk, 1)
+    begin(snapshots, 1, [b"one"])
+    write(disk, snapshots)
+    (head,) = snapshots.heads
+    snapshots.judge(head, agreed := Verdict(is_confirmed=True, comparison=Comparison.AGREED))
+    write(disk, snapshots, groups=1)
+    again = Snapshots(disk.crash(), 1)
+    assert not again.has_work and part_key(0, 0) > VERDICTS, "the record is no leftover part"
+    assert (again.verdict(head), again.verdict(head._replace(digest=7))) == (agreed, Verdict())
+
+
+def test_a_reset_is_not_undone_once_a_fetch_has_overwritten_a_part() -> None:
+    disk = MemoryDisk()
+    snapshots = Snapshots(disk, 1)
+    begin(snapshots, 1, [b"one", b"two"], 0)
+    write(disk, snapshots)
+    with pytest.raises(ConfigError, match="no reset to undo"):
+        undo_records(disk)
+    (disk := disk.crash()).write(reset_records(disk))
+    disk.sync()
+    assert undo_records(disk).drops == (CONDITION,)
+    disk.write(WriteGroup(mark=2, puts=((part_key(1, 0), b"\1other"),), drops=()))
+    disk.sync()
+    with pytest.raises(ConfigError, match="begun to overwrite"):
+        undo_records(disk)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from string import ascii_uppercase
 
 from epaxos.command import Batch, Payload
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.marks import floor_of, is_checkpoint
+from epaxos.engine.snapshots import read_heads
 from epaxos.execution.interface import Group
 from epaxos.ids import BatchNumber, InstanceId, Vector, covers
+from epaxos.messages import Kept, Part
 from epaxos.protocols.interface import Order
+from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
 
@@ -77,3 +81,24 @@ class UnderTheFloor(Invariant):
                         raise self.no(f"{life} executes {earlier} before checkpoint {id_} with the floor {floor}")
                 break
         self._since[life] += group
+
+
+class ConfirmedOffers(Invariant):
+    """A snapshot is offered only after a majority of its own epoch's voters has held it, or a later one."""
+
+    name = "confirmed_offers"
+    reason = "A voter that installs it forgets decisions, which a recovery in that epoch must still meet elsewhere."
+    inside = True
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(record)
+        self._held: dict[str, int] = defaultdict(int)
+        """The letter of a replica -> its newest snapshot."""
+
+    def shared(self, life: Life, message: Kept | Part) -> None:
+        name = ascii_uppercase[life.replica]
+        self._held[name] = max(self._held[name], message.number)
+        if isinstance(message, Part) and not message.part and (found := read_heads(message.data)[0].configuration):
+            holders = [each for each in found.names if self._held[each] >= message.number]
+            if len(holders) < quorums(found.n).majority:
+                raise self.no(f"{life} offers snapshot {message.number} of epoch {found.epoch}, held only by {holders}")
