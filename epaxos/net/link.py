@@ -334,12 +334,7 @@ class Links:
         try:
             with trio.fail_after(self._limits.handshake_us / 1e6):
                 look = None if expected is None else partial(self._look, expected)
-                greeting = await greet(
-                    stream,
-                    self._witness.hello(),
-                    partial(self._witness.judge, None if expected is None else who),
-                    look=look,
-                )
+                greeting = await greet(stream, self._witness.hello(), partial(self._judge, expected), look=look)
         except Refused as error:
             self._complain("peer_refused", who, reason(error))
             return None
@@ -355,8 +350,18 @@ class Links:
     async def _look(self, peer: Peer, theirs: Hello) -> None:
         self._changed.set()  # the hello may name voters that were unknown
         await self._witness.look(peer.id, theirs)
-        if not theirs.is_founder and theirs.home in ("", self._witness.me.home) and peer.disk not in ("", theirs.disk):
-            raise Refused(f"a replica {theirs.name} with another disk has its address now")
+
+    async def _judge(self, called: Peer | None, theirs: Hello) -> str:
+        """Return why not to talk to `theirs`. A learner at a voter's address is refused only now, after the hello.
+
+        The hello tells it the voters, of which its file may list none.
+        """
+        is_learner = not theirs.is_founder and theirs.home in ("", self._witness.me.home)
+        if called is not None and is_learner and called.disk not in ("", theirs.disk):
+            return f"a replica {theirs.name} with another disk has its address now"
+        why_not = await self._witness.judge(None if called is None else called.name, theirs)
+        self._changed.set()  # as in `_look`
+        return why_not
 
     def _complain(self, event: str, who: str, why: str, address: Address | None = None) -> None:
         """Log trouble with somebody, unless the same was said a moment ago."""

@@ -11,6 +11,9 @@ A peer that does not answer is waited for at most `INTRODUCE_US`. It is checked 
 
 A replica that has met no peer may have lost its disk. A majority of such replicas would found an empty cluster. So it
 waits longer in step 1, and becomes a learner if any peer shows that the cluster exists without this disk.
+
+A sole founder has no peer to call, and is a majority by itself. Its cluster may have grown, and then keeps calling it.
+So on a disk without records it first listens for those calls (`await_callers`).
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ INTRODUCE_US: Final = 1_000_000
 a replica whose peer is down serves late."""
 FOUNDING_US: Final = 45_000_000
 """The same for a replica that has met no peer. It covers a whole call, whose own timeouts usually end the wait."""
+CALL_US: Final = 500_000
+"""The time that a sole founder allows for a call to bring its hello, beyond the pause between two calls."""
 NOTE_EVERY_US: Final = 10_000_000
 """How often it is written down how far the disks have got. Too short: syncs for nothing. Too long: an old copy that is
 younger than this is noticed only by peers that have run since."""
@@ -60,8 +65,9 @@ class Witness:
         past: Past,
         reached: Callable[[], int],
         acquaintances: Acquaintances,
+        has_records: bool = True,
     ) -> None:
-        """`names` are the founders' by lane, if this is one. `past` and `reached` are those of the own disk."""
+        """`names` are the founders' by lane, if this is one. `past`, `reached` and `has_records` are its disk's."""
         self.me = hello
         self.roster = roster
         self.version = ClusterVersion(roster.voter_keys(), hello.newest, acquaintances)
@@ -71,6 +77,8 @@ class Witness:
         self._acquaintances = acquaintances
         self._judging = trio.Lock()
         """A peer is written down before the next hello is judged."""
+        self._awaits_callers = len(names) == 1 and not has_records and bool(roster.file.replica(hello.name).peer.port)
+        self._may_found = trio.Event()
         peers = [peer.id for peer in roster.wanted()]
         self._heard = _Muster(peers, FOUNDING_US if self._is_empty else INTRODUCE_US)
         """The peers that said hello when they were called, or cannot be reached."""
@@ -103,8 +111,20 @@ class Witness:
         if self.roster.epoch:
             self.version.adopt(JOINING_VERSION)
 
+    async def await_callers(self) -> None:
+        """Return when the engine may start. A sole founder would decide alone, so it first listens for calls."""
+        if self._awaits_callers:
+            pause_us = 1_000 * self.roster.file.limits.reconnect_max_ms
+            await trio.sleep(min(pause_us + CALL_US, FOUNDING_US) / 1e6)
+            if self._outdated:
+                await trio.sleep_forever()  # `run` ends the incarnation
+            self._awaits_callers = False
+            self._may_found.set()
+
     async def introduced(self) -> None:
         """Return when the replica may take part: all peers that are up know of its new life."""
+        if self._awaits_callers:
+            await self._may_found.wait()
         await self._heard.complete()
         for peer in self._heard.missing:
             self._introduced.arrive(peer)
@@ -186,7 +206,7 @@ class Witness:
     @property
     def _is_empty(self) -> bool:
         """True for a founder that has neither sent a vote nor acknowledged a command."""
-        return len(self._names) > 1 and not self._acquaintances.met
+        return self._awaits_callers or (len(self._names) > 1 and not self._acquaintances.met)
 
     def _objection(self, expected: str | None, theirs: Hello) -> str:
         """Return why not to talk to `theirs`. End this incarnation if the hello proves that it must not vote."""

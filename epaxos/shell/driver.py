@@ -51,6 +51,8 @@ from epaxos.shell.restored import apply_backup, promote_members
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
+from epaxos.storage.lives import KEY as LIVES
+from epaxos.storage.records import END_OF_KEYS
 
 ROOM_EVERY_S: Final = 1.0
 """How often the free space of the disk is measured between commits. Too long: other programs use up the reserve."""
@@ -115,6 +117,7 @@ class Driver:
             past=mounted.past,
             reached=lambda: mounted.store.reached,
             acquaintances=mounted.acquaintances,
+            has_records=any(key != LIVES for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
         )
         self.links = Links(
             witness=self.witness,
@@ -172,11 +175,12 @@ class Driver:
         """Run for as long as the block lasts, which is entered when the replica can serve."""
         with closing(self.loop):
             await self._replay()
-            self._turn()  # the protocol reads its log in the first turn, before the replica reports that it serves
             async with bare_nursery() as nursery:
                 nursery.start_soon(self._connect, await self._network.listen(), nursery)
                 nursery.start_soon(self.tls.run, self.witness.roster.has_quorum_without)
                 nursery.start_soon(self.witness.run)
+                await self.witness.await_callers()
+                self._turn()  # the protocol reads its log in the first turn, before the replica reports that it serves
                 nursery.start_soon(self._watch_disk)
                 nursery.start_soon(self._watch_room)
                 nursery.start_soon(self.readiness.run)
