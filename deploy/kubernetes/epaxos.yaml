@@ -51,7 +51,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 40
+      terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -91,6 +91,10 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
+          # A deleted pod serves until the Service has stopped sending it new clients.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}  # writes are refused at two thirds of it

@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Final
 
 from epaxos.config import Address, Config
+from epaxos.config.cluster import EVERY_HOST
 from epaxos.errors import ConfigError
 
 _LOCAL_PORTS: Final = (7401, 6401, None)
@@ -44,7 +45,7 @@ def text(
         raise ConfigError(f"{local[0]} has no host, so the others could not reach it: write {local[0]}=HOST")
     defaults = zip((peers, clients, http), _LOCAL_PORTS if local else _HOST_PORTS, strict=True)
     peers, clients, http = (default if port is None else port for port, default in defaults)
-    listen = None if listen is None else _host(listen)
+    listen = listen if listen in (None, EVERY_HOST) else _host(listen)
     found = (_LOCAL_HEAD if local else _HOST_HEAD) + f"cluster = {json.dumps(cluster)}\n"
     hosts: list[str] = []
     _check_ports(max(Counter(each.partition("=")[2].strip("[]") for each in replicas).values()), peers, clients, http)

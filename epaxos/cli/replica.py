@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, AsyncExitStack
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -20,12 +19,11 @@ import trio
 from epaxos.config import Config
 from epaxos.embedding.restart import reincarnate
 from epaxos.errors import ConfigError
-from epaxos.kv.machine import Kv, PyKv
-from epaxos.kv.server.gateway import serve_clients
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.port import serve_store
 from epaxos.monitor.port import serving_http
 from epaxos.monitor.subject import CONNECTIONS_MAX
 from epaxos.net.link import MAX_STRANGERS
-from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
 from epaxos.security.users import Users
@@ -99,43 +97,27 @@ async def serve(
             machine = Kv()
             async with (
                 open_incarnation(
-                    config, name, machine, data=data, log=log, joining=joining, waiting=waiting, delays_us=delays_us
+                    config,
+                    name,
+                    machine,
+                    data=data,
+                    log=log,
+                    joining=joining,
+                    waiting=waiting,
+                    server=partial(serve_store, machine, clients_max),
+                    delays_us=delays_us,
                 ) as driver,
                 AsyncExitStack() as at_end,
             ):
                 at_end.callback(watchdog.arm)
-                at_end.enter_context(subject.showing(replica := Replica(driver)))
-                while True:
-                    await driver.membership.wait(takes_clients=True)
-                    await _serve_clients(driver, replica, machine, clients_max)
+                at_end.enter_context(subject.showing(Replica(driver)))
+                await trio.sleep_forever()
 
         def release() -> None:
             watchdog.disarm()
             gc.unfreeze()
 
         await reincarnate(live, release, log)
-
-
-async def _serve_clients(driver: Driver, replica: Replica, machine: PyKv, clients_max: int) -> None:
-    """Keep the client port open until the replica is about to be removed."""
-    config, log = driver.config, driver.log
-    own = config.replica(driver.name)
-    with driver.membership.serving():
-        listeners = await listen_on(own.client_listen or own.client, log)
-        for listener in listeners:
-            host, port = listener.socket.getsockname()[:2]
-            log.event("listening", host=host, port=port, pid=os.getpid())
-        await serve_clients(
-            replica,
-            listeners,
-            limits=replace(config.limits, connections=clients_max),
-            password=config.password,
-            count_keys=lambda: len(machine),
-            count_ends=machine.count_ends,
-            loaded_script=machine.script,
-            until=partial(driver.membership.wait, takes_clients=False),
-            log=log,
-        )
 
 
 async def _trim_heap() -> None:

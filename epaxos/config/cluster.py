@@ -45,6 +45,8 @@ _NUMERIC: Final = re.compile(r"[0-9.]+")
 _KEY: Final = re.compile(r"\s*[\w-]*(\s*\.\s*[\w-]*)*\s*")
 _HARMLESS: Final = re.compile(r"(?!.*(pass|secret))(cluster|leader|limit|protocol|raft|replica|tls)[\w.]*=[\w.:\[\]-]*")
 """An override that an error may repeat. Any other may be a secret under a mistyped key."""
+EVERY_HOST: Final = "*"
+"""In an address to listen on: all addresses of the machine, in IPv4 and IPv6."""
 
 
 class Address(NamedTuple):
@@ -54,8 +56,11 @@ class Address(NamedTuple):
     port: int
 
     @classmethod
-    def parse(cls, text: str) -> Address:
-        """Read `host:port` or `[v6]:port`; spaces around it do not count. Raises ValueError saying what is wrong."""
+    def parse(cls, text: str, *, to_listen: bool = False) -> Address:
+        """Read `host:port` or `[v6]:port`; spaces around it do not count. Raises ValueError saying what is wrong.
+
+        An address `to_listen` on may have `EVERY_HOST`.
+        """
         if "@" in text or "://" in text:
             raise ValueError("expected host:port, without a scheme, a user or a password")
         host, colon, port = (part.strip() for part in text.rpartition(":"))
@@ -65,7 +70,7 @@ class Address(NamedTuple):
             raise ValueError("an IPv6 address stands in brackets: [::1]:7400")
         if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
             raise ValueError("expected host:port with a port from 0 to 65535")
-        return cls(_host(host), int(port))
+        return cls(host if to_listen and host == EVERY_HOST else _host(host), int(port))
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -482,7 +487,7 @@ def _string(value: Any, path: KeyPath) -> str:
 
 def _address(value: Any, path: KeyPath) -> Address:
     try:
-        return Address.parse(_string(value, path))
+        return Address.parse(_string(value, path), to_listen=path[-1] not in ("peer", "client"))
     except ValueError as error:
         raise BadValue(path, value, f"an address ({error})") from None
 

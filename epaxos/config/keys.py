@@ -80,15 +80,15 @@ _KEYS: Final = (
         "host:port or [v6]:port",
         "`replica.peer`",
         "the listen address for peers, when `replica.peer` is not an address of its machine: in a container or "
-        "behind NAT, such as `0.0.0.0:7400`; only the replica itself reads it",
+        "behind NAT, such as `*:7400`, where `*` is every address in IPv4 and IPv6; only the replica itself reads it",
     ),
     KeyDoc("replica.client_listen", "host:port or [v6]:port", "`replica.client`", "the listen address for clients"),
     KeyDoc(
         "replica.http",
         "host:port or [v6]:port",
         "none",
-        "the listen address for `/metrics`, `/livez`, `/readyz` and `/status`, such as `0.0.0.0:9400`; it has no TLS "
-        "and no password, and changes nothing; `epaxos status` asks it while the client port is closed",
+        "the listen address for `/metrics`, `/livez`, `/readyz` and `/status`, such as `*:9400`; it has no TLS "
+        "and no password, and changes nothing; `epaxos status` asks it while the replica loads its state",
     ),
     KeyDoc(
         "replica.read_replica",

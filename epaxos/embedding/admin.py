@@ -1,19 +1,25 @@
-"""The admin port of an embedded replica: the few Redis commands that `epaxos status` and its relatives send."""
+"""The admin port: the few Redis commands that `epaxos status` and its relatives send.
+
+It is the client port of an embedded replica, and that of any replica while it serves no clients: a learner, a replica
+that restores, and one that leaves the cluster. Such a replica only reports on itself. It refuses every other command
+with its reason and closes the connection, so that a client behind a load balancer connects to another replica.
+"""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 import trio
 
+from epaxos.config.security import UserConfig
 from epaxos.net.endpoint import remote_address
-from epaxos.net.tcp import listen_on
-from epaxos.observe.log import Log
 from epaxos.replica import Replica
 from epaxos.security.users import Users, needs_admin, no_permission
 from epaxos.shell import admin
+from epaxos.shell.driver import Driver
 
 CONNECTIONS_MAX: Final = 64
 REQUEST_BYTES_MAX: Final = 1 << 14
@@ -25,24 +31,26 @@ _BULK: Final = re.compile(rb"\$(\d{1,5})\r\n")
 _UNKNOWN: Final = admin.error(
     f"this replica is embedded in a program: it answers PING and EPAXOS {b', '.join(admin.COMMANDS).decode().upper()}"
 )
+_REPORTS: Final = (b"status", b"members", b"metrics")
 
 
-async def serve_admin(replica: Replica, log: Log, task_status: trio.TaskStatus[object]) -> None:
-    """Answer on the client address of the replica until cancelled. Raises ConfigError if that cannot be used."""
-    port = _Port(replica, Users(replica.config.password, replica.config.users, log))
-    own = replica.config.replica(replica.name)
-    listeners = await listen_on(own.client_listen or own.client, log)
-    replica.tls.listening_for_clients(listeners)
-    await trio.serve_listeners(port.serve, list(listeners), task_status=task_status)
+async def serve_admin(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
+    """Answer on the client port of an embedded replica until cancelled."""
+    await trio.serve_listeners(AdminPort(driver, is_embedded=True).serve, list(listeners))
 
 
-class _Port:
-    def __init__(self, replica: Replica, users: Users) -> None:
-        self._users = users
-        self._replica = replica
+class AdminPort:
+    """Answers admin commands. Unless the replica `is_embedded`, another server has its clients while it takes any."""
+
+    def __init__(self, driver: Driver, *, is_embedded: bool) -> None:
+        self._users = Users(driver.config.password, driver.config.users, driver.log)
+        self._replica = Replica(driver)
+        self._membership = driver.membership
+        self._is_embedded = is_embedded
         self._clients = {"connected": 0, "max": CONNECTIONS_MAX, "refused": 0}
 
     async def serve(self, stream: trio.abc.Stream) -> None:
+        """Serve one connection until it is closed."""
         if self._clients["connected"] >= CONNECTIONS_MAX:
             self._clients["refused"] += 1
             return
@@ -63,7 +71,7 @@ class _Port:
             with trio.fail_after(REQUEST_S):
                 while not (words := _take_command(received)):
                     if not b"*".startswith(received[:1]) or len(received) > REQUEST_BYTES_MAX:
-                        await stream.send_all(_UNKNOWN)
+                        await stream.send_all(self._refusal(user) or _UNKNOWN)
                         return
                     if not (data := await stream.receive_some(REQUEST_BYTES_MAX)):
                         return
@@ -71,6 +79,10 @@ class _Port:
                 if words[0].upper() == b"AUTH" and len(words) > 1:
                     found = self._users.log_in(words[1] if len(words) > 2 else None, words[-1], address)
                     user, reply = found or user, admin.OK if found else b"-WRONGPASS invalid password\r\n"
+                elif not _is_report(words) and (reply := self._refusal(user)):
+                    if words[0].upper() != b"PING":  # with TLS, released clients begin every connection with PING
+                        await stream.send_all(reply * (1 + _count_commands(received)))
+                        return
                 elif user is None:
                     reply = b"-NOAUTH Authentication required.\r\n"
                 elif user.role != "admin" and needs_admin(words):
@@ -79,6 +91,17 @@ class _Port:
                     reply = self._answer(words)
                 await stream.send_all(reply)
 
+    def _refusal(self, user: UserConfig | None) -> bytes:
+        """Return the reply to a command that the replica cannot take now, or nothing if it takes commands."""
+        why = self._membership.why_not_serving()
+        if not why and self._is_embedded:
+            return b""
+        if not why:
+            why = "this connection is from before it served clients: connect again"
+        elif user is None:
+            why = "it serves no clients now, and `epaxos status` says why"
+        return f"-REJECTED closed: {self._replica.name}: {' '.join(why.split())}: not applied\r\n".encode()
+
     def _answer(self, words: list[bytes]) -> bytes:
         match [word.lower() for word in words[:2]]:
             case [b"ping"]:
@@ -86,6 +109,21 @@ class _Port:
             case [b"epaxos", subcommand] if subcommand in admin.COMMANDS:
                 return admin.answer(self._replica, words, self._clients)
         return _UNKNOWN
+
+
+def _is_report(words: list[bytes]) -> bool:
+    """True for the commands that every replica answers. A replica that leaves may be making that change itself."""
+    match [word.lower() for word in words]:
+        case [b"epaxos", b"change", _] | [b"epaxos", b"change", _, b"cancel"]:
+            return True
+        case [b"epaxos", subcommand]:
+            return subcommand in _REPORTS
+    return False
+
+
+def _count_commands(received: bytearray) -> int:
+    """Remove all complete commands, and return their number."""
+    return sum(1 for _ in iter(lambda: _take_command(received), []))
 
 
 def _take_command(received: bytearray) -> list[bytes]:

@@ -17,11 +17,11 @@ from epaxos.embedding.restart import restarting
 from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.monitor.port import serving_http
-from epaxos.net.nursery import bare_nursery
 from epaxos.net.tcp import Network
 from epaxos.observe.log import Log
 from epaxos.observe.logging_bridge import LoggingLog
 from epaxos.replica import Replica
+from epaxos.security.users import Users
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import open_incarnation
 from epaxos.shell.membership import Joining
@@ -88,6 +88,8 @@ def open_replica(
             cluster = Config.of(config)
             for peer in delays_us or ():
                 cluster.id_of(peer)
+            if admin:
+                Users(cluster.password, cluster.users)  # a missing secret ends the start before the data is opened
             events = log if isinstance(log, Log) else stack.enter_context(closing(_event_log(cluster, name, log)))
             subject = await stack.enter_async_context(serving_http(name, cluster.replica(name).http, events))
             ignoring = iter([ignore_snapshot])
@@ -101,6 +103,7 @@ def open_replica(
                     log=events,
                     joining=Joining(join, read_replica, source),
                     waiting=lambda driver: subject.showing(Replica(driver)),
+                    server=serve_admin if admin else None,
                     ignore_snapshot=next(ignoring, False),
                     delays_us=delays_us,
                     network=network,
@@ -108,10 +111,6 @@ def open_replica(
                 )
 
             replica = await stack.enter_async_context(_running(machine, incarnation, events))
-            if admin:
-                nursery = await stack.enter_async_context(bare_nursery())
-                stack.callback(nursery.cancel_scope.cancel)
-                await nursery.start(serve_admin, replica, events)
             with subject.showing(replica):
                 yield replica
 

@@ -5,20 +5,23 @@ from __future__ import annotations
 import errno
 import ipaddress
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, Protocol as Interface
+from typing import Final, Protocol as Interface, TypeVar
 
 import trio
 
 from epaxos.config import Address, Config
+from epaxos.config.cluster import EVERY_HOST
 from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.ids import ReplicaId
 from epaxos.observe.log import Log
 
+_T = TypeVar("_T")
+
 WAIT_S: Final = 10.0
-"""How long a start waits for an address: a replica that is restarted may still be stopping."""
+"""How long a start waits for an address. A restarted replica may still be stopping, or the network starting."""
 PAUSE_S: Final = 0.1
 NAME_WAIT_S: Final = 300.0
 """How long a start waits for its own name. A container often starts before its DNS record, whose absence is cached."""
@@ -28,17 +31,20 @@ LOOKUP_US: Final = 30_000_000
 NEXT_ADDRESS_S: Final = 0.25
 """How long an address of a name is tried before the next one is tried beside it."""
 SLOW_START: Final = Path("/proc/sys/net/ipv4/tcp_slow_start_after_idle")
+_BACKLOG: Final = 0xFFFF
+"""The kernel lowers it to `net.core.somaxconn`."""
+_ABSENT: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_NOT_HERE: Final = (
+    "It is not an address of this machine. In a container or behind NAT, say where to listen with `peer_listen` and "
+    "`client_listen`, such as *:7400"
+)
 _PASSING: Final = {
     errno.EADDRINUSE: "Stop the process that listens there, or try again later",
+    errno.EADDRNOTAVAIL: f"{_NOT_HERE}. If its network is still starting, try again later",
     socket.EAI_AGAIN: "No name server answers: try again later",
     **dict.fromkeys((socket.EAI_NONAME, socket.EAI_NODATA), "Check the name and its DNS record"),
 }
 """Errors that may be gone a moment later, and what to do when they are not."""
-_ABSENT: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-_NOT_HERE: Final = (
-    "It is not an address of this machine. In a container or behind NAT, say where to listen with `peer_listen` and "
-    "`client_listen`, such as 0.0.0.0:7400"
-)
 
 
 class Network(Interface):
@@ -104,8 +110,9 @@ def _restarts_slowly() -> bool:
 
 async def _look_up(address: Address, flags: int = 0) -> list[str]:
     """Return the numeric addresses of a host. Raises OSError."""
+    host = None if address.host == EVERY_HOST else address.host
     with trio.move_on_after(LOOKUP_US / 1e6):
-        found = await trio.socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM, flags=flags)
+        found = await trio.socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM, flags=flags)
         return [socket.getnameinfo(place, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, place in found]
     raise socket.gaierror(socket.EAI_AGAIN, f"the lookup of {address.host} took more than {LOOKUP_US / 1e6:g} s")
 
@@ -140,48 +147,107 @@ async def _connect(hosts: Sequence[str], port: int) -> trio.SocketStream:
 async def listen_on(address: Address, log: Log | None = None) -> Sequence[trio.SocketListener]:
     """Listen on all addresses of this machine that `address` names.
 
-    Wait up to `WAIT_S` while another process listens there, or up to `NAME_WAIT_S` while the name does not resolve, and
-    tell `log`. Raises AddressUnavailable after that, and ConfigError when `address` is not one of this machine.
+    Wait up to `WAIT_S` while another process listens there or the machine lacks the address, or up to `NAME_WAIT_S`
+    while the name does not resolve, and tell `log`. Raises AddressUnavailable after that, and ConfigError for an
+    address that cannot work later either.
     """
+
+    async def listen() -> list[trio.SocketListener]:
+        return _listen(await _bind(address))
+
+    return await _patiently(listen, address, log)
+
+
+@asynccontextmanager
+async def reserve(address: Address, log: Log) -> AsyncIterator[Callable[[], Sequence[trio.SocketListener]]]:
+    """Keep other processes from `address` while the block lasts. Waits and raises as `listen_on`.
+
+    The block gets a function that begins to listen. Until that call the kernel refuses connections, so that clients
+    fail over at once from a replica that is too busy to answer them.
+    """
+    sockets = await _patiently(lambda: _bind(address), address, log)
+
+    def listen() -> list[trio.SocketListener]:
+        try:
+            return _listen(sockets)
+        except OSError as error:  # another process has reserved the address too
+            raise _unusable(address, error) from error
+
+    with ExitStack() as stack:
+        for each in sockets:
+            stack.enter_context(each).setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        yield listen
+
+
+async def _patiently(attempt: Callable[[], Awaitable[_T]], address: Address, log: Log | None) -> _T:
+    """Repeat an attempt to take `address` while it fails for a reason that may pass. See `listen_on`."""
     began_s = trio.current_time()
     told = False
     while True:
         try:
-            return await _listen(address)
+            return await attempt()
         except OSError as error:
-            why = f"cannot listen on {address}: {error.strerror or error}"
-            if error.errno not in _PASSING:
-                advice = _NOT_HERE if error.errno in _ABSENT else "Choose another address"
-                raise ConfigError(f"{why}. {advice}") from error
-            is_busy = error.errno == errno.EADDRINUSE
-            wait_s = WAIT_S if is_busy else NAME_WAIT_S
-            if trio.current_time() >= began_s + wait_s:
-                raise AddressUnavailable(f"{why}. {_PASSING[error.errno]}") from error
+            is_name = isinstance(error, socket.gaierror)
+            wait_s = NAME_WAIT_S if is_name else WAIT_S
+            if error.errno not in _PASSING or trio.current_time() >= began_s + wait_s:
+                raise _unusable(address, error) from error
             if log is not None and not told:
-                log.event("address_busy" if is_busy else "address_unknown", f"{why}; trying for {wait_s:g} s")
+                text = f"cannot listen on {address}: {error.strerror or error}; trying for {wait_s:g} s"
+                log.event("address_busy" if error.errno == errno.EADDRINUSE else "address_unknown", text)
                 told = True
-        await trio.sleep(PAUSE_S if is_busy else NAME_PAUSE_S)
+        await trio.sleep(NAME_PAUSE_S if is_name else PAUSE_S)
 
 
-async def _listen(address: Address) -> list[trio.SocketListener]:
-    """Listen on each address that the host stands for, except those of a family that is switched off.
+def _unusable(address: Address, error: OSError) -> ConfigError:
+    why = f"cannot listen on {address}: {error.strerror or error}"
+    if error.errno in _PASSING:
+        return AddressUnavailable(f"{why}. {_PASSING[error.errno]}")
+    return ConfigError(f"{why}. {_NOT_HERE if error.errno in _ABSENT else 'Choose another address'}")
+
+
+async def _bind(address: Address) -> list[socket.socket]:
+    """Bind a socket to each address that the host stands for, except those of a family that is switched off.
 
     `localhost` stands for `::1` even where IPv6 is off. Raises OSError when no address is left.
     """
-    listeners: list[trio.SocketListener] = []
+    sockets: list[socket.socket] = []
     absent: OSError | None = None
-    try:
+    with ExitStack() as on_error:
         for host in await _look_up(address, socket.AI_PASSIVE):
             try:
-                listeners += await trio.open_tcp_listeners(address.port, host=host)
+                sockets.append(on_error.enter_context(_bound_socket(host, address.port)))
             except OSError as error:
                 if error.errno not in _ABSENT:
                     raise
                 absent = error
-    except BaseException:
-        for listener in listeners:
-            listener.socket.close()
-        raise
-    if absent is not None and not listeners:
+        on_error.pop_all()
+    if absent is not None and not sockets:
         raise absent
-    return listeners
+    return sockets
+
+
+def _bound_socket(host: str, port: int) -> socket.socket:
+    """Return a socket that is bound to a numeric address. Raises OSError."""
+    family, kind, protocol, _, place = socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)[
+        0
+    ]
+    with ExitStack() as on_error:
+        new = on_error.enter_context(socket.socket(family, kind, protocol))
+        new.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            new.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        new.bind(place)
+        on_error.pop_all()
+    return new
+
+
+def _listen(sockets: Sequence[socket.socket]) -> list[trio.SocketListener]:
+    """Listen on bound sockets, or close them all. Raises OSError."""
+    with ExitStack() as on_error:
+        for each in sockets:
+            on_error.enter_context(each)
+        for each in sockets:
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections of the last process may linger
+            each.listen(_BACKLOG)
+        on_error.pop_all()
+    return [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in sockets]

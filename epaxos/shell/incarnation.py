@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import platform
 import random
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
+
+import trio
 
 from epaxos.config import Config
 from epaxos.errors import ConfigError, StateFetched
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.net.handshake import fingerprint
-from epaxos.net.tcp import Network, TcpNetwork
+from epaxos.net.nursery import bare_nursery
+from epaxos.net.tcp import Network, TcpNetwork, reserve
 from epaxos.net.witness import Joined
 from epaxos.observe.log import Log
 from epaxos.shell.driver import Driver
@@ -20,6 +23,9 @@ from epaxos.shell.membership import Joining
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Volume
 from epaxos.storage.volume import DirectoryVolume
+
+ClientServer = Callable[[Driver, Sequence[trio.SocketListener]], Awaitable[None]]
+"""Answers on the client port of an incarnation, until cancelled."""
 
 
 @asynccontextmanager
@@ -32,6 +38,7 @@ async def open_incarnation(
     log: Log,
     joining: Joining,
     waiting: Callable[[Driver], AbstractContextManager[object]],
+    server: ClientServer | None,
     ignore_snapshot: bool = False,
     delays_us: Mapping[str, int] | None = None,
     network: Network | None = None,
@@ -41,15 +48,18 @@ async def open_incarnation(
 
     The block begins when the replica takes clients: a learner waits for its promotion, within `waiting`. Until then a
     machine that has applied nothing can take a fetched snapshot, so the replica restarts without a new one.
+
+    With a `server`, the client port is bound before the state is loaded and before any peer is called. So a replica
+    that lacks the port is never promoted, and never ready. The server runs from the beginning of `waiting`.
     """
     if platform.system() != "Linux":
         raise ConfigError(f"a replica needs Linux, not {platform.system()}: run it in a container or a virtual machine")
     if not isinstance(machine, StateMachine | BatchMachine):
         raise TypeError(f"machine is a StateMachine, not {type(machine).__name__}")
-    me = config.id_of(name)
+    me, own = config.id_of(name), config.replica(name)
     if joining.source is not None:
         config.id_of(joining.source)
-    if config.replicas[me].read_replica:
+    if own.read_replica:
         joining = joining._replace(read_replica=True)
     is_joining = any(joining) or bool(config.cluster_id)
     volume = DirectoryVolume(Path(data)) if isinstance(data, str | Path) else data
@@ -65,7 +75,10 @@ async def open_incarnation(
     )
     has_served = False
     while not has_served:
-        with volume.open(owner, map_bytes=config.limits.map_bytes) as mounted:
+        async with AsyncExitStack() as stack:
+            mounted = stack.enter_context(volume.open(owner, map_bytes=config.limits.map_bytes))
+            if server is not None:
+                listen = await stack.enter_async_context(reserve(own.client_listen or own.client, log))
             driver = Driver(
                 config=config,
                 name=name,
@@ -79,11 +92,15 @@ async def open_incarnation(
                 ignore_snapshot=ignore_snapshot,
             )
             try:
-                async with driver.running():
+                async with driver.running(), bare_nursery() as nursery:
+                    if server is not None:
+                        nursery.start_soon(server, driver, listeners := listen())
+                        driver.tls.listening_for_clients(listeners)
                     with waiting(driver):
                         await driver.membership.wait(takes_clients=True)
                     has_served = True
                     yield driver
+                    nursery.cancel_scope.cancel()
             except StateFetched as error:
                 if has_served or driver.engine.applier.groups:
                     raise

@@ -14,9 +14,9 @@ import trio
 from epaxos.config import Address, Config
 from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.net import tcp
-from epaxos.net.tcp import TcpNetwork, listen_on
+from epaxos.net.tcp import TcpNetwork, listen_on, reserve
 from epaxos.observe.log import Log
-from epaxos.terminal.console import EXIT_FAILED, EXIT_USAGE, exit_code
+from epaxos.terminal.console import EXIT_FAILED, exit_code
 
 pytestmark = pytest.mark.trio
 
@@ -54,12 +54,12 @@ async def test_an_address_that_stays_busy_is_no_wrong_configuration(
 
 
 async def test_localhost_works_where_one_of_its_addresses_is_switched_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    opened = trio.open_tcp_listeners
+    bound = tcp._bound_socket
 
-    async def without_v6(port: int, *, host: str, **rest: Any) -> list[trio.SocketListener]:
-        if host in ("localhost", "::1"):  # as the system does, for all that a name stands for
+    def without_v6(host: str, port: int) -> socket.socket:
+        if host == "::1":
             raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
-        return await opened(port, host=host, **rest)
+        return bound(host, port)
 
     class Names(trio.abc.HostnameResolver):
         async def getaddrinfo(self, *_: Any) -> Any:
@@ -72,15 +72,53 @@ async def test_localhost_works_where_one_of_its_addresses_is_switched_off(monkey
         async def getnameinfo(self, *_: Any) -> Any:
             raise NotImplementedError
 
-    monkeypatch.setattr(trio, "open_tcp_listeners", without_v6)
+    monkeypatch.setattr(tcp, "_bound_socket", without_v6)
     trio.socket.set_custom_hostname_resolver(Names())
     (listener,) = await listen_on(Address("localhost", 0))
     assert listener.socket.getsockname()[0] == "127.0.0.1"
     await listener.aclose()
-    with pytest.raises(ConfigError, match=r"not an address of this machine.*peer_listen") as raised:
-        monkeypatch.setattr(tcp, "_listen", lambda _: without_v6(0, host="::1"))
-        await listen_on(Address("localhost", 0))
-    assert exit_code(raised.value) == EXIT_USAGE
+
+
+async def test_an_address_that_the_machine_gets_late_is_waited_for(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bound = tcp._bound_socket
+
+    def late(host: str, port: int) -> socket.socket:
+        if trio.current_time() < 1.5 * tcp.WAIT_S:
+            raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+        return bound(host, port)
+
+    monkeypatch.setattr(tcp, "_bound_socket", late)
+    with pytest.raises(AddressUnavailable, match=r"not an address of this machine.*peer_listen") as raised:
+        await listen_on(Address("127.0.0.1", 0))
+    assert exit_code(raised.value) == EXIT_FAILED, "the service manager starts it again"
+    (listener,) = await listen_on(Address("127.0.0.1", 0))
+    await listener.aclose()
+
+
+async def test_a_reserved_address_takes_neither_connections_nor_other_servers() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = Address(*free.getsockname())
+    async with reserve(address, Log("CA", out=io.StringIO())) as listen:
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address)
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            other.bind(address)
+            other.listen()
+        (listener,) = listen()
+        socket.create_connection(address).close()
+        await listener.aclose()
+
+
+async def test_a_star_stands_for_every_address_of_both_families() -> None:
+    text = 'cluster = "shop"\n[[replica]]\nname = "CA"\npeer = "ca:1"\nclient = "ca:2"\nclient_listen = "*:0"\n'
+    address = Config.parse(text).replicas[0].client_listen
+    assert address is not None
+    assert sorted(await tcp._look_up(address, socket.AI_PASSIVE)) == ["0.0.0.0", "::"]
+    with pytest.raises(ConfigError, match="is not a host"):
+        Config.parse(text.replace("ca:2", "*:2"))
 
 
 async def test_a_replica_listens_where_it_is_told_to() -> None:

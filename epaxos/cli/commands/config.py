@@ -43,7 +43,7 @@ def config_explain(names: Sequence[str], as_json: bool) -> None:
 @click.option("--peers", type=int, show_default="7401, or 7400 with hosts", help="A host's first port for peers.")
 @click.option("--clients", type=int, show_default="6401, or 6379 with hosts", help="A host's first port for clients.")
 @click.option("--http", type=int, show_default="none, or 9400 with hosts", help="A host's first port for monitoring.")
-@click.option("--listen", metavar="HOST", help="Listen there, such as on 0.0.0.0 in containers or behind NAT.")
+@click.option("--listen", metavar="HOST", help="Listen there, in containers or behind NAT. '*' is every address.")
 @click.option("--tls", is_flag=True, help="Require TLS. `epaxos certs new` then makes the certificates.")
 @json_option
 def config_new(

@@ -1,0 +1,70 @@
+"""The client port of `epaxos replica`. It stays open while the role of the replica changes.
+
+A connection belongs to the gateway if the replica takes clients when it arrives, and otherwise to the admin port.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+
+import trio
+
+from epaxos.embedding.admin import AdminPort
+from epaxos.kv.machine import PyKv
+from epaxos.kv.server.gateway import Gateway
+from epaxos.net.nursery import bare_nursery
+from epaxos.replica import Replica
+from epaxos.shell.driver import Driver
+
+
+async def serve_store(
+    machine: PyKv, clients_max: int, driver: Driver, listeners: Sequence[trio.SocketListener]
+) -> None:
+    """Answer on the client port of a replica of the key-value store until cancelled."""
+    membership, replica = driver.membership, Replica(driver)
+    addresses = [listener.socket.getsockname()[:2] for listener in listeners]
+    admin = AdminPort(driver, is_embedded=False)
+    gateway = Gateway(
+        replica,
+        replace(driver.config.limits, connections=clients_max),
+        password=driver.config.password,
+        count_keys=lambda: len(machine),
+        count_ends=machine.count_ends,
+        port=addresses[0][1],
+        log=driver.log,
+        carry=replica.carry,
+    )
+    at_gateway: set[trio.CancelScope] = set()
+
+    async def serve(stream: trio.abc.Stream) -> None:
+        if not membership.takes_clients:
+            await admin.serve(stream)
+            return
+        with trio.CancelScope() as scope:
+            at_gateway.add(scope)
+            try:
+                await gateway.serve(stream)
+            finally:
+                at_gateway.remove(scope)
+
+    async def drain(scope: trio.CancelScope) -> None:
+        await gateway.drain()
+        for each in at_gateway:
+            each.cancel()
+        scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(gateway.run)
+        nursery.start_soon(trio.serve_listeners, serve, list(listeners))
+        while True:
+            await membership.wait(takes_clients=True)
+            for host, port in addresses:
+                driver.log.event("listening", host=host, port=port, pid=os.getpid())
+            with membership.serving():
+                await membership.wait(takes_clients=False)
+                async with bare_nursery() as draining:
+                    draining.start_soon(drain, draining.cancel_scope)
+                    await membership.wait(takes_clients=True)  # the removal has failed
+                    draining.cancel_scope.cancel()
