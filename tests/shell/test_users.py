@@ -240,6 +240,13 @@ async def test_the_native_client_logs_in(
             await anext(changes)
         assert await kv.incr("a:1") == 1 and await kv.execute("EXISTS", "") == 0
         assert (await anext(changes)).key == b"a:1"
+    async with Client(site.replica.config, connect=site.connect, user="a") as kv:
+        for prefix in ("b:", "a*"):
+            async with kv.watch(prefix) as changes:
+                with pytest.raises(ResponseError, match="NOPERM"):
+                    await anext(changes)
+        async with kv.watch("a:*") as changes:
+            await anext(changes)
     monkeypatch.setenv("EPAXOS_USER", "reader")
     monkeypatch.setenv("EPAXOS_PASSWORD", "reader-word")
     async with Client(bare, connect=site.connect) as kv:

@@ -6,12 +6,13 @@ until it is listed. The runs of a user that may write every key do not pass this
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Final
 
 from epaxos.command import READ, WHOLE, Command, Entry
-from epaxos.config.security import UserConfig
+from epaxos.config.security import PREFIX_BYTES_MAX, UserConfig
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import unpack_words
 from epaxos.kv.commands.within import confined
@@ -52,6 +53,11 @@ _READ_ONLY: Final[dict[int, int]] = {
 _PROBE: Final = (Entry(Op.EXISTS, READ, b"", b""),)
 _BEAT: Final = b"\0beat"
 """The command and the channel by which native clients test for a quorum."""
+_FIXED: Final = re.compile(rb"(?:\\.|[^\\*?\[])*+", re.DOTALL)
+"""The beginning of a pattern, up to its first wildcard."""
+_HEAD_BYTES: Final = 2 * (len(OF_KEY) + PREFIX_BYTES_MAX)
+"""The part of a pattern that can hold the longest prefix, with every byte escaped."""
+_ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
 
 
 def refusal(user: UserConfig, args: Sequence[bytes]) -> Refused | None:
@@ -68,7 +74,18 @@ def refusal(user: UserConfig, args: Sequence[bytes]) -> Refused | None:
     channels = args[_CHANNELS_FROM.get(name, len(args)) :]
     if not all(each == _BEAT or each.startswith(OF_EVENT) or may_hear(user, each) for each in channels):
         return _refused(prefixes.NO_CHANNEL)
+    if name == b"psubscribe" and not all(_may_match(user, pattern) for pattern in args[1:]):
+        return _refused(prefixes.NO_KEY)
     return None
+
+
+def _may_match(user: UserConfig, pattern: bytes) -> bool:
+    """False for a pattern of notifications whose fixed beginning rules out every key of this user."""
+    fixed = _ESCAPED.sub(rb"\1", next(_FIXED.finditer(pattern, 0, _HEAD_BYTES))[0])
+    if not (user.prefixes and fixed.startswith(OF_KEY)):
+        return True
+    key = fixed.removeprefix(OF_KEY)
+    return any(key.startswith(prefix) or prefix.startswith(key) for prefix in user.prefixes)
 
 
 def may_hear(user: UserConfig | None, channel: bytes, text: bytes = b"") -> bool:
