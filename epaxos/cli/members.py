@@ -13,6 +13,7 @@ import trio
 
 from epaxos.cli.members_file import current_tables
 from epaxos.client import Client, ResponseError
+from epaxos.client.route import WrongReplica
 from epaxos.config import Address, Config, nearest
 from epaxos.config.writing import has_comments, replica_tables, rewritten
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
@@ -104,7 +105,10 @@ async def _ask(places: list[Config], errors: dict[str, EpaxosError]) -> list[Vie
     async def ask(row: int, at: Config) -> None:
         try:
             async with Client(at, retry_ms=0) as client:
-                found[row] = View(at, json.loads(await client.execute("EPAXOS", "MEMBERS")))
+                view = View(at, json.loads(await client.execute("EPAXOS", "MEMBERS")))
+            if not view.voters:
+                raise Rejected("closed", f"{at.names[0]} is a learner, and no voter has accepted it yet")
+            found[row] = view
             scope.deadline = min(scope.deadline, trio.current_time() + OTHERS_WITHIN_S)
         except EpaxosError as error:
             errors[at.names[0]] = error
@@ -120,7 +124,7 @@ def _no_answer(errors: dict[str, EpaxosError]) -> EpaxosError:
     for name, error in errors.items():
         if "unknown subcommand" in str(error):
             return Rejected("too_new", f"{name} runs an earlier release: upgrade, then run `epaxos finish-upgrade`")
-        if not isinstance(error, Rejected | Unknown):
+        if isinstance(error, WrongReplica) or not isinstance(error, Rejected | Unknown):
             return error
     why = "".join(f" ({error.detail})" for error in list(errors.values())[:1] if isinstance(error, Rejected))
     return Rejected("closed", f"no replica of the file answers{why}: start one, or add a current member to the file")

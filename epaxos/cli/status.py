@@ -12,6 +12,7 @@ import trio
 from epaxos.cli import do
 from epaxos.client import Client
 from epaxos.client.link import ResponseError
+from epaxos.client.route import WrongReplica
 from epaxos.config import Address, Config, ReplicaConfig
 from epaxos.errors import ConfigError, EpaxosError, Rejected
 from epaxos.observe.health import Status, broken_links, defects, members, newest, why_not_ready
@@ -42,7 +43,6 @@ async def show(config: Config, console: Console, *, at: str | None, watch: bool)
         console.result(found, table(found, config.names))
         if not watch:
             _remind_of_id(config, found, console)
-            _explain_silence(config, found, console)
             return EXIT_FAILED if all(map(why_not_ready, found)) else EXIT_DONE
         await trio.sleep(WATCH_EVERY_S)
 
@@ -53,15 +53,6 @@ def _remind_of_id(config: Config, found: list[Status], console: Console) -> None
     if usable and not config.cluster_id and len(found) > 1:
         line = f'cluster_id = "{usable[0]["cluster_id"]}"'
         console.warn(f"add `{line}` at the top of the replicas' files, so that wiped ones never found a new cluster")
-
-
-def _explain_silence(config: Config, found: list[Status], console: Console) -> None:
-    """Warn that replicas may run although none answers. The file of a restored cluster has a `cluster_id`."""
-    if config.cluster_id and all(each.keys() == {"name", "error"} for each in found):
-        console.warn(
-            "a replica keeps its client port closed while it joins or restores a backup. Its log says what it waits "
-            "for, and so does this command if the replica has an `http` address"
-        )
 
 
 async def wait(config: Config, console: Console, within_s: float, *, at: str | None) -> int:
@@ -84,7 +75,6 @@ async def wait(config: Config, console: Console, within_s: float, *, at: str | N
             console.result(found, table(found, config.names))
             for each in missing:
                 console.warn(f"after {within_s:g} s: {each}")
-            _explain_silence(config, found, console)
             return EXIT_FAILED if missing else EXIT_DONE
         console.progress(f"waiting: {', '.join(missing)}")
         await trio.sleep(WAIT_EVERY_S)
@@ -95,7 +85,8 @@ def _apart(found: list[Status]) -> Iterator[str]:
     silent = {status["name"] for status in found if "error" in status}
     for status in found:
         if status["name"] in silent and "running" not in status:
-            yield status["name"] + (f": {status['error']}" if "denied" in status else " does not answer")
+            has_answered = status.keys() & {"denied", "foreign"}
+            yield status["name"] + (f": {status['error']}" if has_answered else " does not answer")
             continue
         lost = [peer for peer, link in status.get("peers", {}).items() if not link["up"] and peer not in silent]
         if lost:
@@ -151,11 +142,9 @@ async def _ask(asked: Sequence[Config]) -> list[Status]:
     async def ask(row: int) -> None:
         try:
             async with Client(asked[row], retry_ms=0) as client:
-                status = json.loads(await client.execute("EPAXOS", "STATUS"))
-            if status["name"] == found[row]["name"]:
-                found[row] = status
-            else:
-                found[row]["error"] = f"{status['name']} answers at its address {asked[row].replicas[0].client}"
+                found[row] = json.loads(await client.execute("EPAXOS", "STATUS"))
+        except WrongReplica as error:
+            found[row] |= {"error": error.detail, "foreign": True}
         except EpaxosError as error:
             found[row]["error"] = str(error)
             if isinstance(error, ConfigError) or (isinstance(error, ResponseError) and error.code in _DENIALS):
@@ -171,10 +160,13 @@ async def _ask(asked: Sequence[Config]) -> list[Status]:
 
 
 async def _why_closed(replica: ReplicaConfig) -> str:
-    """Return why a replica is not ready according to its HTTP port, or an empty text."""
+    """Return why a replica is not ready according to its HTTP port, or an empty text.
+
+    The client port refuses connections while a replica loads its state, and in release 0.2.0 until it serves.
+    """
     if replica.http is None:
         return ""
-    host, page = replica.client.host if replica.http.host in ("0.0.0.0", "::") else replica.http.host, b""
+    host, page = replica.client.host if replica.http.host in ("0.0.0.0", "::", "*") else replica.http.host, b""
     with suppress(OSError, trio.BrokenResourceError, ValueError):
         async with await trio.open_tcp_stream(host, replica.http.port) as stream:
             await stream.send_all(b"GET /status HTTP/1.0\r\n\r\n")

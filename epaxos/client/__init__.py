@@ -9,6 +9,8 @@ The client moves to the next replica when the connection is lost, when the repli
 own, and when it does not know the outcome. The replicas follow each other as in `cluster.toml`, from `near` on. From a
 silent replica it moves to the one that answers first. The client returns to `near` when that replica serves again.
 
+Every connection begins with a handshake. The client sends no command to a server that is not the replica of its file.
+
 Reads are sent again as they are. Writes are sent again in a session (`epaxos/sessions/stamps.py`), so that they take
 effect once.
 """
@@ -29,7 +31,7 @@ from epaxos.client.commands import Commands as Commands, Key, Stale as Stale
 from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import Applied, ResponseError as ResponseError, Word as Word, encode as encode
 from epaxos.client.lock import TTL_S, Held, hold
-from epaxos.client.route import Connect, Route, open_tcp
+from epaxos.client.route import Connect, NotYet, Route, open_tcp
 from epaxos.client.watch import Change as Change, watch
 from epaxos.config import Config
 from epaxos.errors import Rejected, Unknown
@@ -99,8 +101,8 @@ class Client(Commands):
 
         The client retries a command for up to `retry_ms` while its outcome is unknown, or while replicas are busy
         or refuse it for reasons of their own. Then it raises `Unknown` or `Rejected`. With 0 it opens no session, sends
-        nothing twice and raises at once. A replica has `connect_timeout_ms` to accept a connection. After a third of
-        that time the client also tries the next one.
+        nothing twice and raises at once. A replica has `connect_timeout_ms` to accept a connection and name itself.
+        After a third of that time the client also tries the next one.
 
         With `fifo`, commands that read or write take effect in the order in which they were issued, or not at all. Each
         waits for the outcome of the one before.
@@ -209,7 +211,7 @@ class Client(Commands):
                 doubt = None if harmless else unknown
             except Rejected as rejected:
                 is_busy = rejected.reason == "busy"
-                if doubt is None and not is_busy:
+                if doubt is None and not (is_busy or isinstance(rejected, NotYet)):
                     raise
                 if rejected.reason == "session_closed":
                     raise Unknown("the session ended before the outcome was known") from rejected

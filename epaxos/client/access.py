@@ -9,12 +9,10 @@ from pathlib import Path
 
 import trio
 
-from epaxos.client.link import TURNED_AWAY, encode
+from epaxos.client.link import encode
 from epaxos.config import Config
 from epaxos.config.security import DEFAULT_USER, LoginConfig, Secret
 from epaxos.errors import ConfigError
-from epaxos.net.encrypted import TlsStream
-from epaxos.net.endpoint import READ_BYTES, reason
 from epaxos.security import handshake
 from epaxos.security.certificates import client_context
 
@@ -34,10 +32,10 @@ def greeting(config: Config) -> bytes:
     listed = next((each for each in config.users if each.name == user), None)
     if config.login.password is not None:
         password = config.login.password.value
-    elif user == DEFAULT_USER and config.password is not None:
-        password = config.password
     elif os.environ.get("EPAXOS_PASSWORD"):
         password = Secret(env="EPAXOS_PASSWORD").value
+    elif user == DEFAULT_USER and config.password is not None:
+        password = config.password
     elif listed is not None:
         password = listed.password.value
     elif user == DEFAULT_USER:
@@ -63,24 +61,4 @@ class Encryption:
             return under
         with suppress(ConfigError):  # the files may be half replaced
             self._context = client_context(self._tls)
-        stream = await handshake.call(under, self._context, self._cluster, host)
-        try:
-            await _confirm(stream)
-        except BaseException as error:
-            await trio.aclose_forcefully(stream)
-            if isinstance(error, trio.BrokenResourceError):
-                raise ConnectionError(reason(error)) from None
-            raise
-        return stream
-
-
-async def _confirm(stream: TlsStream) -> None:
-    """Wait for any reply. TLS 1.3 refuses a client's certificate only after the client's handshake has ended, and the
-    outcome of a command sent meanwhile would be unknown."""
-    with suppress(trio.BrokenResourceError):  # the alert has the cause
-        await stream.send_all(encode(("PING",)))
-    reply = b""
-    while not reply.endswith(b"\n") and len(reply) < READ_BYTES:
-        reply += await handshake.receive(stream)
-    if TURNED_AWAY.encode() in reply:
-        stream.unread = reply
+        return await handshake.call(under, self._context, self._cluster, host)

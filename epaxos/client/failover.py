@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from epaxos.client.handshake import TooManyClients
 from epaxos.client.link import Link
 from epaxos.ids import ReplicaId
 
@@ -30,7 +31,7 @@ ROLE: Final = ("INFO", "replication")
 """Asks whether a replica is ready. The reply does not queue after large values on the peer links."""
 
 Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
-"""Ask a replica over a new connection. Return the connection if the replica serves or has too many clients."""
+"""Ask a replica over a new connection. Return the connection if the replica serves. Raises TooManyClients."""
 
 
 def serves(reply: Any) -> bool:
@@ -56,21 +57,32 @@ async def examine(probe: Probe, suspect: ReplicaId, question: tuple[str, ...], o
         nonlocal verdict
         await trio.sleep(HEAD_START_S)
         asked_s = trio.current_time()
-        link = await probe(at, QUESTION)
+        try:
+            link = await probe(at, QUESTION)
+        except TooManyClients:
+            return
         if link is None:
             return
         links.append(link)
-        if not link.turned_away and verdict == Verdict():
+        if verdict == Verdict():
             verdict = Verdict(better=link)
             nursery.cancel_scope.deadline = began_s + max(PATIENCE_S, 2 * (trio.current_time() - asked_s))
+
+    async def is_alive() -> bool:
+        try:
+            link = await probe(suspect, question)
+        except TooManyClients:
+            return True
+        if link is not None:
+            links.append(link)
+        return link is not None
 
     links: list[Link] = []
     try:
         async with trio.open_nursery() as nursery:
             for at in others:
                 nursery.start_soon(ask_other, at)
-            if own := await probe(suspect, question):
-                links.append(own)
+            if await is_alive():
                 verdict = Verdict(is_alive=True)
                 nursery.cancel_scope.cancel()
         if verdict.better is not None:

@@ -19,7 +19,6 @@ import trio
 from epaxos.errors import EpaxosError, ProtocolError, Rejected, Unknown
 from epaxos.kv.parse.resp import MAX_BULK_BYTES
 from epaxos.net.encrypted import transport
-from epaxos.security.handshake import NEEDS_TLS
 from epaxos.sessions.stamps import NOT_KEPT
 
 Word = str | bytes | int
@@ -32,7 +31,6 @@ _READ_BYTES: Final = 64 * 1024
 _SEND_BYTES: Final = 64 * 1024
 _NOT_APPLIED: Final = ": not applied"
 _UNCLEAR: Final = ": may or may not have been applied"
-TURNED_AWAY: Final = "ERR max number of clients reached"
 
 
 class ResponseError(EpaxosError):
@@ -72,8 +70,6 @@ class Link:
     def __init__(self, name: str, stream: trio.abc.Stream) -> None:
         self.name = name
         self.lost = False
-        self.turned_away = False
-        """True if the replica has too many clients."""
         self._how = "was lost"
         self._written_bytes = 0
         self._answered_bytes = 0
@@ -85,7 +81,6 @@ class Link:
         """The commands that are not sent yet, in order."""
         self._sent: deque[Call] = deque()
         """The commands that were sent in whole or in part, and have no reply."""
-        self._greeting: Call | None = None
         self._work = trio.Event()
         self._retired = False
         self._life = trio.CancelScope()
@@ -109,6 +104,11 @@ class Link:
         """The commands that wait for their replies, the oldest first."""
         return self._sent
 
+    @property
+    def is_blocked(self) -> bool:
+        """True if a further command would wait behind one that blocks."""
+        return any(call.blocks for call in (*self._sent, *self._waiting))
+
     async def wait_in_flight(self) -> bool:
         """Return True when a command is in flight, or False when the connection has ended."""
         while not self._sent and not self.lost:
@@ -131,7 +131,9 @@ class Link:
         """Send a command and return its `Call.outcome`. A command that is cancelled before its turn is not sent."""
         if self.lost:
             return NOTHING
-        call = self._put(Call(data, blocks=blocks))
+        call = Call(data, blocks=blocks)
+        self._waiting[call] = None
+        self._work.set()
         try:
             await call.done.wait()
         except BaseException:
@@ -139,24 +141,6 @@ class Link:
             self._end_if_done()
             raise
         return call.outcome
-
-    def greet(self, data: bytes) -> None:
-        """Send the command that shows the password, before any other."""
-        self._greeting = self._put(Call(data))
-
-    def meaning(self, outcome: EpaxosError) -> EpaxosError:
-        """Return the error to raise for this outcome. A replica that got a password and still asks for one got a wrong
-        one."""
-        if not isinstance(outcome, ResponseError) or outcome.code != "NOAUTH":
-            return outcome
-        if self._greeting is None:
-            return ResponseError(f"{outcome} Name a user with --user, EPAXOS_USER or user=, or set the password")
-        return ResponseError(f"WRONGPASS the user or the password of the configuration is not that of {self.name}")
-
-    def _put(self, call: Call) -> Call:
-        self._waiting[call] = None
-        self._work.set()
-        return call
 
     async def run(self) -> None:
         """Send and receive until the connection is lost, then settle every command."""
@@ -209,11 +193,6 @@ class Link:
             reader.feed(bytes(received))
             try:
                 while (reply := reader.gets()) is not NOTHING:
-                    if isinstance(reply, hiredis.ReplyError) and str(reply) == TURNED_AWAY:
-                        self._unsend()
-                        return None
-                    if isinstance(reply, hiredis.ReplyError) and self._needs_tls(reply):
-                        return None
                     if not self._sent:
                         return ProtocolError("a reply to no command", peer=self.name)
                     call = self._sent.popleft()
@@ -222,20 +201,6 @@ class Link:
             except hiredis.ProtocolError as error:
                 return ProtocolError(str(error), peer=self.name)
             self._end_if_done()
-
-    def _needs_tls(self, reply: hiredis.ReplyError) -> bool:
-        """Reject all commands if the first reply says that the replica takes only TLS."""
-        if self._answered_bytes or str(reply) != NEEDS_TLS:
-            return False
-        while self._sent:
-            self._sent.popleft().settle(Rejected("closed", f"{self.name}: {NEEDS_TLS.removeprefix('ERR ')}"))
-        return True
-
-    def _unsend(self) -> None:
-        """Count all commands as not sent: the replica reads nothing from this connection."""
-        self.turned_away = True
-        self._waiting = {**dict.fromkeys(self._sent), **self._waiting}
-        self._sent.clear()
 
 
 def _unacknowledged(stream: trio.abc.Stream) -> int:

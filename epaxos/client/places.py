@@ -1,24 +1,21 @@
-"""Where a client may find the cluster: the addresses of its file, and those that the cluster has named since.
+"""Where a client may find the cluster, and whether the server at such an address belongs to it.
 
-The file's come first, and are never dropped: they may be tunnels, and the advertised addresses out of reach.
+The addresses of the file come first, and are never dropped: they may be tunnels, and the advertised addresses out of
+reach. The addresses that the cluster has named since follow them.
 """
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-import hiredis
-import trio
-
-from epaxos.client.link import NOTHING, encode
+from epaxos.client.handshake import Identity
 from epaxos.config import Address, Config
 
-MEMBERS: Final = encode(("EPAXOS", "MEMBERS"))
-REFRESH_S: Final = 60.0
-_REPLY_BYTES_MAX: Final = 1 << 20
-_UNREADABLE: Final = (ValueError, TypeError, KeyError)
+_CORRECT: Final = "Correct the address, or use the file that `epaxos members --toml` prints"
+
+
+class Stranger(ConnectionError):
+    """The server at an address is not the replica that the client expects there."""
 
 
 class Places:
@@ -30,25 +27,24 @@ class Places:
         self.addresses = [replica.client for replica in config.replicas]
         self.discovered: list[int] = []
         """The current members whose addresses the file lacks."""
-        self._listed = config.n
-        self._disks: set[str] = set()
-        """Those of the members. Unlike a name, no other cluster has one of them."""
-        self._cluster_id = ""
-        self._epoch = 0
+        self.known: Identity | None = None
+        """The newest account of the members that a replica of the cluster has given."""
+        self._config = config
+        self._advertised: set[Address] = set()
+        """Every address that the cluster has named as that of a member."""
 
     def __len__(self) -> int:
-        return self._listed + len(self.discovered)
+        return self._config.n + len(self.discovered)
 
-    def learn(self, reply: Any) -> None:
-        """Take the reply to `MEMBERS`. Errors and older epochs are ignored. Learners count: they may soon vote."""
-        with suppress(*_UNREADABLE):
-            said = json.loads(reply)
-            if said["cluster_id"] != self._cluster_id or said["epoch"] >= self._epoch:
-                rows = [row for row in said["members"] if row["role"] in ("voter", "learner") and row["client"]]
-                places = dict.fromkeys(self._number(row["name"], Address.parse(row["client"])) for row in rows)
-                self.discovered = [at for at in places if at >= self._listed and self.addresses[at].port]
-                self._disks = {row["disk"] for row in rows} - {""}
-                self._cluster_id, self._epoch = said["cluster_id"], said["epoch"]
+    def learn(self, found: Identity | None) -> None:
+        """Take the members from a replica that has passed `check`, unless a newer epoch is known."""
+        if found is None or not (found.cluster_id and found.members) or self._config.is_pinned:
+            return
+        if self.known is None or found.cluster_id != self.known.cluster_id or found.epoch >= self.known.epoch:
+            self.known = found
+            self._advertised |= {member.client for member in found.members}
+            places = dict.fromkeys(self._number(member.name, member.client) for member in found.members)
+            self.discovered = [at for at in places if at >= self._config.n and self.addresses[at].port]
 
     def _number(self, name: str, address: Address) -> int:
         if address not in self.addresses:
@@ -56,22 +52,48 @@ class Places:
             self.names.append(f"{name} at {address}")
         return self.addresses.index(address)
 
-    async def verify(self, at: int, stream: trio.abc.Stream, greeting: bytes) -> None:
-        """Raise OSError unless a new connection leads to this cluster.
+    def is_outside(self, at: int) -> bool:
+        """True for the address of a read replica, or of a member that has left it."""
+        if at < self._config.n and self._config.replicas[at].read_replica:
+            return True
+        members = () if self.known is None else self.known.members
+        return self.addresses[at] in self._advertised - {member.client for member in members}
 
-        From the far end of a tunnel, an advertised address such as 127.0.0.1:6379 may be that of any other server.
+    def check(self, at: int, found: Identity | None) -> None:
+        """Raise Stranger unless a new connection to this address has reached the replica that belongs there."""
+        config, address = self._config, self.addresses[at]
+        if found is None:
+            raise Stranger(f"the server at {address} is no replica of epaxos. {_CORRECT}")
+        if found.cluster not in ("", config.cluster):
+            raise Stranger(f"{address} belongs to cluster {found.cluster!r}, not to {config.cluster!r}. {_CORRECT}")
+        # A release without ids has only clusters that were never restored. A new learner has no id yet, and no data.
+        cluster_id = found.cluster_id or (config.cluster_id if found.cluster else config.cluster)
+        if config.cluster_id not in ("", cluster_id):
+            raise Stranger(
+                f"the replica at {address} has cluster_id {cluster_id!r}, and the file {config.cluster_id!r}. After a "
+                "restore, stop the old replicas, and use the file that `epaxos restore` printed"
+            )
+        if at >= config.n:
+            # From the far end of a tunnel, an advertised 127.0.0.1:6379 may be another cluster of the same name and id.
+            disks = set() if self.known is None else {member.disk for member in self.known.members} - {""}
+            if not any(member.disk in disks for member in found.members):
+                raise Stranger(f"no member of this cluster answers at {address}")
+        elif found.name != config.names[at] and not self._may_stand_in(at, found):
+            raise Stranger(
+                f"the replica at {address} is {found.name}, not {config.names[at]}. {_CORRECT}. "
+                "A command that asks one certain replica cannot go through a load balancer"
+            )
+
+    def _may_stand_in(self, at: int, found: Identity) -> bool:
+        """True if any replica will do, and the file is not mistaken about this address.
+
+        That holds for a load balancer, whose address is no member's. It also holds if the client has seen this replica
+        take over the address from a member that was removed.
         """
-        if at < self._listed:
-            return
-        reader, replies, size = hiredis.Reader(notEnoughData=NOTHING), list[Any](), 0
-        with suppress(trio.BrokenResourceError, hiredis.ProtocolError, *_UNREADABLE):
-            await stream.send_all(greeting + MEMBERS)
-            while size < _REPLY_BYTES_MAX and (data := await stream.receive_some()):
-                size += len(data)
-                reader.feed(bytes(data))
-                replies += iter(reader.gets, NOTHING)
-                if len(replies) > bool(greeting):
-                    if any(row["disk"] in self._disks for row in json.loads(replies[-1])["members"]):
-                        return
-                    break
-        raise ConnectionError("no member of this cluster answers there")
+        if self._config.is_pinned:
+            return False
+        address = self.addresses[at]
+        if all(member.client != address for member in found.members):
+            return bool(found.members) or self._config.n == 1  # releases before 0.2.0 name no members
+        members = {} if self.known is None else {member.name: member.client for member in self.known.members}
+        return members.get(found.name) == address and self._config.names[at] not in members

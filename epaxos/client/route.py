@@ -4,6 +4,9 @@ A replica fails if it cannot be reached, if its connection is lost or silent (`f
 for a reason of its own, or if it does not know an outcome. The client then leaves it and tries it last for the next
 60 s. While the client uses another replica, it probes the nearest one at growing intervals. When that one serves again
 the client moves back. Commands in flight get their replies on the connection that carried them.
+
+The client follows the members, also while it is idle. Every new connection tells it of them, and it asks again every
+`FOLLOW_S`. It reconnects as soon as a connection ends: a replica that leaves the cluster names its successors.
 """
 
 from __future__ import annotations
@@ -20,8 +23,9 @@ import trio
 from epaxos.client.access import Encryption, greeting
 from epaxos.client.attempt import Attempt
 from epaxos.client.failover import PAUSE_S, QUESTION, ROLE, SUSPECT_S, Verdict, examine, serves
-from epaxos.client.link import NOTHING, Applied, Link, Word, encode
-from epaxos.client.places import MEMBERS, REFRESH_S, Places
+from epaxos.client.handshake import MEMBERS, Identity, TooManyClients, identify
+from epaxos.client.link import NOTHING, Applied, Link, ResponseError, Word, encode
+from epaxos.client.places import Places, Stranger
 from epaxos.config import Address, Config
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
@@ -36,6 +40,8 @@ ITS_OWN: Final = frozenset({"closed", "deadline", "no_quorum", "no_room"})
 `busy` is not among them. Every replica executes every command, so another replica would be as busy. The client waits
 and tries the same one again, as long as it is ready.
 """
+FOLLOW_S: Final = 5.0
+"""The time between two questions for the members. Each costs the replica about as much as a few commands."""
 _LAST_S: Final = 60.0
 """How long a replica that failed is tried last. Several replicas can let a command wait for its deadline meanwhile."""
 _PROBE_S: Final = 1.0
@@ -50,6 +56,18 @@ _SLOWEST_BYTES_PER_S: Final = 10_000
 """The lowest rate assumed for a command whose transfer cannot be observed, as through a proxy."""
 _KEEPALIVE_S: Final = 15
 """The idle time before TCP probes a connection, and between its probes. It keeps the entries of a NAT alive."""
+
+
+class WrongReplica(Rejected):
+    """No replica takes a connection, and the servers that answer are not those of the client's file."""
+
+
+class NotYet(Rejected):
+    """No replica takes a connection, but one runs and may take it soon."""
+
+
+class _NotServing(ConnectionError):
+    """The replica has accepted the connection, and refuses commands or is silent."""
 
 
 async def open_tcp(address: Address) -> trio.abc.Stream:
@@ -70,8 +88,12 @@ class Route:
         self._near = 0 if near is None else config.id_of(near)
         self._connect = connect
         self._encryption = Encryption(config)
-        self.greeting = greeting(config)
+        self._greeting = greeting(config)
         """The command that logs in, or nothing."""
+        self._has_met = False
+        """True once a replica has passed the check of its identity."""
+        self._tell_ended, self._ended = trio.open_memory_channel[Link](1)
+        """A connection that was in use and has ended, for `_follow`."""
         self._timeout_s = connect_timeout_ms / 1_000
         self.silence_max_s = config.limits.request_timeout_ms / 1_000 + self._timeout_s
         """The silence after which a connection is closed even if no other replica serves."""
@@ -89,8 +111,10 @@ class Route:
         """The time of the last move to the nearest replica."""
 
     async def open(self) -> None:
-        """Allow commands. The first one connects."""
+        """Allow commands. The first one connects, unless the client has been idle for `FOLLOW_S` before it."""
         self._nursery = await self._running.enter_async_context(trio.open_nursery())
+        if not self._config.is_pinned:
+            self._nursery.start_soon(self._follow)
 
     async def close(self) -> None:
         """End the connection. The outcome of commands in flight is unknown."""
@@ -134,7 +158,7 @@ class Route:
             if outcome is NOTHING or (refused and asked < len(self._places) and trio.current_time() < until_s):
                 continue
             if isinstance(outcome, EpaxosError):
-                raise link.meaning(outcome)
+                raise outcome
             return outcome
         raise Rejected("closed", "every connection was lost before the command was sent")
 
@@ -152,59 +176,102 @@ class Route:
         return link
 
     async def open_apart(self) -> tuple[ReplicaId, trio.abc.Stream]:
-        """Connect to the first replica that can be reached. The caller sends `greeting` first. Raises Rejected.
+        """Connect to the first replica that takes clients, and log in. Raises Rejected, and ResponseError for a login.
 
         Attempts overlap: the next begins when one has failed, or has used a third of its time.
         """
-        failures: list[str] = []
+        failures: dict[ReplicaId, OSError] = {}
         opened: list[tuple[ReplicaId, trio.abc.Stream]] = []
+        denials: list[ResponseError] = []
+        tried: set[ReplicaId] = set()
 
         async def dial(at: ReplicaId, ended: trio.Event) -> None:
             try:
                 opened.append((at, await self._dial(at)))
-                nursery.cancel_scope.cancel()
+            except ResponseError as error:
+                denials.append(error)
             except OSError as error:
-                failures.append(f"{self._places.names[at]}: {error}")
+                failures[at] = error
                 ended.set()
+                return
+            nursery.cancel_scope.cancel()
+
+        def untried() -> list[ReplicaId]:
+            return [at for at in self._order() if at not in tried]  # an attempt may discover further members
 
         try:
-            async with bare_nursery() as nursery:
-                for at in self._order():
-                    ended = trio.Event()
-                    nursery.start_soon(dial, at, ended)
-                    with trio.move_on_after(self._timeout_s / 3):
-                        await ended.wait()
-                    self.failed(at)
+            while untried() and not (opened or denials):
+                async with bare_nursery() as nursery:
+                    while left := untried():
+                        tried.add(left[0])
+                        nursery.start_soon(dial, left[0], ended := trio.Event())
+                        with trio.move_on_after(self._timeout_s / 3):
+                            await ended.wait()
+                        self.failed(left[0])
             if opened:
                 return opened.pop(0)
         finally:
             for _, stream in opened:
                 await trio.aclose_forcefully(stream)
-        raise Rejected("closed", f"no replica can be reached ({'; '.join(failures)})")
+        raise denials[0] if denials else self._unreachable(failures)
+
+    def _unreachable(self, failures: dict[ReplicaId, OSError]) -> Rejected:
+        """Return the error for these failed attempts, one at each address."""
+        text = "; ".join(f"{self._places.names[at]}: {error}" for at, error in failures.items())
+        strangers = sum(isinstance(error, Stranger) and at < self._config.n for at, error in failures.items())
+        if strangers == self._config.n or (strangers and not self._has_met):
+            return WrongReplica("closed", f"the file does not match the servers ({text})")
+        if any(isinstance(error, _NotServing) for error in failures.values()):
+            return NotYet("closed", f"no replica serves ({text})")
+        return Rejected("closed", f"no replica can be reached ({text})")
 
     async def _dial(self, at: ReplicaId) -> trio.abc.Stream:
-        """Connect to this replica. Raises OSError."""
+        """Return a connection to this replica that is ready for commands. Raises OSError and ResponseError."""
+        address, silence = self._places.addresses[at], OSError("no answer")
         with trio.move_on_after(self._timeout_s):
-            address = self._places.addresses[at]
             stream = await self._encryption.secure(await self._connect(address), address.host)
+            silence = _NotServing("no answer")
             try:
-                await self._places.verify(at, stream, self.greeting)
+                await self._shake_hands(at, stream)
             except BaseException:
                 await trio.aclose_forcefully(stream)
                 raise
             return stream
-        raise TimeoutError("no answer")
+        raise silence
+
+    async def _shake_hands(self, at: ReplicaId, stream: trio.abc.Stream) -> None:
+        """Log in, check the identity of the replica, and learn its members. Raises as `_dial`."""
+        try:
+            found = await identify(stream, self._greeting, self._places.names[at])
+        except ResponseError as error:
+            if at < self._config.n:
+                raise
+            raise Stranger(str(error)) from None  # an advertised address may lead to any server
+        self._places.check(at, found)
+        self._has_met = True
+        self._places.learn(found)
+        # The client of one certain replica may want its status. That replica refuses other commands by itself.
+        if found is not None and found.not_serving_reason and not self._config.is_pinned:
+            raise _NotServing(found.not_serving_reason)
 
     def failed(self, at: ReplicaId) -> None:
         """Try this replica last for a while."""
         self._failed_s[at] = trio.current_time()
 
     def _order(self) -> list[ReplicaId]:
-        """Return all replicas: from the nearest on as in the file, then those that failed lately, the latest last."""
+        """Return all replicas: from the nearest on as in the file, then those that failed lately, the latest last.
+
+        Former members follow them, and so do read replicas other than the nearest: they refuse most commands.
+        """
         n, since_s = self._config.n, trio.current_time() - _LAST_S
         lately = {at: failed_s for at, failed_s in self._failed_s.items() if failed_s > since_s}
         listed = ((self._near + turn) % n for turn in range(n))
-        return sorted((*listed, *self._places.discovered), key=lambda at: lately.get(at, -math.inf))
+        chosen = self._near if self._config.replicas[self._near].read_replica else None
+
+        def rank(at: ReplicaId) -> tuple[bool, float]:
+            return at != chosen and self._places.is_outside(at), lately.get(at, -math.inf)
+
+        return sorted((*listed, *self._places.discovered), key=rank)
 
     def _running_nursery(self) -> trio.Nursery:
         """Return the nursery of the client's tasks. Raises Rejected if the client is not open."""
@@ -218,8 +285,6 @@ class Route:
             await trio.aclose_forcefully(stream)
             raise Rejected("closed", "the client was left while it connected")
         link = Link(self._places.names[at], stream)
-        if self.greeting:
-            link.greet(self.greeting)
         self._nursery.start_soon(link.run)
         return link
 
@@ -227,8 +292,6 @@ class Route:
         """Send further commands over this connection."""
         nursery = self._running_nursery()
         nursery.start_soon(self._monitor, link)
-        if not self._config.is_pinned:
-            nursery.start_soon(self._follow, link)
         before, self._link = self._link, link
         if before is not None:
             before.retire()
@@ -238,11 +301,27 @@ class Route:
             self._returning = True
             nursery.start_soon(self._return)
 
-    async def _follow(self, link: Link) -> None:
-        """Ask for the members now and then, while this connection is in use."""
-        while link is self._link and not link.lost:
-            self._places.learn(await link.ask(MEMBERS))
-            await trio.sleep(REFRESH_S)
+    async def _follow(self) -> None:
+        """Keep a connection, and keep the members up to date."""
+        while True:
+            with trio.move_on_after(FOLLOW_S) as waiting:
+                ended = await self._ended.receive()
+            if not waiting.cancelled_caught:  # its replica may be leaving, and be the last one that the client knows
+                await self._visit(ended)
+            link = self._link
+            if link is None or link.lost:
+                with suppress(EpaxosError):
+                    await self._connecting.result()
+            elif link.is_blocked:
+                await self._visit(link)
+            else:
+                self._places.learn(Identity.parse(await link.ask(MEMBERS)))
+            await trio.sleep(PAUSE_S)
+
+    async def _visit(self, link: Link) -> None:
+        """Learn the members from the replica of this link, by the handshake of a connection of its own."""
+        with suppress(EpaxosError, OSError):
+            await trio.aclose_forcefully(await self._dial(self._places.names.index(link.name)))
 
     def _leave(self, link: Link) -> None:
         """Send further commands elsewhere: the replica at the other end failed."""
@@ -274,6 +353,8 @@ class Route:
         with trio.move_on_after(SUSPECT_S):
             try:
                 await trio.aclose_forcefully(await self._dial(self._places.names.index(name)))
+            except (TooManyClients, _NotServing, ResponseError):
+                return False
             except OSError:
                 return True
         return False
@@ -283,6 +364,8 @@ class Route:
         while await link.wait_in_flight():
             if await _is_stalled(link, link.progress(), SUSPECT_S):
                 await self._suspect(link)
+        with suppress(trio.WouldBlock):
+            self._tell_ended.send_nowait(link)
 
     async def _suspect(self, link: Link) -> None:
         """Probe until the silent connection makes progress or is abandoned."""
@@ -317,20 +400,25 @@ class Route:
         while not self._is_home(self._link):
             await trio.sleep(self._probe_s * random.uniform(0.5, 1.5))
             self._probe_s = min(2 * self._probe_s, _PROBE_MAX_S)
-            link = await self._probe(self._near, QUESTION)
-            if link is not None and not link.lost:
-                async with self._connecting.lock:
-                    if self._nursery is not None:
-                        self._use(link)
+            with suppress(TooManyClients):
+                link = await self._probe(self._near, QUESTION)
+                if link is not None and not link.lost:
+                    async with self._connecting.lock:
+                        if self._nursery is not None:
+                            self._use(link)
         self._returning = False
 
     async def _probe(self, at: ReplicaId, question: tuple[str, ...]) -> Link | None:
         """See `failover.Probe`."""
         link, passed = None, False
         try:
-            with trio.move_on_after(self._timeout_s), suppress(OSError, Rejected):
+            with trio.move_on_after(self._timeout_s):
                 link = await self._start(at, await self._dial(at))
-                passed = serves(await link.ask(encode(question))) or link.turned_away
+                passed = serves(await link.ask(encode(question)))
+        except TooManyClients:
+            raise
+        except (OSError, EpaxosError):
+            return None
         finally:
             if link is not None and not passed:
                 link.end()

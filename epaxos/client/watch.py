@@ -17,7 +17,7 @@ import trio
 from epaxos.client.commands import Key
 from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import encode, failure
-from epaxos.client.route import Route
+from epaxos.client.route import Route, WrongReplica
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
 from epaxos.net.nursery import bare_nursery
@@ -67,7 +67,6 @@ class _Watcher(AsyncIterator[Change]):
         self._at: ReplicaId = 0
         self._stream: trio.abc.Stream | None = None
         self._reader = hiredis.Reader()
-        self._wrong_password: EpaxosError | None = None
         self._asked = False
         """True if the replica owes a reply."""
         self._since_s = 0.0
@@ -96,15 +95,17 @@ class _Watcher(AsyncIterator[Change]):
                 return Change(word[2].removeprefix(_OF_KEY), word[3].decode())
 
     async def _connect(self) -> None:
-        """Connect to the first replica that can be reached, however long that takes."""
+        """Connect to the first replica that can be reached, however long that takes. Raises WrongReplica."""
         while self._stream is None:
             try:
                 self._at, self._stream = await self._route.open_apart()
+            except WrongReplica:
+                raise
             except Rejected:
                 await trio.sleep(PAUSE_S)
         self._reader, self._asked = hiredis.Reader(), True
         self._since_s = self._beat_s = trio.current_time()
-        await self._send(self._route.greeting + self._begin)
+        await self._send(self._begin)
 
     async def _read(self) -> None:
         """Receive something, or send a heartbeat. Leave the replica if it is gone or silent."""
@@ -146,12 +147,6 @@ class _Watcher(AsyncIterator[Change]):
 
     async def _refused(self, error: EpaxosError) -> None:
         """Leave a replica that cannot serve now. Raises any other error."""
-        code = getattr(error, "code", "")
-        if code == "WRONGPASS":  # a replica that has no users yet serves all the same
-            self._wrong_password = error
-            return
-        if code == "NOAUTH":
-            raise self._wrong_password or error
         if not isinstance(error, Unknown) and getattr(error, "reason", "") not in _PASSING:
             raise error
         await self._leave()

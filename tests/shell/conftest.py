@@ -68,5 +68,6 @@ async def cluster(idle: VirtualCluster[History]) -> VirtualCluster[History]:
 
 @pytest.fixture
 def scripted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients do not ask for the members: the servers of the test expect certain commands only."""
+    """Clients neither shake hands nor ask for the members: the servers of the test expect certain commands only."""
+    monkeypatch.setattr("epaxos.client.route.Route._shake_hands", AsyncMock())
     monkeypatch.setattr("epaxos.client.route.Route._follow", AsyncMock())

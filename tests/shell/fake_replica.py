@@ -101,7 +101,8 @@ class FakeReplica:
         return {"name": "CA", "commands": self.commands}
 
     def members(self) -> dict[str, object]:
-        return {"cluster_id": "test", "epoch": 0, "members": []}
+        own = {"name": "CA", "role": "voter", "disk": "disk", "client": "127.0.0.1:2"}
+        return {"cluster_id": "shop", "epoch": 0, "seen_by": "disk", "members": [own]}
 
     def prometheus(self) -> str:
         return f"commands {self.commands}\n"

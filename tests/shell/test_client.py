@@ -354,26 +354,6 @@ async def test_a_lost_connection_leaves_sent_commands_unknown_and_the_next_go_el
         assert cluster.sites["VA"].replica.commands == 1
 
 
-async def test_a_command_that_was_not_sent_goes_to_the_next_replica(cluster: Cluster) -> None:
-    site = cluster.sites["CA"]
-    site.limits = LimitsConfig(connections=1)
-    gateway = Gateway(site.replica, site.limits)
-    _busy, theirs = trio.testing.memory_stream_pair()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(gateway.serve, theirs)
-        await trio.testing.wait_all_tasks_blocked()
-        site.raw = True
-        async with cluster.client("CA") as kv:
-            outcome = await start(nursery, kv, "INCR", "k")
-            await gateway.serve(site.accepted[0])
-            await trio.testing.wait_all_tasks_blocked()
-            assert outcome.value == 1
-        nursery.cancel_scope.cancel()
-    assert cluster.calls == ["CA", "VA"]
-    assert site.replica.commands == 0
-    assert cluster.sites["VA"].replica.commands == 1
-
-
 async def test_a_command_that_waited_to_be_sent_when_the_connection_broke_goes_to_the_next(cluster: Cluster) -> None:
     cluster.sites["CA"].lockstep = True
     async with pair(cluster) as (kv, stream), trio.open_nursery() as nursery:
@@ -409,18 +389,6 @@ async def test_a_connection_that_is_reset_is_lost(cluster_text: ClusterText) -> 
         await outcome.known.wait()
         assert isinstance(outcome.error, Unknown)
         assert isinstance(outcome.error.__cause__, trio.BrokenResourceError)
-
-
-async def test_a_command_is_not_carried_round_for_ever(cluster: Cluster) -> None:
-    for site in cluster.sites.values():
-        site.raw = True
-    async with cluster.client() as kv, trio.open_nursery() as nursery:
-        outcome = await start(nursery, kv, "INCR", "k")
-        for name in ("CA", "VA", "IR", "CA"):
-            await cluster.sites[name].accepted.pop().send_all(b"-ERR max number of clients reached\r\n")
-            await trio.testing.wait_all_tasks_blocked()
-        assert isinstance(outcome.error, Rejected) and outcome.error.reason == "closed"
-        assert cluster.calls == ["CA", "VA", "IR", "CA"]
 
 
 async def test_a_replica_is_left_once_however_many_commands_it_fails(cluster: Cluster) -> None:

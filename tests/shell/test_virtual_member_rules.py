@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -186,7 +185,7 @@ async def test_m26_a_client_keeps_its_tunnel(
 async def test_a_client_follows_the_members_but_not_to_a_stranger(
     autojump_clock: MockClock, make_config: MakeConfig, nursery: trio.Nursery, rule: Rule
 ) -> None:
-    rule.otherwise(Places, "verify", AsyncMock())
+    rule.otherwise(Places, "check", lambda *_: None)
     async with running(config := make_config(1), Kv) as cluster:
         ports = Ports(nursery)
         ports.open[config.replicas[0].client] = Gateway(cluster.replicas["CA"], config.limits)

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from epaxos.client import Change, Client
 from epaxos.config import Address, Config
-from epaxos.errors import Unknown
+from epaxos.errors import Rejected, Unknown
 from epaxos.kv.machine import Kv
 from epaxos.protocols.registry import BASELINES
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
@@ -166,11 +166,14 @@ async def test_a_blocking_command_waits_only_at_a_live_replica(autojump_clock: M
 
 
 async def test_a_command_ends_when_all_replicas_are_frozen(autojump_clock: MockClock, world: World) -> None:
-    for name in world.wires:
-        world.freeze(name)
     async with world.client(retry_ms=5_000) as kv:
+        await kv.ping()
+        for name in world.wires:
+            world.freeze(name)
         with trio.fail_after(20), pytest.raises(Unknown, match="fell silent"):
             await kv.get("k")
+        with trio.fail_after(20), pytest.raises(Rejected, match="CA: no answer"):
+            await kv.incr("n")
 
 
 async def test_a_dead_connection_to_a_live_replica_is_replaced(autojump_clock: MockClock, world: World) -> None:

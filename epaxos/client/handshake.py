@@ -1,0 +1,107 @@
+"""The first exchange on every connection of a client: it logs in, and asks which replica it has reached.
+
+The client sends no command before the answer, since another server would execute it. `docs/decisions/0048-handshake.md`
+gives the reasons. `Places.check` compares the answer with the client's file.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import hiredis
+import trio
+
+from epaxos.client.link import NOTHING, ResponseError, encode
+from epaxos.config import Address
+from epaxos.net.endpoint import reason
+from epaxos.security.handshake import NEEDS_TLS
+
+MEMBERS: Final = encode(("EPAXOS", "MEMBERS"))
+_STATUS: Final = encode(("EPAXOS", "STATUS"))
+"""The question for releases before 0.2.0, which lack `MEMBERS`."""
+_TOO_MANY_CLIENTS: Final = "ERR max number of clients reached"
+_REPLY_BYTES_MAX: Final = 1 << 20
+_RESTORED_ID: Final = re.compile(r"[0-9a-f]{16}")
+"""The id that a restore draws. The id of any other cluster is its name."""
+
+
+class TooManyClients(ConnectionError):
+    """The replica runs, and has reached its limit of connections."""
+
+
+class Member(NamedTuple):
+    """A voter, or a learner that may soon vote."""
+
+    name: str
+    disk: str
+    client: Address
+
+
+class Identity(NamedTuple):
+    """A replica's account of itself and its cluster. A field is empty if its release does not report it."""
+
+    name: str
+    cluster: str
+    cluster_id: str
+    epoch: int = 0
+    members: tuple[Member, ...] = ()
+    not_serving_reason: str = ""
+
+    @classmethod
+    def parse(cls, reply: Any) -> Identity | None:
+        """Read the reply to `EPAXOS MEMBERS` or `EPAXOS STATUS`. Return None for any other reply."""
+        with suppress(ValueError, TypeError, KeyError, AttributeError):
+            said = json.loads(reply)
+            cluster_id = said.get("cluster_id", "")
+            cluster = said.get("cluster", "" if _RESTORED_ID.fullmatch(cluster_id) else cluster_id)
+            if "members" not in said:
+                return cls(said["name"], cluster, cluster_id)
+            name = {row["disk"]: row["name"] for row in said["members"]}[said["seen_by"]]
+            rows = [row for row in said["members"] if row["role"] in ("voter", "learner") and row["client"]]
+            members = tuple(Member(row["name"], row["disk"], Address.parse(row["client"])) for row in rows)
+            return cls(name, cluster, cluster_id, said["epoch"], members, said.get("not_serving_reason", ""))
+        return None
+
+
+async def identify(stream: trio.abc.Stream, greeting: bytes, name: str) -> Identity | None:
+    """Log in with `greeting`, and return the identity of the server, or None if it is no replica.
+
+    `name` is that of the expected replica, for errors. Raises ResponseError if the login is refused, and OSError.
+    """
+    try:
+        # A replica that has no users yet refuses the greeting, and serves all the same.
+        reply = await _ask(stream, greeting + MEMBERS, commands=2 if greeting else 1)
+        if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("NOAUTH"):
+            if greeting:
+                raise ResponseError(f"WRONGPASS the user or the password of the configuration is not that of {name}")
+            raise ResponseError(f"{reply} Name a user with --user, EPAXOS_USER or user=, or set the password")
+        if isinstance(reply, hiredis.ReplyError):
+            reply = await _ask(stream, _STATUS, commands=1)
+    except hiredis.ProtocolError:
+        return None
+    except trio.BrokenResourceError as error:
+        raise ConnectionError(reason(error)) from None
+    return Identity.parse(reply)
+
+
+async def _ask(stream: trio.abc.Stream, data: bytes, *, commands: int) -> Any:
+    """Send commands, and return the reply to the last one."""
+    with suppress(trio.BrokenResourceError):  # a server that has closed the connection may have sent its reason
+        await stream.send_all(data)
+    reader, size = hiredis.Reader(notEnoughData=NOTHING, errors="replace"), 0
+    while size < _REPLY_BYTES_MAX:
+        if not (received := await stream.receive_some()):
+            raise ConnectionError("it closed the connection without an answer")
+        size += len(received)
+        reader.feed(bytes(received))
+        while (reply := reader.gets()) is not NOTHING:
+            if isinstance(reply, hiredis.ReplyError) and str(reply) in (_TOO_MANY_CLIENTS, NEEDS_TLS):
+                kind = ConnectionError if str(reply) == NEEDS_TLS else TooManyClients
+                raise kind(str(reply).removeprefix("ERR "))
+            commands -= 1
+            if not commands:
+                return reply
+    raise hiredis.ProtocolError("the reply is too long")
