@@ -44,16 +44,20 @@ class Freshness:
         if len(self._open) == OPEN_MAX:
             del self._open[next(iter(self._open))]
         self._open[name] = {}
-        # neither the question nor an answer reveals anything that must be on disk first
+        # the question reveals nothing that must be on disk first
         ask = HighestSlots(epoch=EPOCH, incarnation=name.incarnation, number=name.number)
         self.state.send(self.state.others, ask, NOTHING)
         self._count(name, self.state.me, tuple(self.state.highest))
 
     def on_highest_slots(self, peer: ReplicaId, message: HighestSlots) -> None:
-        """Answer with the highest slots known here, decided or not."""
+        """Answer with the highest slots known here, decided or not, once their records are on disk.
+
+        Until then the PreAccept of an own slot has not left, so the asker could not learn that slot. It would wait as
+        long as this disk hangs, although a majority without this replica can answer.
+        """
         slots = tuple(self.state.highest)
         answer = HighestSlotsOK(epoch=EPOCH, incarnation=message.incarnation, number=message.number, slots=slots)
-        self.state.send((peer,), answer, NOTHING)
+        self.state.send((peer,), answer)
 
     def on_highest_slots_ok(self, peer: ReplicaId, message: HighestSlotsOK) -> None:
         """Count an answer, unless it is to an earlier life: that question was asked before."""
