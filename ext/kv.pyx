@@ -201,6 +201,10 @@ cdef class Kv:
         """See `PyKv.script`."""
         return self.pure.script(name)
 
+    def read_unexpired(self, batch):
+        """See `PyKv.read_unexpired`."""
+        return self.pure.read_unexpired(batch)
+
     def since(self):
         """See `PyKv.since`."""
         return self.pure.since()

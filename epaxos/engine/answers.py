@@ -37,6 +37,22 @@ class Answers:
         """Answer a batch of reads from the state as it is. Raises as `apply`."""
         self._answer(outstanding.pieces, outstanding.batch, self._applier.read)
 
+    def read_stale(self, outstanding: Outstanding) -> None:
+        """Answer the one piece of a batch of stale reads. Ended keys count as absent, and stay. Raises as `apply`."""
+        (piece,), batch = outstanding.pieces, outstanding.batch
+        try:
+            (data,) = self._applier.read(batch, [piece.count])
+            parts, start = [], 0
+            for missed in self._applier.unanswered:
+                alone = Batch.of(batch.name, _command(batch, missed.at), time_ms=batch.time_ms, version=batch.version)
+                parts += data[start : missed.offset], self._applier.read_unexpired(alone)
+                start = missed.offset
+        except MachineError:
+            _tell_unknown([piece])
+            raise
+        assert piece.waiter is not None, "a stale read has neither a deadline of its own nor a way to cancel it"
+        piece.waiter.reply(0, piece.count, b"".join((*parts, data[start:])))
+
     def _answer(self, pieces: list[Piece], batch: Batch, run: Callable[[Batch, list[int]], list[bytes]]) -> None:
         spans = list(map(Piece.spans, pieces))
         counts: list[int] = []

@@ -145,6 +145,10 @@ class Applier:
         """The reads without a reply in the batch that was run last."""
         return self._machine.unanswered
 
+    def read_unexpired(self, batch: Batch) -> bytes:
+        """See `BatchMachine.read_unexpired`."""
+        return self._machine.read_unexpired(batch)
+
     def has_ends(self) -> bool:
         """True if some key has an end, so that a read may stay unanswered."""
         return self._machine.has_ends()

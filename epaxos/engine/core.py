@@ -14,11 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from typing import Any, Final
 
-from epaxos.command import TIME_MAX, TIMED_SINCE, Batch, is_opening
+from epaxos.command import TIME_MAX, TIMED_SINCE, is_opening
 from epaxos.engine.admission import Admission
-from epaxos.engine.answers import Answers
 from epaxos.engine.applier import Applier
-from epaxos.engine.batching.pieces import READS, Outstanding, Piece
 from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.cleaner import Cleaner
@@ -32,11 +30,11 @@ from epaxos.engine.exchange import ITS_MESSAGES, Exchange
 from epaxos.engine.executed import LogEntry
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Gate
-from epaxos.engine.key_window import NO_KEYS
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.room import MemoryFull, MemoryPressure, Shortage, refusal, shortage
 from epaxos.engine.session_expiry import SessionExpiry
 from epaxos.engine.snapshots import Condition, Snapshots, no_state
+from epaxos.engine.stale import StaleReads
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
     NO_CLIENT,
@@ -55,7 +53,7 @@ from epaxos.engine.sweeper import Sweeper
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StorageError
 from epaxos.execution.interface import Executor
-from epaxos.ids import BatchNumber, Lane, PeerId
+from epaxos.ids import Lane, PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.machines.interface import BatchMachine, Database
 from epaxos.messages import Compacted, Pull, Pulled
@@ -92,8 +90,8 @@ class Engine:
 
     __slots__ = (
         "admission", "applier", "checkpoints", "epoch", "exchange", "freshness", "history", "incarnation", "limits",
-        "me", "peers", "supply", "_answers", "_backlog_percent", "_cancelled", "_cleaner", "_clock", "_cluster_version",
-        "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_session_numbers", "_since", "_stale_numbers",
+        "me", "peers", "supply", "_backlog_percent", "_cancelled", "_cleaner", "_clock", "_cluster_version",
+        "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_session_numbers", "_since", "_stale",
         "_succession", "_sweeper", "_takes", "_timed", "__weakref__",
     )  # fmt: skip
 
@@ -176,12 +174,12 @@ class Engine:
         self._queue = self.admission.queue
         self.admission.telling = bytes(machine.telling())
         self.freshness = Freshness(limits.freshness_ms * 1_000)
-        self._answers = Answers(self._queue, self.applier)
+        self._stale = StaleReads(self._out, self.admission, self.applier, self.freshness, self._stale_time_ms)
         self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self._queue)
         self._sweeper = Sweeper(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
         self._memory = MemoryPressure(machine, self._queue)
         self._timed, self._since = machine.timed(), machine.since()
-        self._session_numbers, self._stale_numbers = count(1), count(1)
+        self._session_numbers = count(1)
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
         """The outcome of commands that write, while there is no room for them."""
@@ -279,6 +277,8 @@ class Engine:
         if self._queue.stirred or self._queue.wake_us <= now_us:
             self._queue.expire(now_us)
             seat.propose(self.admission.close(now_us, self._time_ms() if self._queue.commands else 0))
+        if self._stale.deferred:
+            self._stale.proceed()
         if seat.blocked_at_us <= now_us:
             seat.report_blocked()
         if self.freshness.wake_us <= now_us:
@@ -400,7 +400,7 @@ class Engine:
         if not self.checkpoints.has_state:
             request.waiter.fail(0, request.count, no_state())
         elif isinstance(request, StaleRead):
-            self._read_here(request)
+            self._stale.take(request)
         elif self.history.current.lane is None:
             request.waiter.fail(0, request.count, no_voter())
         else:
@@ -424,19 +424,9 @@ class Engine:
             refused = None if submit.waiter is NO_CLIENT else self._no_room
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
-    def _read_here(self, read: StaleRead) -> None:
-        """Answer a stale read. Inputs are taken between two batches, so the state is that of a moment."""
-        self.freshness.used(self._out.now)
-        read.aged(self.freshness.age_ms(self._out.now))
-        # No proposal has this name. It seeds random replies.
-        name = BatchNumber(self._succession.member, 0, next(self._stale_numbers))
-        # Without the cluster's clock the local one counts. If it is ahead, the read is merely ordered.
-        time_ms = self._time_ms() or min(max(self._out.now.wall_us // 1000, self.applier.newest_ms), TIME_MAX)
-        batch = Batch.of(name, read.run, time_ms=time_ms, version=self._cluster_version)
-        piece = Piece(read, self._out.now.mono_us, next(self._queue.orders))
-        self._answers.read(Outstanding(batch, [piece], READS, NO_KEYS, {}))
-        if self.applier.unanswered:
-            read.aged(0)
+    def _stale_time_ms(self) -> int:
+        """Return the time for stale reads. While the clocks of a majority are unknown, the local one counts."""
+        return self._time_ms() or min(max(self._out.now.wall_us // 1000, self.applier.newest_ms), TIME_MAX)
 
     def _time_ms(self) -> int:
         """Return the time for new batches, or 0 if they carry none."""
@@ -534,3 +524,4 @@ class Engine:
     def shut(self) -> None:
         """Tell every waiting client what is known of its commands. No more turns will come."""
         self.admission.shut()
+        self._stale.shut()

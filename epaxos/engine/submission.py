@@ -68,12 +68,11 @@ class SubmitSingly(Submit):
 class StaleRead(Submit):
     """Commands that only read. They are answered at once from the state here, which may lack the newest writes.
 
-    One that finds a key whose end has passed has no such answer. It is ordered like any other command.
+    A key whose end has passed counts as absent. `engine/stale.py` keeps their order within a stream.
     """
 
     aged: Callable[[int | None], None]
-    """Gets the age of the state in milliseconds before the replies from it, or None if that is unknown. It gets 0 if
-    some commands have to be ordered."""
+    """Gets the age of the state in milliseconds before the replies from it, or None if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

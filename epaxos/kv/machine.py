@@ -128,6 +128,17 @@ class PyKv(BatchMachine):
             return False
         return any(not entry.flags & WHOLE and self.store.has_ended(entry.key) for entry in command)
 
+    def read_unexpired(self, batch: Batch) -> bytes:
+        """Run the read on another machine, which shares the scripts and those of its values that have not ended."""
+        (command,) = decode_run(batch.data, HEADER.size)
+        other = PyKv()
+        other.store.scripts = self.store.scripts
+        for key in dict.fromkeys(entry.key for entry in command):
+            value, end_ms = self.store.values.get(key), self.store.ends.get(key)
+            if end_ms is None or end_ms >= batch.time_ms:
+                other.store.restore(key, value, end_ms, None)
+        return other.apply_batch(batch, (1,))[0]
+
     def since(self) -> Mapping[int, int]:
         return {op: operation.since for op, operation in OPERATIONS.items() if operation.since > FIRST_VERSION}
 

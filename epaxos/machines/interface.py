@@ -174,6 +174,10 @@ class BatchMachine(abc.ABC):
         replies of its commands, concatenated.
         """
 
+    def read_unexpired(self, batch: Batch) -> bytes:
+        """Return the reply to the one read of `batch`, as if its ended keys were removed. The state does not change."""
+        return self.apply_batch(batch, (1,))[0]
+
     def since(self) -> Mapping[int, int]:
         """Return the operations that came with a later cluster version than the first, each with that version."""
         return {}

@@ -108,6 +108,9 @@ class WatchedMachine(BatchMachine):
         """As `BatchMachine.unanswered`."""
         return self._inner.unanswered
 
+    def read_unexpired(self, batch: Batch) -> bytes:
+        return self._inner.read_unexpired(batch)
+
     def has_ends(self) -> bool:
         return self._inner.has_ends()
 

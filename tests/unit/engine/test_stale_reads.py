@@ -6,6 +6,7 @@ import pytest
 
 from epaxos.engine.freshness import LATELY_US, OPEN_MAX
 from epaxos.engine.submission import Clock, StaleRead, Version
+from epaxos.errors import Rejected
 from epaxos.ids import Vector
 from epaxos.messages import Message
 from epaxos.packing import encode_run
@@ -164,21 +165,62 @@ def test_a_sleeping_machine_does_not_make_the_state_young() -> None:
 
 
 @PROTOCOLS
-def test_a_read_that_finds_an_ended_key_is_ordered(protocol: str) -> None:
+def test_an_expired_key_is_absent_at_once_without_a_quorum(protocol: str) -> None:
     cluster = Cluster(protocol)
     for i in range(3):
         cluster.turn(i, *(Clock(peer, 0) for peer in range(3) if peer != i))
-    cluster.submit(0, command("pexpire k 5000"))
+    cluster.submit(0, command("pexpire k 5000"), command("set j old px 60000"), command("hset h f v"))
+    cluster.submit(0, command("pexpire h 5000"))
     cluster.heal(200_000)
-    cluster.hold_turns.update((0, 1, 2))  # or the key would be removed in the background
-    cluster.wait(5_000_000)
-    cluster.hold_turns.clear()
-    waiter = Waiter()
-    cluster.read_here(1, encode_run(SECRET, [get("none"), get("k"), get("none")]), waiter, count=3)
-    assert waiter.replies == [NIL, NIL] and waiter.ages[1:] == [0]
+    cluster.crash(0)
+    cluster.crash(2)
+    cluster.wait(6_000_000)
+    before, waiter = cluster.states()[1], Waiter()
+    texts = ("get j", "get k", "mget j k", "ttl k", "hgetall h", "exists j k j", "get j")
+    cluster.read_here(1, encode_run(SECRET, map(command, texts)), waiter, count=len(texts))
+    assert waiter.replies == [OLD + NIL + b"*2\r\n" + OLD + NIL + b":-2\r\n*0\r\n:2\r\n" + OLD]
+    assert cluster.states()[1] == before, "only a write in the log removes a key"
+
+
+@PROTOCOLS
+def test_a_stale_read_has_its_place_between_the_writes_of_its_connection(protocol: str) -> None:
+    cluster, waiter = Cluster(protocol), Waiter()
+    cluster.submit(2, set_("k", "new"), stream=7)
+    cluster.read_here(2, encode_run(SECRET, [get("k")]), waiter, stream=7)
+    last = cluster.submit(2, set_("k", "last"), stream=7)
+    assert cluster.look(2)[0] == [OLD], "another connection does not wait"
     cluster.heal(1_000_000)
-    assert waiter.replies == [NIL] * 3 and not waiter.errors
-    assert not any(site.machine.store.values for site in cluster.sites)
+    assert waiter.replies == [NEW] and last.replies
+
+
+@PROTOCOLS
+def test_without_a_quorum_a_stale_read_is_answered_as_the_write_before_it_fails(protocol: str) -> None:
+    cluster, waiter, other = Cluster(protocol), Waiter(), Waiter()
+    write = cluster.submit(2, set_("k", "new"), stream=7, timeout_us=1_000_000)
+    cluster.read_here(2, encode_run(SECRET, [get("k")]), waiter, stream=7)
+    cluster.read_here(2, encode_run(SECRET, [get("none")]), other, stream=7)
+    assert (waiter.replies, other.replies) == ([], [NIL])
+    cluster.part(2, 1_000_000)
+    assert write.errors and waiter.replies == [OLD]
+
+
+def test_a_deferred_stale_read_is_rejected_when_the_replica_shuts_down() -> None:
+    cluster, waiter = Cluster(), Waiter()
+    cluster.submit(2, set_("k", "new"), stream=7)
+    cluster.read_here(2, encode_run(SECRET, [get("k")]), waiter, stream=7)
+    cluster.sites[2].engine.shut()
+    assert [type(error) for error in waiter.errors] == [Rejected]
+
+
+def test_the_age_stays_small_beside_a_hung_disk() -> None:
+    cluster = Cluster()
+    cluster.hold_disk.add(0)
+    cluster.submit(0, set_("x", "1"))
+    for _ in range(20):
+        cluster.look(1)
+        cluster.heal(1_000_000)
+    ((_,), (age_ms,)) = cluster.look(1)
+    assert age_ms is not None and age_ms < 2_000
 
 
 def test_a_stale_read_changes_nothing_and_leaves_nothing() -> None:
@@ -205,7 +247,7 @@ def test_a_replica_without_the_cluster_clock_serves_no_expired_key() -> None:
     cluster.restart(1, alone=True)
     assert cluster.look(1)[0] == [OLD]
     cluster.wait(5_000_000)
-    assert cluster.look(1)[0] == []
+    assert cluster.look(1)[0] == [NIL]
 
 
 def test_stale_reads_at_one_moment_draw_different_members() -> None:

@@ -1,0 +1,75 @@
+"""Stale reads: commands that only read, answered from the state of this replica without asking any other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+from epaxos.command import Batch
+from epaxos.engine.admission import Admission
+from epaxos.engine.answers import Answers
+from epaxos.engine.applier import Applier
+from epaxos.engine.batching.pieces import READS, Outstanding, Piece
+from epaxos.engine.epochs.output import Output
+from epaxos.engine.freshness import Freshness
+from epaxos.engine.key_window import NO_KEYS
+from epaxos.engine.submission import StaleRead
+from epaxos.errors import Rejected
+from epaxos.ids import BatchNumber
+
+
+class StaleReads:
+    """Answers stale reads between two batches, so that the state is that of a moment.
+
+    A stale read is deferred while its client awaits an earlier command of its stream on one of its keys. The deadline
+    of that command bounds the wait. A connection sends its replies in order, so the wait delays none of them. Keys
+    expire by the time of its arrival, so that it sees none gone which a later command of the stream still finds.
+    """
+
+    def __init__(
+        self, out: Output, admission: Admission, applier: Applier, freshness: Freshness, time_ms: Callable[[], int]
+    ) -> None:
+        """`time_ms` returns the time by which keys expire."""
+        self.deferred: list[tuple[StaleRead, Outstanding]] = []
+        """The deferred reads, the oldest first. Later commands of their streams find them in `Flight.streams`."""
+        self._out = out
+        self._admission = admission
+        self._queue, self._streams = admission.queue, admission.flight.streams
+        self._answers = Answers(admission.queue, applier)
+        self._freshness = freshness
+        self._time_ms = time_ms
+        self._numbers = count(1)
+
+    def take(self, read: StaleRead) -> None:
+        """Answer a stale read, or defer it."""
+        self._freshness.used(self._out.now)
+        piece = Piece(read, self._out.now.mono_us, next(self._queue.orders))
+        name = BatchNumber(0, 0, next(self._numbers))  # no proposal has this name, which seeds random replies
+        batch = Batch.of(name, read.run, time_ms=self._time_ms(), version=self._admission.version)
+        outstanding = Outstanding(batch, [piece], READS, NO_KEYS, {})
+        if self._streams.is_behind(piece):
+            self._streams.enter(outstanding)
+            self.deferred.append((read, outstanding))
+        else:
+            self._answer(read, outstanding)
+
+    def proceed(self) -> None:
+        """Answer the deferred reads whose predecessors have their outcomes."""
+        deferred = []
+        for read, outstanding in self.deferred:
+            if self._streams.is_behind(outstanding.pieces[0], outstanding):
+                deferred.append((read, outstanding))
+            else:
+                self._streams.leave(outstanding)
+                self._answer(read, outstanding)
+                self._queue.wake_us = self._out.now.mono_us  # later commands of the stream may go now
+        self.deferred = deferred
+
+    def shut(self) -> None:
+        """Reject the deferred reads. No more turns will come."""
+        for _, outstanding in self.deferred:
+            outstanding.pieces[0].fail(Rejected("closed", "the replica is shutting down"))
+
+    def _answer(self, read: StaleRead, outstanding: Outstanding) -> None:
+        read.aged(self._freshness.age_ms(self._out.now))
+        self._answers.read_stale(outstanding)
