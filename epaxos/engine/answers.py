@@ -42,7 +42,8 @@ class Answers:
         (piece,), batch = outstanding.pieces, outstanding.batch
         try:
             (data,) = self._applier.read(batch, [piece.count])
-            parts, start = [], 0
+            parts: list[bytes] = []
+            start = 0
             for missed in self._applier.unanswered:
                 alone = Batch.of(batch.name, _command(batch, missed.at), time_ms=batch.time_ms, version=batch.version)
                 parts += data[start : missed.offset], self._applier.read_unexpired(alone)
