@@ -33,7 +33,7 @@ class InternalLimits(NamedTuple):
     pull_part_bytes: int = 60_001
     """The data of one `Pulled`, at most `messages.MAX_PART_BYTES`. It is also the smallest window of a Pull."""
     pull_window_bytes: int = 8 << 20
-    """The most that one Pull may ask for."""
+    """The most that one Pull may ask for: at least four parts."""
     staged_bytes: int = 1 << 20
     """The largest record of the SCCs that a voter stages on its disk."""
 
@@ -45,6 +45,8 @@ class InternalLimits(NamedTuple):
     """The most ids of a lane that are recovered as gaps at a time."""
     needed_ids: int = 64
     """The most ids of a lane that waiting reads ask for at a time."""
+    avoid_us: int = 3_000_000
+    """For how long a member that gave no answer is left out of order quorums. It doubles if that happens again soon."""
     repeated_bytes: int = 512
     """The largest batch that Accept and Commit repeat for a peer whose answer to PreAccept is still on its way.
     Repeating a larger one would double the traffic to every replica outside the quorum."""

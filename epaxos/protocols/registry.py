@@ -85,7 +85,7 @@ EPAXOS: Final = ProtocolSpec(
     core="epaxos.protocols.epaxos.kinds:core_of",
     codes=range(1, 32),
     prefixes={b"i": "instances", b"c": "batches", b"f": "what was forgotten"},
-    seeds={5: 8, 3: 21, 7: 1},
+    seeds={5: 7, 3: 14, 7: 1},
 )
 RAFT: Final = ProtocolSpec(
     name="raft",
@@ -96,7 +96,7 @@ RAFT: Final = ProtocolSpec(
     commit_quorum=lambda n: quorums(n).majority,
     codes=range(32, 64),
     prefixes={b"f": "begin of the log", b"l": "entries", b"t": "term and vote"},
-    seeds={5: 6, 3: 4},
+    seeds={5: 3, 3: 3},
 )
 _OF_LEADERS: Final = range(36, 40)
 PAXOS: Final = RAFT._replace(
@@ -105,7 +105,7 @@ PAXOS: Final = RAFT._replace(
     view_class="epaxos.protocols.paxos.view:PaxosView",
     codes=(*_OF_LEADERS, *range(64, 80)),
     prefixes={b"f": "begin of the log", b"l": "votes", b"t": "promise"},
-    seeds={},
+    seeds={5: 3, 4: 1, 3: 1},
     since=3,
     is_flexible=True,
 )
@@ -115,7 +115,7 @@ VR: Final = RAFT._replace(
     view_class="epaxos.protocols.vr.view:VrView",
     codes=(*_OF_LEADERS, *range(80, 96)),
     prefixes={b"f": "begin of the log", b"l": "entries", b"t": "view", b"h": "last normal view"},
-    seeds={},
+    seeds={5: 1, 3: 3},
     since=3,
 )
 ZAB: Final = RAFT._replace(
@@ -124,7 +124,7 @@ ZAB: Final = RAFT._replace(
     view_class="epaxos.protocols.zab.view:ZabView",
     codes=(*_OF_LEADERS, *range(96, 112)),
     prefixes={b"f": "begin of the log", b"l": "entries", b"t": "accepted epoch", b"h": "current epoch"},
-    seeds={},
+    seeds={5: 1, 3: 2},
     since=3,
 )
 

@@ -147,14 +147,15 @@ class ByHand:
         eager: bool = False,
         chance: int | None = None,
         spare: int = 0,
+        options: bytes = b"",
         **limits: int,
     ) -> None:
         """`limits` are those of `Limits.of`. With `chance`, protocols draw what they draw in the simulator with
-        that seed. `spare` further sites are down, and join as learners when they start.
+        that seed. `spare` further sites are down, and join as learners when they start. `options` are the protocol's.
 
         Raises ConfigError for a protocol that is not in the registry.
         """
-        self.founding = Configuration.founding(protocol, LETTERS[:n])
+        self.founding = Configuration.founding(protocol, LETTERS[:n], options)
         self.configurations = {0: self.founding}
         """Those of all epochs that a site has entered."""
         self.n = n = n + spare

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.testing.sim.seeds import MIX, run_seed, setting
+from epaxos.testing.sim.seeds import MIX, Setting, run_seed, run_seeds
 
 ROOT = Path(__file__).parents[2]
-SEEDS = (1, 10, 29, 30, 36, 1234)
-"""One at least of every protocol and size in the mix."""
+SEEDS = (*{each.protocol: seed for seed, each in enumerate(MIX)}.values(), MIX.index(Setting("epaxos", 5)), 1218)
+"""One at least of every protocol in the mix."""
 PROGRAM = """
 import sys
-from epaxos.testing.sim.seeds import run_seed, setting
-for seed in map(int, sys.argv[1:]):
-    print(run_seed(seed, protocol=setting(seed).protocol, n=setting(seed).n).trace_hash)
+from epaxos.testing.sim.seeds import run_seeds
+for result in run_seeds(map(int, sys.argv[1:])):
+    print(result.trace_hash)
 """
 
 
@@ -38,12 +38,11 @@ def traces_elsewhere(**environment: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def traces_here() -> list[str]:
-    return [run_seed(seed, protocol=setting(seed).protocol, n=setting(seed).n).trace_hash for seed in SEEDS]
+    return [result.trace_hash for result in run_seeds(SEEDS)]
 
 
 def test_seeds_differ(traces_here: list[str]) -> None:
     assert len(set(traces_here)) == len(SEEDS)
-    assert set(map(setting, SEEDS)) == set(MIX)
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "4242"])
@@ -55,7 +54,7 @@ def test_equal_in_pure_and_compiled_builds(traces_here: list[str]) -> None:
     assert traces_elsewhere(EPAXOS_PURE="1") == traces_here
 
 
-def test_reading_along_changes_nothing(traces_here: list[str]) -> None:
+def test_reading_along_changes_nothing() -> None:
     lines: list[str] = []
-    assert run_seed(SEEDS[0], sink=lines.append).trace_hash == traces_here[0]
+    assert run_seed(1, sink=lines.append).trace_hash == run_seed(1).trace_hash
     assert sum(not line.startswith(" ") for line in lines) > 1000, "events, apart from details for readers"

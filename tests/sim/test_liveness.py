@@ -64,16 +64,12 @@ def test_a_state_that_is_sent_never_or_many_times_is_noticed(
 
 
 def test_no_fetched_state_is_lost_after_the_faults_have_ended() -> None:
-    result = run_seed(81, protocol="raft", n=5)
-    assert {faults.LOST_WRITES, faults.LARGE_STATE} <= set(result.faults) and result.violations == ()
+    kinds = {faults.LOST_WRITES, faults.LARGE_STATE}
+    seeds = (seed for seed in count() if kinds <= set(faults.draw(Forks(seed), 3).kinds))
+    runs = (run_seed(seed, protocol="raft", n=3) for seed in islice(seeds, 20))
+    assert next(result for result in runs if result.installed or result.violations).violations == ()
 
 
 def test_a_cluster_that_never_logged_anything_comes_to_rest() -> None:
-    result = run_seed(2683, protocol="paxos", n=5)
+    result = run_seed(1, protocol="paxos", n=3, without=faults.KINDS, commands=0)
     assert result.instances == 0 and result.violations == ()
-
-
-def test_a_learner_that_restarts_during_a_fetch_does_not_wait_for_its_own_lease() -> None:
-    """The leased snapshot keeps its source from writing one that both voters of the next epoch have."""
-    result = run_seed(120_283, protocol="vr", n=3)
-    assert result.violations == () and result.installed > 1

@@ -18,5 +18,5 @@ def test_tokens_that_begin_anew_are_found(monkeypatch: pytest.MonkeyPatch) -> No
     count = "redis.call('INCR', KEYS[2])"
     forgetful = lock_load.TAKE.replace(count, f"{count} + 0 * redis.call('PEXPIRE', KEYS[2], 200)")
     monkeypatch.setattr(lock_load, "TAKE", forgetful)
-    found = [each for seed in range(1, 41) for each in run_seed(seed, play=lock_load.locks()).violations]
+    found = (each for seed in range(1, 100) for each in run_seed(seed, play=lock_load.locks()).violations)
     assert any(violation.startswith("tokens_grow") for violation in found)

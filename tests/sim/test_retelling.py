@@ -67,6 +67,7 @@ def test_a_failing_seed_becomes_a_scenario_file(
 ) -> None:
     for seed in failing(protocol, n):
         argv = ["sim", "--seed", str(seed), "--protocol", protocol, "--replicas", str(n), "--shrink", "--json"]
+        argv += ["--load", "keys"]
         assert run(argv) == 1
         found = json.loads(capsys.readouterr().out)
         if found["scenario"] is not None:  # some need more of the simulator than events by hand have
@@ -81,7 +82,8 @@ def test_a_failing_seed_becomes_a_scenario_file(
 
 @pytest.mark.usefixtures("broken")
 def test_people_get_the_file_below_the_verdict(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["sim", "--seed", str(next(failing("epaxos", 3))), "--replicas", "3", "--shrink"]) == 1
+    seed = str(next(failing("epaxos", 3)))
+    assert run(["sim", "--seed", seed, "--protocol", "epaxos", "--load", "keys", "--replicas", "3", "--shrink"]) == 1
     printed = capsys.readouterr().out
     assert "as a scenario file" in printed and "\ncluster 3" in printed and "\nagreement\n----\n" in printed
 

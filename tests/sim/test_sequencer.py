@@ -98,8 +98,9 @@ class Broken(Sequencer):
 )
 def test_a_wrong_sequencer_is_found_out(kind: type[Sequencer], invariants: set[str]) -> None:
     runs = (run_seed(seed, protocol=factory(kind), n=3) for seed in SEEDS)
-    seed, (violation,) = next((run.seed, run.violations) for run in runs if run.violations)
-    assert violation.partition(":")[0] in invariants and f"epaxos sim --seed {seed}" in violation
+    found = ((run.seed, violation) for run in runs for violation in run.violations)
+    seed, violation = next((seed, each) for seed, each in found if each.partition(":")[0] in invariants)
+    assert f"epaxos sim --seed {seed}" in violation
 
 
 def test_a_run_that_would_never_end_is_stopped() -> None:

@@ -238,7 +238,7 @@ _BUGS: Final = {
         (
             "asks-the-silent-again",
             "a silent member stays in the order quorum (L5)",
-            ("lead", "state.peers.avoid(peer, state.now.mono_us)", "pass"),
+            ("lead", "state.peers.avoid(peer, state.now.mono_us, state.limits.avoid_us)", "pass"),
         ),
         (
             "a-core-of-its-own",

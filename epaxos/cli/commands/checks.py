@@ -67,8 +67,6 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
 @click.option(
     "--load",
     type=click.Choice(["keys", "transactions", "lifetimes", "locks"]),
-    default="keys",
-    show_default=True,
     help="The workload. lifetimes: keys with TTLs.",
 )
 @click.option(
@@ -88,13 +86,14 @@ def sim(
     commands: int | None,
     protocol: str | None,
     replicas: int | None,
-    load: str,
+    load: str | None,
     jobs: int,
     as_json: bool,
 ) -> int:
     """Run whole clusters in virtual time, with faults drawn from a seed. Fail if an invariant is violated.
 
-    A seed determines the whole run. Unless they are given, it also determines the protocol and the number of replicas.
+    A seed determines the whole run. Unless they are given, it also determines the protocol, the number of replicas and
+    the workload.
 
     Example: epaxos sim --seeds 1..500 --jobs 2
     """

@@ -11,8 +11,7 @@ from epaxos.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.from_seed import retold
 from epaxos.testing.sim.faults import KINDS
-from epaxos.testing.sim.loads import LOADS
-from epaxos.testing.sim.seeds import SEEDS_A_JOB, SeedResult, run_seed, run_seeds, setting
+from epaxos.testing.sim.seeds import SEEDS_A_JOB, SeedResult, play_of, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import Shrunk, shrink
 from epaxos.testing.sim.summary import Summary
 from epaxos.testing.sim.world import Play
@@ -20,7 +19,9 @@ from epaxos.testing.sim.world import Play
 _AS_FILE: Final = "as a scenario file (see docs/how-to/write-a-scenario.md):"
 
 
-def many(seeds: Sequence[int], *, protocol: str | None, n: int | None, load: str, jobs: int, console: Console) -> int:
+def many(
+    seeds: Sequence[int], *, protocol: str | None, n: int | None, load: str | None, jobs: int, console: Console
+) -> int:
     """Run all seeds and print a summary. Violations are shown as they are found. An interrupt ends with a summary."""
     summary = Summary()
     jobs = max(1, min(jobs, len(seeds) // SEEDS_A_JOB))
@@ -40,7 +41,7 @@ def one(
     *,
     protocol: str | None,
     n: int | None,
-    load: str,
+    load: str | None,
     without: Sequence[str],
     commands: int | None,
     trace: bool,
@@ -56,7 +57,7 @@ def one(
         raise ConfigError(f"no kind of fault {', '.join(unknown)}; there are {', '.join(KINDS)}")
     sink = console.say if trace else None
     chosen = setting(seed, protocol, n)
-    play = LOADS[load]()
+    play = play_of(seed, load)
     result = run_seed(
         seed,
         protocol=chosen.protocol,

@@ -313,7 +313,7 @@ class Lead:
             return []
         silent = [p for p in members(instance.lead.plan.oq) if p not in instance.answers and p != state.me]
         for peer in silent:
-            state.peers.avoid(peer, state.now.mono_us)
+            state.peers.avoid(peer, state.now.mono_us, state.limits.avoid_us)
         return self.waiting_for(silent) or [instance]
 
     def waiting_for(self, peers: Iterable[ReplicaId]) -> list[Instance]:

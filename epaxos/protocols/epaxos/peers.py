@@ -11,8 +11,6 @@ RTT_SAMPLES: Final = 8
 """The round trip of a link is the shortest of this many measurements. The others waited in a queue."""
 NEAR_US: Final = 5_000
 """Below this round trip, messages cost more than distance does."""
-AVOID_US: Final = 3_000_000
-"""For how long a member that gave no answer is left out of order quorums. It doubles if that happens again soon."""
 AVOID_MAX_US: Final = 48_000_000
 
 
@@ -63,11 +61,11 @@ class Peers:
         if 0 < rtt_us < NEAR_US and peer not in self.near and peer not in self.suspected:
             self.near = *self.near, peer
 
-    def avoid(self, peer: ReplicaId, now_us: int) -> None:
-        """`peer` has not answered in time."""
+    def avoid(self, peer: ReplicaId, now_us: int, least_us: int) -> None:
+        """Avoid a peer that has not answered in time: for `least_us`, or twice as long as lately."""
         until_us, for_us = self._avoided.get(peer, (0, 0))
         if now_us >= until_us:
-            for_us = min(2 * for_us, AVOID_MAX_US) if now_us < until_us + for_us else AVOID_US
+            for_us = min(2 * for_us, AVOID_MAX_US) if now_us < until_us + for_us else least_us
             self._avoided[peer] = now_us + for_us, for_us
 
     def is_well(self, peer: ReplicaId, now_us: int) -> bool:

@@ -499,18 +499,26 @@ VERBS: Final[dict[str, Verb]] = {
 """All commands except `cluster`, which comes first, and the actions that the protocol adds."""
 
 CLUSTER: Final = Usage(
-    "cluster N [protocol=NAME] [spare=N] [retry=TIME] [preferred=SITE] [eager] [chance=N] [LIMIT=N]...",
+    "cluster N [protocol=NAME] [options=N,...] [spare=N] [retry=TIME] [preferred=SITE] [eager] [chance=N] [LIMIT=N]...",
     f"the first command of a file: 1 to {MAX_REPLICAS} replicas, called {LETTERS[0]}, {LETTERS[1]}, …; `preferred`"
     " is the replica that should lead, if the protocol has a leader; `eager` replicas recover at once; with `chance`"
-    " they draw as in the simulator with that seed; `spare` more replicas can `join`."
+    " they draw as in the simulator with that seed; `spare` more replicas can `join`; `options` are the commit"
+    " quorum of Paxos, or a 1 and the lanes of the core of EPaxos."
     f" LIMIT is one of {', '.join(Limits().numbers())}",
-    ("protocol", "spare", "retry", "preferred", "chance", *Limits().numbers()),
+    ("protocol", "options", "spare", "retry", "preferred", "chance", *Limits().numbers()),
 )
 
 _LIMITS: Final = {**Limits().numbers(), "batch_age_us": 0, "patience_us": 0}
 """The limits of a file that names none. Commands are proposed at once, not a millisecond later."""
 
-USUAL: Final[Mapping[str, Any]] = {"retry_us": RETRY_US, "preferred": None, "eager": False, "chance": None, **_LIMITS}
+USUAL: Final[Mapping[str, Any]] = {
+    "retry_us": RETRY_US,
+    "preferred": None,
+    "eager": False,
+    "chance": None,
+    "options": b"",
+    **_LIMITS,
+}
 """The default settings of `ByHand` in a file."""
 
 ACTION: Final = Usage(
@@ -537,6 +545,8 @@ def begin(words: Sequence[str]) -> Narrator:
     settings = {"n": int(numbers[0]), "eager": "eager" in words, **limits}
     if "chance" in options:
         settings["chance"] = number("chance", options["chance"], 0, 1 << 62)
+    if "options" in options:
+        settings["options"] = bytes(number("options", each, 0, MAX_REPLICAS) for each in options["options"].split(","))
     if "spare" in options:
         settings["spare"] = number("spare", options["spare"], 0, MAX_REPLICAS)
     if "retry" in options:

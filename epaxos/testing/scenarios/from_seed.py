@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from epaxos._version import VERSION
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing import events
 from epaxos.testing.checkers.record import Violation
 from epaxos.testing.invariants import ALL
@@ -75,6 +76,7 @@ def tape(
         "preferred": swarm.preferred,
         "eager": swarm.eager,
         "chance": seed,
+        "options": faults.options(Forks(seed)["options"], PROTOCOLS[protocol], n, swarm.kinds),
         **swarm.limits.numbers(),
     }
     held: list[events.Event] = [*map(events.HoldDisk, range(n)), *map(events.HoldTurns, range(n))]

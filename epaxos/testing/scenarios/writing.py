@@ -87,6 +87,8 @@ def _cluster_line(n: int, protocol: str, settings: Mapping[str, Any]) -> str:
             words.append(f"retry={_time(value)}")
         elif key == "preferred":
             words.append(f"preferred={LETTERS[value]}")
+        elif key == "options":
+            words.append(f"options={','.join(map(str, value))}")
         elif key == "eager":
             words.append(key)
         else:

@@ -102,7 +102,7 @@ class Operator:
             sites = sorted(range(self._stage.n), key=lambda _: rng.random())[:size]
         if faults.PROTOCOL in kinds and chance(rng, 0.7):
             protocol = pick(rng, list(PROTOCOLS))
-        options = faults.options(rng, PROTOCOLS[protocol], len(sites))
+        options = faults.options(rng, PROTOCOLS[protocol], len(sites), (*kinds, *pick(rng, ((), (faults.QUORUMS,)))))
         following = present.successor(voters=voters_of(present, sites), protocol=protocol, options=options)
         return following._replace(cluster_id=f"{following.epoch}.{len(self._proposals)}")  # tells equal ones apart
 

@@ -1,18 +1,27 @@
-"""The messages and events behind which a replica dies. Each type is drawn when it is first seen, however rare it is."""
+"""Faults that strike right behind certain messages and events. At random times they would seldom hit those moments."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import fields
 from typing import Final
 
 from epaxos.messages import BOOL, Message
+from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.registry import all_messages
-from epaxos.testing.sim.forks import Forks, chance, log_between
+from epaxos.testing.sim import faults
+from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
+from epaxos.testing.sim.node import Node
 
 STRIKES_MAX: Final = 2
 """The most deaths of a run behind messages or events of one type, so that the run makes progress."""
+_SKEW_US: Final = 50_000
+"""The largest jump of a clock under a hot key: a few one-way delays."""
 
+Crash = Callable[[Node, int], None]
+"""Crashes a replica for that many microseconds, if a majority stays up."""
 
 _FLAGS: Final = {
     kind: tuple(field.name for field in fields(kind) if field.metadata["kind"] is BOOL)
@@ -31,7 +40,10 @@ def said(message: Message) -> str:
 
 
 class Doom:
-    """The fatal types of one run, for one kind of fault. `name` is that of its forks."""
+    """The fatal types of one run, for one kind of fault. Each type is drawn when it is first seen, however rare it is.
+
+    `name` is that of its forks.
+    """
 
     def __init__(self, forks: Forks, name: str) -> None:
         self.rng = forks[name]
@@ -53,3 +65,62 @@ class Doom:
         """Count one more death behind that type. Returns False if there were enough."""
         self._struck[what] += 1
         return self._struck[what] <= STRIKES_MAX
+
+
+class Aimed:
+    """The faults `HOT_KEY` and `UNCONFIRMED` of one run."""
+
+    def __init__(self, stage: Stage, struck: Callable[[str], None], crash: Crash) -> None:
+        self._stage = stage
+        self._struck = struck
+        self._crash = crash
+        self._rng = rng = stage.forks["aimed"]
+        kinds = stage.swarm.kinds
+        self._hot_odds = pick(rng, (0.15, 0.3, 0.6)) if faults.HOT_KEY in kinds else 0.0
+        self._snapshot_odds = pick(rng, (0.2, 0.5)) if faults.UNCONFIRMED in kinds else 0.0
+
+    def sent(self, node: Node, message: Message) -> None:
+        """Perhaps strike while a scheduled batch is in flight, so that it is half answered and must be recovered."""
+        if self._hot_odds and isinstance(message, PreAccept) and message.kind and chance(self._rng, self._hot_odds):
+            farthest_us = max(self._stage.swarm.delay_us[node.me])
+            self._stage.after(between(self._rng, 0, 2 * farthest_us), self._upset, node, farthest_us)
+
+    def noted(self, node: Node, event: str) -> None:
+        """Perhaps crash a replica whose snapshot has just become durable."""
+        if self._snapshot_odds and event == "snapshot_kept" and chance(self._rng, self._snapshot_odds):
+            self._stage.after(0, self._crash_unconfirmed, node)
+
+    def _upset(self, coordinator: Node, delay_us: int) -> None:
+        stage, rng = self._stage, self._rng
+        other = pick(rng, [node for node in stage.nodes if node is not coordinator])
+        if stage.now_us >= stage.swarm.fault_us or not (coordinator.up and other.up):
+            return
+        lasts_us = log_between(rng, delay_us, 15 * delay_us)
+        what = pick(rng, ("crash", "crash", "flap", "pause", "jump", "loss"))
+        self._struck(faults.HOT_KEY)
+        stage.trace.line(f"{stage.now_us} {what} at {coordinator.me} and {other.me} for {lasts_us}")
+        if what == "flap":
+            stage.flap(coordinator, other, lasts_us)
+        elif what == "pause":
+            other.pause(stage.now_us + lasts_us)
+        elif what == "jump":
+            other.jump(between(rng, -_SKEW_US, _SKEW_US))
+        else:
+            stage.lose_sent(other)
+            if what == "crash":
+                stage.lose_sent(coordinator)
+                self._crash(coordinator, lasts_us)
+
+    def _crash_unconfirmed(self, node: Node) -> None:
+        stage, rng = self._stage, self._rng
+        if stage.now_us >= stage.swarm.fault_us or not node.up:
+            return
+        self._struck(faults.UNCONFIRMED)
+        if chance(rng, 0.5):  # its peers never hear of the snapshot from this life
+            stage.lose_sent(node)
+        if chance(rng, 0.7):
+            self._crash(node, log_between(rng, 1_000, 200_000))
+            return
+        for each in stage.nodes:
+            if each.up:
+                stage.kill(each, log_between(rng, 1_000, 200_000))

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from epaxos.engine.submission import Limits
 from epaxos.ids import ReplicaId
+from epaxos.limits import InternalLimits
 from epaxos.protocols.registry import ProtocolSpec, all_messages
 from epaxos.quorums import commit_options
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
@@ -53,6 +54,10 @@ HUNG_DISK: Final = "hung_disk"
 LARGE_STATE: Final = "large_state"
 MEMBERS: Final = "members"
 PROTOCOL: Final = "protocol"
+HOT_KEY: Final = "hot_key"
+QUORUMS: Final = "quorums"
+UNCONFIRMED: Final = "unconfirmed"
+SMALL_LIMITS: Final = "small_limits"
 CHANGES: Final = frozenset((MEMBERS, PROTOCOL))
 
 KINDS: Final[dict[str, str]] = {
@@ -89,6 +94,10 @@ KINDS: Final[dict[str, str]] = {
     LARGE_STATE: "a snapshot takes many round trips to send, and a replica is cut off until it needs one",
     MEMBERS: "up to two more replicas join as learners, and the voters change several times",
     PROTOCOL: "the cluster changes its protocol several times",
+    HOT_KEY: "distant sites write the same keys, EPaxos has a core, and short faults strike its scheduled batches",
+    QUORUMS: "the founders have a core, or a commit quorum below the majority, if their protocol allows that",
+    UNCONFIRMED: "a replica, or all of them, crash right after a snapshot, before a majority is known to hold it",
+    SMALL_LIMITS: "internal limits are so small that a short run exceeds them",
 }
 """Every kind of fault, and what it does."""
 
@@ -105,10 +114,41 @@ _APART: Final = {
     FREEZE: 0.1,
     HUNG_DISK: 0.1,
     LARGE_STATE: 0.07,
-    MEMBERS: 0.45,
-    PROTOCOL: 0.35,
+    MEMBERS: 0.5,
+    PROTOCOL: 0.4,
+    HOT_KEY: 0.25,
+    QUORUMS: 0.6,
+    UNCONFIRMED: 0.15,
+    SMALL_LIMITS: 0.4,
 }
 """The chance of kinds that are drawn after the others, whose draws stay as they were."""
+_SMALL: Final[dict[str, tuple[int, ...]]] = {
+    "round_commands": (1, 2, 3),
+    "results_bytes": (1, 10),
+    "outdated_marks": (1, 2),
+    "cleaner_bytes": (1, 100),
+    "anchor_sccs": (1, 2, 5),
+    "beyond_ids": (1, 2),
+    "pull_part_bytes": (100, 300),
+    "pull_window_bytes": (1_200, 4_000),
+    "staged_bytes": (20, 200),
+    "recover_slots": (1, 2),
+    "gap_ids": (1, 2),
+    "needed_ids": (1, 2),
+    "avoid_us": (1_000, 100_000),
+    "repeated_bytes": (1, 60),
+    "catch_up_ids": (1, 2, 4),
+    "catch_up_bytes": (1, 200),
+    "ahead_ids": (2, 8),
+    "remembered_answers": (1, 4),
+    "follower_bytes": (1, 500),
+    "follower_bytes_min": (1, 200),
+    "page_bytes": (1, 400),
+    "dedup_numbers": (2, 4, 8),
+    "erased_entries": (1, 2),
+    "proposer_lag_slots": (1, 4),
+}
+"""The small values of each field of `InternalLimits`."""
 _MILLISECOND: Final = 1_000
 
 
@@ -225,6 +265,8 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
     many = KINDS_MIN + int(weight**3 * (len(scores) - KINDS_MIN + 1))
     drawn = sorted(kind for _, kind in sorted(scores)[:many])
     drawn += [kind for kind, share in _APART.items() if chance(forks[f"faults.{kind}"], share)]
+    if HOT_KEY in drawn and chance(forks["faults.hot_key.alone"], 0.7):  # changes spread the commands too thinly
+        drawn = [kind for kind in drawn if kind not in CHANGES]
     kinds = tuple(kind for kind in drawn if kind not in without)
     spare = pick(forks["faults.spare"], (0, 1, 1, 2) if n < 5 else (0, 0, 1)) if MEMBERS in kinds else 0
     n += spare
@@ -234,19 +276,26 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
     base = log_between(rng, 500, 40_000) // brisk
     retry_us = max(4_000, log_between(rng, 10_000, 120_000) // brisk)
     calm_us = pick(rng, (1_000, 250_000))
+    if HOT_KEY in drawn:  # near replicas schedule nothing, and a run needs time for some recoveries
+        base = between(forks["faults.hot_key.delay"], 3_000, 10_000)
+        fault_us, retry_us = 200 * base, 8 * base
     if not CHANGES.isdisjoint(kinds):  # each change takes several round trips, and perhaps an election
         fault_us, calm_us = max(fault_us, 30 * max(retry_us, 4 * base)), min(calm_us, 100_000)
     strikes = [strike for kind in kinds for strike in _strikes(forks, kind, n, fault_us)]
     padding = _padding(forks) if LARGE_STATE in kinds else ()
     limits = _compacting(_limits(forks)) if LARGE_STATE in drawn else _limits(forks)
-    if not CHANGES.isdisjoint(kinds) and chance(forks["faults.compacting"], 0.3):
+    if UNCONFIRMED in drawn or (not CHANGES.isdisjoint(kinds) and chance(forks["faults.compacting"], 0.3)):
         limits = _compacting(limits)
+    if SMALL_LIMITS in kinds:
+        limits = limits._replace(internal=_small_limits(forks))
+    if HOT_KEY in drawn:  # every command is a batch, and the core is tried again soon after a fault
+        limits = limits._replace(window=64, batch_commands=1, internal=limits.internal._replace(avoid_us=base))
     if MEMBERS in kinds:  # learners keep the questions going for the whole run
         limits = limits._replace(freshness_ms=10 * limits.freshness_ms + 100)
     return Swarm(
         kinds=kinds,
         fault_us=fault_us,
-        delay_us=_delays(forks, n, base, SLOW_LINK in kinds),
+        delay_us=_delays(forks, n, base, SLOW_LINK in kinds, is_even=HOT_KEY in drawn),
         calm_us=calm_us,
         drift=_drifts(forks, n) if DRIFT in kinds else (),
         late_us=_lates(forks, n, base) if LATE in kinds else {},
@@ -261,7 +310,7 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
         turn_us=pick(rng, (0, 100, 1_000, 3_000)),
         inputs_max=pick(rng, (1, *7 * (1_000,))),
         codec=chance(rng, 0.1),
-        measured=chance(rng, 0.9),
+        measured=chance(rng, 0.9) or HOT_KEY in drawn,
         down_after_us=log_between(rng, 10_000, 500_000) // brisk,
         ambush_replies=_ambushes(forks) if AMBUSH in kinds else (),
         interrupts=_interrupts(forks) if INTERRUPT in kinds else {},
@@ -280,13 +329,21 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
     )
 
 
-def options(rng: Random, spec: ProtocolSpec, n: int) -> bytes:
-    """Draw the options of a protocol for an epoch of `n` voters."""
-    if spec.is_flexible:
-        return pick(rng, list(commit_options(n).values()))
-    if spec.has_leader or n < 3 or chance(rng, 0.5):
+def options(rng: Random, spec: ProtocolSpec, n: int, kinds: tuple[str, ...]) -> bytes:
+    """Draw the options of an epoch of `n` voters: a flexible quorum or a core, if `kinds` ask for one."""
+    if spec.is_flexible and QUORUMS in kinds:
+        majority, *smaller = commit_options(n).values()
+        return pick(rng, smaller or [majority])
+    if not spec.core or n < 3 or (QUORUMS not in kinds and HOT_KEY not in kinds):
         return b""
     return bytes([1, *sorted(sorted(range(n), key=lambda _: rng.random())[: n // 2 + 1])])  # a core
+
+
+def _small_limits(forks: Forks) -> InternalLimits:
+    """Shrink about half of the internal limits. Each has its own fork, so a new one leaves the others as they were."""
+    small = {name: pick(forks[f"faults.small.{name}"], values) for name, values in _SMALL.items()}
+    limits = InternalLimits(**{name: small[name] for name in small if chance(forks[f"faults.small.{name}"], 0.5)})
+    return limits._replace(pull_part_bytes=min(limits.pull_part_bytes, limits.pull_window_bytes // 4))
 
 
 def _padding(forks: Forks) -> tuple[int, ...]:
@@ -311,9 +368,9 @@ def _strength(forks: Forks, kind: str, kinds: tuple[str, ...], low: float, high:
     return low + (high - low) * rng.random() if kind in kinds else 0.0
 
 
-def _delays(forks: Forks, n: int, base: int, slow: bool) -> tuple[tuple[int, ...], ...]:
+def _delays(forks: Forks, n: int, base: int, slow: bool, *, is_even: bool) -> tuple[tuple[int, ...], ...]:
     rng = forks["faults.delay"]
-    spread = pick(rng, (2, 2, 10))
+    spread = 2 if is_even else pick(rng, (2, 2, 10))
     matrix = [[0] * n for _ in range(n)]
     for a in range(n):
         for b in range(n):
@@ -458,5 +515,5 @@ _OFTEN: Final[dict[str, _Often]] = {
     LARGE_STATE: _Often((1, 1), (500_000, 5_000_000), within=0.1),
 }
 
-STRIKING: Final = frozenset({*_OFTEN, AMBUSH, INTERRUPT, RELAPSE, SIEGE, STUTTER, BETRAYAL})
+STRIKING: Final = frozenset({*_OFTEN, AMBUSH, INTERRUPT, RELAPSE, SIEGE, STUTTER, BETRAYAL, HOT_KEY, UNCONFIRMED})
 """The kinds that strike at moments. The others are properties of a whole run."""

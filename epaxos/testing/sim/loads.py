@@ -16,5 +16,6 @@ LOADS: Final[dict[str, Callable[[], Play]]] = {
     "lifetimes": lifetimes,
     "locks": locks,
 }
-"""Name -> machine, commands and invariants of one run. The first is the usual one."""
-USUAL: Final = next(iter(LOADS))
+"""Name -> machine, commands and invariants of one run."""
+LOAD_MIX: Final = (*7 * ("keys",), "transactions", "lifetimes", "locks", "keys", "keys", "lifetimes")
+"""The loads of seeds in a row. Their number is a prime, so each load meets every protocol and size."""

@@ -16,7 +16,7 @@ from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.protocols.view import Cell
 from epaxos.testing.checkers.record import Outcome, Violation, as_violation
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.loads import LOADS, USUAL
+from epaxos.testing.sim.loads import LOAD_MIX, LOADS
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Sink, Trace
 from epaxos.testing.sim.workers import workers
@@ -185,8 +185,13 @@ def setting(seed: int, protocol: str | None = None, n: int | None = None) -> Set
     return Setting(protocol or usual.protocol, n or usual.n)
 
 
+def play_of(seed: int, load: str | None = None) -> Play:
+    """Return the load that this seed runs: the one of that name, or that of the mix."""
+    return LOADS[load or LOAD_MIX[seed % len(LOAD_MIX)]]()
+
+
 def run_seeds(
-    seeds: Iterable[int], *, protocol: str | None = None, n: int | None = None, load: str = USUAL, jobs: int = 1
+    seeds: Iterable[int], *, protocol: str | None = None, n: int | None = None, load: str | None = None, jobs: int = 1
 ) -> Iterator[SeedResult]:
     """Run all seeds in `jobs` processes. With several processes, results come in the order in which they are ready."""
     run = partial(_run_setting, protocol=protocol, n=n, load=load)
@@ -207,6 +212,6 @@ def spare_collector() -> None:
     gc.disable()
 
 
-def _run_setting(seed: int, *, protocol: str | None, n: int | None, load: str) -> SeedResult:
+def _run_setting(seed: int, *, protocol: str | None, n: int | None, load: str | None) -> SeedResult:
     chosen = setting(seed, protocol, n)
-    return run_seed(seed, protocol=chosen.protocol, n=chosen.n, play=LOADS[load]())
+    return run_seed(seed, protocol=chosen.protocol, n=chosen.n, play=play_of(seed, load))

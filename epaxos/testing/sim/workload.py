@@ -19,6 +19,7 @@ from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, Op
 from epaxos.packing import encode_run
 from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Violation
 from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.faults import HOT_KEY
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
 
@@ -48,6 +49,7 @@ _SHARES: Final = (
     ("whole_set", 1),
     ("whole_get", 1),
 )
+_HOT_SHARES: Final = (("append", 12), ("exec", 1), ("get", 2), ("mget", 1))
 
 
 class Source(Protocol):
@@ -90,6 +92,11 @@ class Commands:
     def keys(self) -> tuple[bytes, ...]:
         """All keys."""
         return (*self.registers, *self.counters, *self.lists, *self.fleeting, WHOLE_KEY)
+
+    def heat(self) -> None:
+        """Make most commands append to the first list, whose value shows their order."""
+        self._hot = 1.0
+        self._verbs = [verb for verb, share in _HOT_SHARES for _ in range(share)]
 
     def next(self) -> Form:
         """Return one more command."""
@@ -288,6 +295,10 @@ class Clients:
         self.left = self.total
         self._streams_each = between(rng, 1, 3)
         self.think_us = int(fault_us * world.n * self._streams_each / self.total * pick(rng, (0.2, 0.5, 1.0)))
+        if HOT_KEY in world.swarm.kinds:
+            self.think_us = fault_us * world.n * self._streams_each // self.total
+            if isinstance(self.commands, Commands):  # the other sources have few keys anyway
+                self.commands.heat()
         self._run_max = min(pick(rng, (1, 1, 3)), batch_commands, self.commands.run_max)
         self.deadlines_us = (50_000, 20_000_000)
         """The shortest and the longest deadline of a command."""

@@ -30,7 +30,7 @@ from epaxos.testing.invariants import ALL, Final as World_at_rest, Invariant, Wa
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.changes import BareMajority, Operator
 from epaxos.testing.sim.cluster import Stage
-from epaxos.testing.sim.crashes import Doom, said
+from epaxos.testing.sim.crashes import Aimed, Doom, said
 from epaxos.testing.sim.disks import HARMS, Directory, Harm
 from epaxos.testing.sim.faults import Betrayal, Strike
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
@@ -63,12 +63,12 @@ class Play(NamedTuple):
     tells_clocks: bool = False
     """True if replicas learn one another's clocks, which lifetimes need."""
     name: str = ""
-    """Its name for `epaxos sim --load`, unless it is the usual one."""
+    """Its name for `epaxos sim --load`, if it has one."""
     changes: bool = True
     """False if voters and protocol stay as they are."""
 
 
-KV: Final = Play(Kv, Commands, KvModel())
+KV: Final = Play(Kv, Commands, KvModel(), name="keys")
 """The key-value machine."""
 
 
@@ -106,7 +106,7 @@ class World(Stage):
         super().__init__(
             build,
             protocol="" if spec is None else spec.name,
-            options=faults.options(forks["options"], spec, n) if spec and changes else b"",
+            options=faults.options(forks["options"], spec, n, swarm.kinds) if spec else b"",
             forks=forks,
             swarm=swarm,
             make_machine=play.make_machine,
@@ -129,6 +129,7 @@ class World(Stage):
         self._interrupts = {kind: list(numbers) for kind, numbers in swarm.interrupts.items()}
         self._relapses = Doom(forks, "relapses") if faults.RELAPSE in swarm.kinds else None
         self._stutters = Doom(forks, "stutters") if faults.STUTTER in swarm.kinds else None
+        self._aimed = Aimed(self, lambda kind: self.struck.update([kind]), lambda node, us: self._crash_one([node], us))
         self._silenced: Life | None = None
         """A replica that dies while it sends. The rest of this turn is lost."""
         self._images: dict[ReplicaId, Directory] = {}
@@ -403,6 +404,7 @@ class World(Stage):
             peers = self._stutter(self._stutters, source, peers, kind)
         super().send(source, peers, message)
         self._busy[source.me] += len(peers)
+        self._aimed.sent(source, message)
         if self._relapses is not None:
             what = said(message)
             if self._relapses.is_fatal(what):
@@ -415,6 +417,7 @@ class World(Stage):
                 self.after(0, self._interrupt, source, source.life)
 
     def noted(self, node: Node, event: str) -> None:
+        self._aimed.noted(node, event)
         doom = self._relapses
         if doom is not None and not self._healed and doom.is_fatal(event):
             # the record that it rests on may have reached the disk by then, or not

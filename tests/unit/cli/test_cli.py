@@ -20,7 +20,7 @@ from epaxos.config import Config
 from epaxos.config.keys import key_docs
 from epaxos.errors import ConfigError, MachineError, Rejected, StorageError, Unknown
 from epaxos.terminal.console import exit_code, foreseen
-from epaxos.testing.sim.loads import LOADS, USUAL
+from epaxos.testing.sim.loads import LOADS
 from tests.conftest import ClusterText
 
 Capture = pytest.CaptureFixture[str]
@@ -274,4 +274,4 @@ def test_reference_pages_are_current(name: str, repository: Path) -> None:
 def test_the_loads_of_the_simulator_are_those_of_its_option() -> None:
     (option,) = [each for each in cli.cli.commands["sim"].params if each.name == "load"]
     assert isinstance(option.type, click.Choice)
-    assert list(option.type.choices) == list(LOADS) and option.default == USUAL
+    assert list(option.type.choices) == list(LOADS)

@@ -20,7 +20,7 @@ from epaxos.errors import ProtocolError, Rejected
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.messages import Pull, Pulled
 from epaxos.packing import encode_run
-from epaxos.protocols.interface import Blocked, Now, PeerDown, Reconfigure
+from epaxos.protocols.interface import Blocked, Now, PeerDown, Receive, Reconfigure
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.storage.interface import Room, WriteGroup
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
@@ -167,6 +167,19 @@ def test_a_batch_larger_than_the_window_arrives_although_pieces_are_lost_swapped
     cluster.heal()
     assert "fetch_failed" in cluster.events(D)
     assert cluster.states()[D] == cluster.states()[A]
+
+
+def test_a_learner_that_restarts_during_a_fetch_frees_the_snapshot_that_it_had_leased() -> None:
+    """The leased snapshot would keep its source from writing one that both voters of the next epoch have."""
+    cluster = cluster_of(spare=1)
+    sent = cluster.sites[A].engine.checkpoints.sent
+    pull = Pull(incarnation=1, request=1, epoch=0, checkpoint=0, executed=b"", after=0, offset=0, window=1 << 16)
+    cluster.turn(A, Receive(peer=D, message=pull))
+    sent.grant(D, 1, cluster.now_us)
+    cluster.turn(A, Receive(peer=D, message=replace(pull, request=2)))
+    assert list(sent.numbers()) == [1]
+    cluster.turn(A, Receive(peer=D, message=replace(pull, incarnation=2)))
+    assert list(sent.numbers()) == []
 
 
 def test_a_source_does_not_scan_its_whole_log_for_a_missed_stop() -> None:

@@ -8,7 +8,7 @@ from epaxos.engine.submission import Version
 from epaxos.protocols.epaxos import cores
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.messages import Accept, PreAccept, PreAcceptOK
-from epaxos.protocols.epaxos.peers import AVOID_US, Peers
+from epaxos.protocols.epaxos.peers import Peers
 from epaxos.protocols.interface import PeerDown, PeerUp
 from epaxos.testing.byhand import ByHand, append
 
@@ -94,14 +94,14 @@ def test_a_core_that_would_slow_an_outsider_is_not_chosen() -> None:
 
 
 def test_a_member_that_stays_silent_is_avoided_for_ever_longer() -> None:
-    peers = Peers(2, 100_000)
+    peers, least_us = Peers(2, 100_000), 3_000_000
     peers.measured(1, 50_000)
-    peers.avoid(1, 0)
-    assert not peers.is_well(1, AVOID_US - 1) and peers.is_well(1, AVOID_US)
-    peers.avoid(1, AVOID_US)
-    assert not peers.is_well(1, 3 * AVOID_US - 1) and peers.is_well(1, 3 * AVOID_US)
-    peers.avoid(1, 100 * AVOID_US)
-    assert peers.is_well(1, 101 * AVOID_US)
+    peers.avoid(1, 0, least_us)
+    assert not peers.is_well(1, least_us - 1) and peers.is_well(1, least_us)
+    peers.avoid(1, least_us, least_us)
+    assert not peers.is_well(1, 3 * least_us - 1) and peers.is_well(1, 3 * least_us)
+    peers.avoid(1, 100 * least_us, least_us)
+    assert peers.is_well(1, 101 * least_us)
 
 
 def test_a_thrifty_batch_goes_to_the_nearest_peer_unless_that_was_too_slow() -> None:
