@@ -21,7 +21,7 @@ from epaxos.net.endpoint import Endpoint
 from epaxos.packing import barrier_run, encode_run
 from epaxos.sessions.session import Session, open_session
 from epaxos.sessions.stamps import SessionId
-from epaxos.sessions.table import Outcome
+from epaxos.sessions.table import Outcome, Sessions
 from epaxos.shell.changes import Changes, Job
 from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot
 from epaxos.shell.driver import Driver
@@ -80,6 +80,11 @@ class Replica:
     def new_session(self) -> SessionId:
         """A name for a session to open: no other replica gives it, nor this one again."""
         return self._driver.engine.new_session()
+
+    @property
+    def session_table(self) -> Sessions:
+        """The open sessions of the cluster, as far as this replica has executed."""
+        return self._driver.engine.applier.sessions
 
     def now_us(self) -> int:
         """The monotonic clock that deadlines are counted on."""

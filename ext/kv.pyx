@@ -201,6 +201,10 @@ cdef class Kv:
         """See `PyKv.script`."""
         return self.pure.script(name)
 
+    def loaded_share(self):
+        """See `PyKv.loaded_share`."""
+        return self.pure.loaded_share()
+
     def read_unexpired(self, batch):
         """See `PyKv.read_unexpired`."""
         return self.pure.read_unexpired(batch)

@@ -20,7 +20,7 @@ from epaxos.sessions.session import Session
 _FOR_FRONT_ENDS: Final = frozenset(
     {
         *("ask", "ask_run", "cancel", "carry", "new_session", "new_stream", "now_us", "read_here"),
-        *("changes", "incarnation", "machine", "secret", "submit", "export", "token_base"),
+        *("changes", "incarnation", "machine", "secret", "session_table", "submit", "export", "token_base"),
     }
 )
 """Methods of `Replica` that front ends call, and programs do not."""

@@ -28,7 +28,7 @@ from epaxos.kv.keyspace.news import News
 from epaxos.kv.keyspace.store import Store, Value
 from epaxos.kv.keyspace.table import PyKeys
 from epaxos.kv.saved import FrozenStore, digest_chunks, load_records, records, save_records
-from epaxos.kv.scripting import scripts
+from epaxos.kv.scripting import scripts, stored
 from epaxos.machines.interface import BatchMachine, Frozen, Unanswered
 from epaxos.packing import decode_run
 from epaxos.storage.identity import FIRST_VERSION
@@ -70,6 +70,10 @@ class PyKv(BatchMachine):
     def script(self, name: bytes) -> bytes | None:
         """Return the loaded script with this SHA1, without a command."""
         return self.store.scripts.get(name)
+
+    def loaded_share(self) -> float:
+        """Return how much of the space for loaded scripts is used, from 0 to 1."""
+        return stored.loaded_share(self.store)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key` if it is a string, without a command."""

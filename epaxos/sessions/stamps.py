@@ -39,6 +39,7 @@ END_ALL: Final = cbor.dumps({})
 """The payload of the Barrier that ends every session. Only a restore writes it."""
 
 _KEY: Final = struct.Struct("<HQQ")
+_TAG_SHIFT: Final = 32
 _KEY_PREFIX: Final = b"\x00session"
 _STAMP: Final = struct.Struct("<QQ")
 _FIFO: Final = b"\x01"
@@ -50,6 +51,15 @@ class SessionId(NamedTuple):
     origin: int
     incarnation: int
     number: int
+
+    @property
+    def tag(self) -> int:
+        """The tag of the restricted user that owns the session, or 0. It stands above the incarnation."""
+        return self.incarnation >> _TAG_SHIFT
+
+    def with_tag(self, tag: int) -> SessionId:
+        """Return this name for a session of a restricted user."""
+        return self._replace(incarnation=tag << _TAG_SHIFT | self.incarnation)
 
     @property
     def key(self) -> bytes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -94,6 +95,8 @@ class Sessions:
     def __init__(self) -> None:
         self.touched: dict[SessionId, None] = {}
         """The sessions with a command executed since the engine last cleared this, ended ones included."""
+        self.tagged = Counter[int]()
+        """The number of sessions with each `SessionId.tag`."""
         self._sessions: dict[SessionId, Session] = {}
 
     def __len__(self) -> int:
@@ -114,6 +117,7 @@ class Sessions:
     def open(self, opening: Opening) -> None:
         """Open a session."""
         self.touched[opening.session] = None
+        self.tagged[opening.session.tag] += opening.session not in self._sessions
         self._sessions[opening.session] = Session(opening.fifo)
 
     def judge(self, stamp: Stamp) -> Outcome | None:
@@ -149,6 +153,7 @@ class Sessions:
         for one in ended:
             if one.session in self._sessions and not self._went_on(one):
                 del self._sessions[one.session]
+                self.tagged[one.session.tag] -= 1
                 self.touched[one.session] = None
 
     def _went_on(self, ended: Ended) -> bool:
@@ -177,6 +182,7 @@ class Sessions:
             for *id_, fifo, floor, intervals, results in rows
         }
         self.touched = dict.fromkeys(self._sessions)
+        self.tagged = Counter(session.tag for session in self._sessions)
 
     def digest(self) -> bytes:
         """Return 16 bytes that are equal for equal tables. Results do not count."""

@@ -51,6 +51,7 @@ class FakeReplica:
         self.channels = self.kv.channels
         self.news = self.kv.news
         self._applier = Applier(machine=self.kv, log=MemoryDisk(), recall=lambda *_: None)
+        self.session_table = self._applier.sessions
         self.holding = holding
         self.submitted: list[Submitted] = []
         self.has_submitted = trio.Event()

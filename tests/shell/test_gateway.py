@@ -22,6 +22,7 @@ from epaxos.kv.parse.resp import Parser
 from epaxos.kv.server import sessions
 from epaxos.kv.server.gateway import Gateway, serve_clients
 from epaxos.kv.server.scripts import Scripts
+from epaxos.kv.server.shares import Shares
 from epaxos.observe.log import Log
 from epaxos.packing import decode_run
 from epaxos.security.users import Users
@@ -428,11 +429,11 @@ async def test_a_call_of_a_session_writes_what_it_reads(kind: list[bytes]) -> No
     """It could not be proposed again if it found an ended key."""
     replica, limits = FakeReplica(), ParseLimits.of(LIMITS)
     scripts = Scripts(replica.secret, replica.kv.script)
-    user = Users().anonymous
-    (opened,) = sessions.ask([Local([b"epaxos", b"session", b"open", *kind])], replica, limits, scripts, user)
+    user, shares = Users().anonymous, Shares(replica, LIMITS, (), ())
+    (opened,) = sessions.ask([Local([b"epaxos", b"session", b"open", *kind])], replica, limits, scripts, shares, user)
     assert isinstance(opened, sessions.Asked) and opened.reply is not None
     handle = opened.reply.split(b"\r\n")[1]
     call = Local([b"epaxos", b"call", handle, b"1", b"0", b"mget", b"a", b"b"])
-    (asked,) = sessions.ask([call], replica, limits, scripts, user)
+    (asked,) = sessions.ask([call], replica, limits, scripts, shares, user)
     assert isinstance(asked, sessions.Asked)
     assert [entry.flags & READ for entry in decode_run(asked.run)[0][:2]] == [0, 0]

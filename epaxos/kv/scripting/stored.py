@@ -34,10 +34,20 @@ def load(store: Store, name: bytes, source: bytes) -> None:
     """Keep a script until SCRIPT FLUSH. Raises Refusal if there are too many."""
     if name not in store.scripts:
         store.budget.work(len(store.scripts))
-        sizes = [len(each) for key, each in store.scripts.items() if len(key) == NAME_BYTES]
+        sizes = _loaded_sizes(store)
         if sum(sizes) + len(source) > LOADED_BYTES or len(sizes) == MAX_LOADED:
             raise refuse(b"there is no room for more scripts. SCRIPT FLUSH removes those that are loaded")
         store.scripts[name] = Script(source)
+
+
+def loaded_share(store: Store) -> float:
+    """Return how much of the space for loaded scripts is used, from 0 to 1."""
+    sizes = _loaded_sizes(store)
+    return max(len(sizes) / MAX_LOADED, sum(sizes) / LOADED_BYTES)
+
+
+def _loaded_sizes(store: Store) -> list[int]:
+    return [len(each) for key, each in store.scripts.items() if len(key) == NAME_BYTES]
 
 
 def find(store: Store, name: bytes, *, is_whole: bool) -> bytes | None:

@@ -10,6 +10,7 @@ The memory of clients that send and never read is bounded:
 - The replies to commands in flight may be much longer. A connection with more than `client_output_bytes` unsent is
   closed.
 - If the unsent replies of all connections exceed `client_output_total_bytes`, the connection with the most is closed.
+  It is a reader's if the readers have more than their share.
 
 A single reply has no bound of its own: it is as long as the requested values. Messages to subscribers count as replies.
 """
@@ -37,6 +38,7 @@ from epaxos.kv.server import context, local, permissions, sessions, stale
 from epaxos.kv.server.blocking import Room, Waiting
 from epaxos.kv.server.pending import Pending
 from epaxos.kv.server.scripts import Scripts
+from epaxos.kv.server.shares import Keeper, Shares, is_reader
 from epaxos.kv.server.subscriptions import Subscription, Subscriptions
 from epaxos.kv.server.transaction import Transactions
 from epaxos.net.endpoint import READ_BYTES, Endpoint
@@ -45,7 +47,7 @@ from epaxos.security.tls import Tls
 _PUBLISH: Final = int(Op.PUBLISH)
 
 
-class Replica(context.Host, sessions.Namer, Interface):
+class Replica(context.Host, sessions.Namer, Keeper, Interface):
     """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
 
     config: Config
@@ -97,6 +99,7 @@ class Shared(Interface):
     channels: Channels
     room: Room
     scripts: Scripts
+    shares: Shares
     traffic: context.Traffic
 
     def parse_limits(self, client: context.Client) -> ParseLimits: ...
@@ -128,6 +131,7 @@ class Connection(Endpoint):
         self._transactions = Transactions(
             self._replica.secret, gateway.parse_limits(client), lambda item: gateway.answer(client, item)
         )
+        client.watched = self._transactions.watched
         self._subscriptions = Subscriptions(
             self, client, gateway.channels, self._replica.secret, gateway.parse_limits(client)
         )
@@ -182,6 +186,11 @@ class Connection(Endpoint):
         """True if the client is blocked or subscribed. No deadline tells it that the replica has failed."""
         return self._is_blocked or self._client.subscriptions > 0
 
+    @property
+    def is_reader(self) -> bool:
+        """True if the client has the role `read`."""
+        return is_reader(self._client.user)
+
     def _parse(self, data: bytes) -> None:
         items = self._parser.feed(data, self._gateway.parse_limits(self._client))
         self.read_bytes = READ_BYTES if self._parser.held < READ_BYTES // 2 else 4 * READ_BYTES  # a large value
@@ -219,10 +228,10 @@ class Connection(Endpoint):
                     self._take(each, now_us)
                 continue
             parse_limits = self._gateway.parse_limits(self._client)
-            for admitted in local.admit(self._client, item):
-                queued, reads_here = self._transactions.scripts, self._client.reads_here
-                taken = self._gateway.scripts.take(admitted, parse_limits, queued, stale=reads_here)
-                for allowed in permissions.permitted(self._client.user, taken, self._replica.secret, parse_limits):
+            for admitted in local.admit(self._client, self._gateway.shares.watching(self._client, item)):
+                queued, reads_here, user = self._transactions.scripts, self._client.reads_here, self._client.user
+                taken = self._gateway.scripts.take(admitted, parse_limits, queued, stale=reads_here, user=user)
+                for allowed in permissions.permitted(user, taken, self._replica.secret, parse_limits):
                     for each in self._transactions.take(allowed):
                         self._take(each, now_us)
             if not self._items and self._parser.held and halts(item):
@@ -270,6 +279,7 @@ class Connection(Endpoint):
         pending = self._pend(now_us, Pending(self, 1, self._client.dialect))
         self._ending = isinstance(item, Broken) or (isinstance(item, Local) and item.args[0].lower() == b"quit")
         reply = item.reply if isinstance(item, Refused | Broken) else self._gateway.answer(self._client, item)
+        self._ending |= reply is local.TOO_MANY_CLIENTS
         pending.settle(0, 1, reply)
 
     def _take_sessions(self, item: Local, user: UserConfig, now_us: int) -> None:
@@ -280,7 +290,7 @@ class Connection(Endpoint):
                 break
             items.append(following)
             self._items.popleft()
-        for asked in sessions.ask(items, self._replica, limits, self._gateway.scripts, user):
+        for asked in sessions.ask(items, self._replica, limits, self._gateway.scripts, self._gateway.shares, user):
             if isinstance(asked, Refused):
                 self._take(asked, now_us)
             else:

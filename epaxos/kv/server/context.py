@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol as Interface
 
 from epaxos.config.security import UserConfig
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.server.blocking import Room
+from epaxos.kv.server.shares import Shares
 from epaxos.security.users import Users
 from epaxos.shell.admin import Administered
 
@@ -46,6 +47,8 @@ class Client:
     """True if its runs need no check."""
     subscriptions: int = 0
     """The number of channels and patterns that it has subscribed to."""
+    watched: Collection[bytes] = ()
+    """The keys of its WATCH."""
     reads_here: bool = False
     """True if its reads are answered from the state of this replica, which may be old."""
     connected_us: int = 0
@@ -115,7 +118,8 @@ class Server:
     """The clients that wait for an element."""
     channels: Channels
     """The pub/sub subscribers at this replica."""
-    connected: dict[int, Client] = field(default_factory=dict)
+    shares: Shares
+    connected: dict[int, Client]
     """The open connections by id, the oldest first."""
 
     def client(self, number: int) -> Client:

@@ -14,14 +14,15 @@ import trio
 
 from epaxos.config.cluster import Address
 from epaxos.config.limits import LimitsConfig
-from epaxos.kv import replies
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.parse.items import Local, ParseLimits
 from epaxos.kv.server import context, local
 from epaxos.kv.server.blocking import Room
 from epaxos.kv.server.connection import Connection, Replica
+from epaxos.kv.server.local import TOO_MANY_CLIENTS
 from epaxos.kv.server.scripts import Scripts
+from epaxos.kv.server.shares import READERS_SHARE, Shares
 from epaxos.net.endpoint import Carry, carry
 from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
@@ -40,7 +41,6 @@ HINT_EVERY_S: Final = 3600.0
 """The shortest time between two log lines about scripts."""
 TELL_EVERY_S: Final = 60.0
 """The shortest time between two log lines about refused clients."""
-TOO_MANY_CLIENTS: Final = replies.error(b"ERR max number of clients reached")
 TURNING_AWAY_MAX: Final = 16
 """The most refused clients that get a TLS handshake at once, to read the reason. Each holds a file meanwhile."""
 _CLOSING_US: Final = 1_000_000
@@ -56,6 +56,14 @@ class Publisher(Interface):
 
     def script(self, name: bytes) -> bytes | None:
         """Return a stored script."""
+
+
+@runtime_checkable
+class ScriptKeeper(Interface):
+    """A state machine with a limited space for loaded scripts."""
+
+    def loaded_share(self) -> float:
+        """Return how much of that space is used, from 0 to 1."""
 
 
 class Gateway:
@@ -93,8 +101,9 @@ class Gateway:
             for subscribed in (False, True)
         }
         stored = replica.machine.script if isinstance(replica.machine, Publisher) else loaded_script
+        loaded_share = replica.machine.loaded_share if isinstance(replica.machine, ScriptKeeper) else float
         self.scripts = Scripts(
-            replica.secret, stored, lambda: replica.cluster_version, self._widened, replica.token_base
+            replica.secret, stored, lambda: replica.cluster_version, self._widened, replica.token_base, loaded_share
         )
         self._hinted_s = -math.inf
         """The time of the last log line about a script that touches the whole state."""
@@ -113,9 +122,12 @@ class Gateway:
         self.room = Room(replica, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element."""
         users = Users(password, replica.config.users, log)
+        connected: dict[int, context.Client] = {}
+        self.shares = Shares(replica, limits, replica.config.users, connected.values())
         self._server = context.Server(
-            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.room, self.channels
-        )
+            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.room, self.channels,
+            self.shares, connected,
+        )  # fmt: skip
         self._ids = itertools.count(1)
 
     async def run(self) -> None:
@@ -204,7 +216,9 @@ class Gateway:
         """Add to the unsent bytes of all clients. Above the limit, cut off the clients with the most."""
         self._unsent += size
         while self._unsent > self.limits.client_output_total_bytes:
-            max(self._listening, key=lambda each: each.unsent).cut_off()
+            readers = [each for each in self._listening if each.is_reader]
+            are_above_share = sum(each.unsent for each in readers) > READERS_SHARE * self._unsent
+            max(readers if are_above_share else self._listening, key=lambda each: each.unsent).cut_off()
 
     def left(self, connection: Connection) -> None:
         """Forget a connection that gets no more replies."""

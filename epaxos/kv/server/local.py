@@ -25,6 +25,8 @@ from epaxos.kv.server.context import Answer, Client, Context, Server
 from epaxos.kv.server.information import REDIS_VERSION, info, memory_of
 from epaxos.shell import admin
 
+TOO_MANY_CLIENTS: Final = replies.error(b"ERR max number of clients reached")
+"""The last reply to a connection above the limit, or above its user's share of it."""
 _WRONG_PASSWORD: Final = replies.error(b"WRONGPASS invalid username-password pair or user is disabled.")
 _LOCKED: Final = Refused(replies.error(b"NOAUTH Authentication required."))
 _LOCKED_EXEC: Final = Refused(
@@ -95,15 +97,19 @@ def _auth(context: Context) -> bytes:
             b"ERR AUTH <password> called without any password configured for the default user. "
             b"Are you sure your configuration is correct?"
         )
-    return replies.OK if _log_in(context, args[1] if len(args) == 3 else None, args[-1]) else _WRONG_PASSWORD
+    return _log_in(context, args[1] if len(args) == 3 else None, args[-1]) or replies.OK
 
 
-def _log_in(context: Context, name: bytes | None, password: bytes) -> bool:
-    """Return True and change the user of the connection if the password is right."""
-    user = context.server.users.log_in(name, password, context.client.address)
-    if user is not None:
-        context.client.become(user)
-    return user is not None
+def _log_in(context: Context, name: bytes | None, password: bytes) -> bytes | None:
+    """Change the user of the connection, or return the refusal."""
+    server = context.server
+    if (user := server.users.log_in(name, password, context.client.address)) is None:
+        return _WRONG_PASSWORD
+    if not server.shares.may_connect(context.client, user):
+        server.traffic.turned_away += 1
+        return TOO_MANY_CLIENTS
+    context.client.become(user)
+    return None
 
 
 def _hello(context: Context) -> bytes:
@@ -118,8 +124,8 @@ def _hello(context: Context) -> bytes:
     while at < len(args):
         option, more = args[at].lower(), len(args) - at - 1
         if option == b"auth" and more >= 2:
-            if not _log_in(context, args[at + 1], args[at + 2]):
-                return _WRONG_PASSWORD
+            if refusal := _log_in(context, args[at + 1], args[at + 2]):
+                return refusal
             at += 3
         elif option == b"setname" and more:
             if not _nameable(args[at + 1]):

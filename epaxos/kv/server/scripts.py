@@ -3,16 +3,21 @@
 EVAL travels with its source, EVALSHA with the SHA1 of a script in the replicated cache (`kv/scripting/stored.py`).
 Until this replica finds a script there, its EVALSHA writes the whole state and caches it. Below cluster version 3 there
 is no cache, and every EVALSHA becomes an EVAL.
+
+A user with prefixes or the role `read` cannot flush scripts, and so must not displace those of others. The replica
+remembers its scripts apart. Its SCRIPT LOAD is replicated only within a share, and its EVALSHA of a script that is not
+stored becomes an EVAL.
 """
 
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from epaxos.command import READ, Command, Entry, whole
+from epaxos.config.security import UserConfig
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import TYPED, pack_words
 from epaxos.kv.fencing import fenced
@@ -24,12 +29,17 @@ from epaxos.kv.parse.encode import NOT_AN_INTEGER
 from epaxos.kv.parse.items import Item, Local, ParseLimits, Refused, Run
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.scripting.scripts import NO_SCRIPT, WITH_SOURCE, compiled
-from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES
+from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES, LOADED_BYTES, MAX_LOADED
 from epaxos.packing import encode_run
 
 KNOWN_BYTES: Final = 1 << 24
 MAX_KNOWN: Final = 10_000
-"""The total size and the number of the scripts that this replica remembers from its clients."""
+"""The total size and the number of the scripts that this replica remembers from each restricted user, and from all
+others together."""
+RESTRICTED_SHARE: Final = 0.5
+"""The share of the space for loaded scripts above which no restricted user adds to them."""
+USER_SHARE: Final = 1 / 64
+"""The share that one such user fills through one replica. It bounds the loads that are still in flight."""
 
 _NO_SCRIPT: Final = Refused(NO_SCRIPT)
 _NEGATIVE: Final = Refused(replies.error(b"ERR Number of keys can't be negative"))
@@ -43,6 +53,42 @@ _EVALS: Final = frozenset((b"eval", b"eval_ro", b"evalsha", b"evalsha_ro"))
 _SHA1: Final = re.compile(rb"[0-9a-f]{40}")
 
 
+class _Known:
+    """The scripts that clients have sent since the last SCRIPT FLUSH."""
+
+    def __init__(self) -> None:
+        self.sources: OrderedDict[bytes, bytes] = OrderedDict()
+        """SHA1 -> source, the last one at the end."""
+        self.flushed: set[bytes] = set()
+        """The scripts whose stored copy is about to go by a SCRIPT FLUSH in flight."""
+        self._bytes = 0
+        self._loaded: set[bytes] = set()
+        self._loaded_bytes = 0
+
+    def add(self, name: bytes, source: bytes, *, is_flushing: bool) -> None:
+        """Remember a script, and forget the oldest ones above the limits."""
+        if name not in self.sources:
+            self._bytes += len(source)
+            if is_flushing:
+                self.flushed.add(name)
+        self.sources[name] = source
+        self.sources.move_to_end(name)
+        while self._bytes > KNOWN_BYTES or len(self.sources) > MAX_KNOWN:
+            name, source = self.sources.popitem(last=False)
+            self._bytes -= len(source)
+            self.flushed.discard(name)
+
+    def charge(self, name: bytes, source: bytes) -> bool:
+        """Count a script as loaded. Return False if it does not fit `USER_SHARE`."""
+        if name not in self._loaded:
+            size = self._loaded_bytes + len(source)
+            if len(self._loaded) >= USER_SHARE * MAX_LOADED or size > USER_SHARE * LOADED_BYTES:
+                return False
+            self._loaded.add(name)
+            self._loaded_bytes = size
+        return True
+
+
 class Scripts:
     """The scripts that this replica knows."""
 
@@ -53,33 +99,46 @@ class Scripts:
         version: Callable[[], int] = lambda: CACHE_SINCE,
         widened: Callable[[bytes], None] = lambda name: None,
         token_base: Callable[[], int] = int,
+        loaded_share: Callable[[], float] = float,
     ) -> None:
         """`stored` reads `Store.scripts`, `version` returns the cluster version. `widened` is called with the SHA1 of a
-        script that has to touch the whole state."""
+        script that has to touch the whole state. `loaded_share` returns `stored.loaded_share`."""
         self._secret = secret
         self._stored = stored
         self._version = version
         self._widened = widened
         self._token_base = token_base
-        self._known: OrderedDict[bytes, bytes] = OrderedDict()
-        """SHA1 -> the source that a client has sent, the last one at the end."""
-        self._bytes = 0
+        self._loaded_share = loaded_share
+        self._known: defaultdict[str, _Known] = defaultdict(_Known)
+        """The name of a restricted user, or "" for all others -> the scripts that it has sent."""
         self._flushes = 0
         """The number of SCRIPT FLUSHes that `_known` has followed, with those in flight."""
-        self._flushed: set[bytes] = set()
-        """The known scripts whose stored copy is about to go by a SCRIPT FLUSH in flight."""
 
-    def take(self, item: Item, limits: ParseLimits, queued: set[bytes] | None = None, *, stale: bool = False) -> Item:
+    def take(
+        self,
+        item: Item,
+        limits: ParseLimits,
+        queued: set[bytes] | None = None,
+        *,
+        stale: bool = False,
+        user: UserConfig | None = None,
+    ) -> Item:
         """Return the item, or what takes the place of a command of scripts. See `command`."""
         if not isinstance(item, Local):
             return item
-        found = self.command(item.args, limits, queued, stale=stale)
+        found = self.command(item.args, limits, queued, stale=stale, user=user)
         if found is None:
             return item
         return found if isinstance(found, Refused) else Run(encode_run(self._secret, [found]), 1)
 
     def command(
-        self, args: Sequence[bytes], limits: ParseLimits, queued: set[bytes] | None = None, *, stale: bool = False
+        self,
+        args: Sequence[bytes],
+        limits: ParseLimits,
+        queued: set[bytes] | None = None,
+        *,
+        stale: bool = False,
+        user: UserConfig | None = None,
     ) -> Command | Refused | None:
         """Return the command to be replicated or the reply, or None if this is no command of scripts.
 
@@ -90,13 +149,17 @@ class Scripts:
             return None
         if (flushes := self._executed_flushes()) > self._flushes:
             self._forget(flushes)
-        found = self._eval(name, args, limits, queued, stale=stale) if name in _EVALS else self._script(args, queued)
+        owner = "" if user is None or user.is_free else user.name
+        if name in _EVALS:
+            found = self._eval(args, limits, queued, owner, stale=stale)
+        else:
+            found = self._script(args, queued, owner)
         return found if isinstance(found, Refused) else too_large(found, limits) or found
 
     def _eval(
-        self, verb: bytes, args: Sequence[bytes], limits: ParseLimits, queued: set[bytes], *, stale: bool
+        self, args: Sequence[bytes], limits: ParseLimits, queued: set[bytes], owner: str, *, stale: bool
     ) -> Command | Refused:
-        count = parse_i64(args[2])
+        verb, count = args[0].lower(), parse_i64(args[2])
         if count is None:
             return Refused(NOT_AN_INTEGER)
         if count < 0 or count > len(args) - 3:
@@ -112,19 +175,21 @@ class Scripts:
 
         if not verb.startswith(b"evalsha"):
             script = fenced(args[1], self._token_base())
-            return self._know(script) or self._with_footprint(packed(by_source, script), script)
+            return self._know(script, owner) or self._with_footprint(packed(by_source, script), script)
         name = args[1].lower()
-        source = self._source(name)
+        source = self._source(name, owner)
         if self._version() < CACHE_SINCE or (stale and flags & READ):
             return _NO_SCRIPT if source is None else self._with_footprint(packed(by_source, source), source)
         if source is None:  # another replica may have loaded it a moment ago
             return whole(packed(by_name, name)) if _SHA1.fullmatch(name) else _NO_SCRIPT
-        if name not in self._flushed:
+        if name not in self._known[owner].flushed:
             if name in queued or self._stored(CACHED + name) is not None:
                 return self._with_footprint(packed(by_name, name), source)
             if self._stored(name) is not None:
                 return whole(packed(by_name, name))
-        self._flushed.discard(name)
+        if owner:
+            return self._with_footprint(packed(by_source, source), source)
+        self._known[owner].flushed.discard(name)
         queued.add(name)
         return whole(packed(by_name, source, WITH_SOURCE))
 
@@ -134,41 +199,39 @@ class Scripts:
         self._widened(sha1(source))
         return whole(command)
 
-    def _script(self, args: Sequence[bytes], queued: set[bytes]) -> Command | Refused:
+    def _script(self, args: Sequence[bytes], queued: set[bytes], owner: str) -> Command | Refused:
         verb = args[1].lower()
         if verb == b"exists":
-            return Refused(replies.array(replies.integer(self._source(name.lower()) is not None) for name in args[2:]))
+            found = (self._source(name.lower(), owner) is not None for name in args[2:])
+            return Refused(replies.array(map(replies.integer, found)))
         if verb == b"load":
-            return self._know(args[2]) or (Entry(Op.SCRIPT_LOAD, 0, _SCRIPTS_KEY, pack_words((args[2],))),)
+            return self._know(args[2], owner) or self._load(args[2], owner)
         if len(args) > 3 or (len(args) == 3 and args[2].lower() not in (b"sync", b"async")):
             return _WRONG_FLUSH
         self._forget(self._flushes + (self._version() >= CACHE_SINCE))
         queued.clear()
         return whole((Entry(Op.SCRIPT_FLUSH, 0, b"", b""),))
 
-    def _source(self, name: bytes) -> bytes | None:
+    def _load(self, source: bytes, owner: str) -> Command | Refused:
+        """Return the command that loads a known script, or the reply if only this replica is to know it."""
+        name = sha1(source)
+        if owner and not (self._known[owner].charge(name, source) and self._loaded_share() < RESTRICTED_SHARE):
+            return Refused(replies.bulk(name))
+        return (Entry(Op.SCRIPT_LOAD, 0, _SCRIPTS_KEY, pack_words((source,))),)
+
+    def _source(self, name: bytes, owner: str) -> bytes | None:
         if not _SHA1.fullmatch(name):
             return None
-        places = self._stored(CACHED + name), self._stored(name), self._known.get(name)
+        places = self._stored(CACHED + name), self._stored(name), self._known[owner].sources.get(name)
         return next((source for source in places if source is not None), None)
 
-    def _know(self, source: bytes) -> Refused | None:
+    def _know(self, source: bytes, owner: str) -> Refused | None:
         """Remember a script. Return the reply if it is malformed."""
         try:
             compiled(source, self._version())
         except Malformed as error:
             return Refused(replies.error(b"ERR " + error.message))
-        name = sha1(source)
-        if name not in self._known:
-            self._bytes += len(source)
-            if self._executed_flushes() < self._flushes:
-                self._flushed.add(name)
-        self._known[name] = source
-        self._known.move_to_end(name)
-        while self._bytes > KNOWN_BYTES or len(self._known) > MAX_KNOWN:
-            name, source = self._known.popitem(last=False)
-            self._bytes -= len(source)
-            self._flushed.discard(name)
+        self._known[owner].add(sha1(source), source, is_flushing=self._executed_flushes() < self._flushes)
         return None
 
     def _executed_flushes(self) -> int:
@@ -176,5 +239,4 @@ class Scripts:
 
     def _forget(self, flushes: int) -> None:
         self._known.clear()
-        self._flushed.clear()
-        self._bytes, self._flushes = 0, flushes
+        self._flushes = flushes

@@ -29,13 +29,13 @@ from epaxos.kv.parse.items import Blocking, Foreign, Item, Local, ParseLimits, R
 from epaxos.kv.server import permissions
 from epaxos.kv.server.pending import Outlet, Pending
 from epaxos.kv.server.scripts import Scripts
+from epaxos.kv.server.shares import Shares
 from epaxos.packing import encode_run
 from epaxos.sessions.stamps import Ended, SessionId, Stamp, end_run, open_run, stamped
 
 _FIFO: Final = "f"
 _HANDLE_BYTES_MAX: Final = 64
 _session_of: Final = lru_cache(maxsize=1024)(SessionId.parse)
-_TAG_SHIFT: Final = 32
 _NOT_OWN: Final = Refused(replies.failure(Rejected("session_closed", "this user has no such session")))
 _NO_SESSION: Final = Refused(replies.error(b"ERR this is not the handle of a session"))
 
@@ -90,11 +90,11 @@ def is_call(item: Item) -> TypeGuard[Local]:
 
 
 def ask(
-    items: Sequence[Local], replica: Namer, limits: ParseLimits, scripts: Scripts, user: UserConfig
+    items: Sequence[Local], replica: Namer, limits: ParseLimits, scripts: Scripts, shares: Shares, user: UserConfig
 ) -> Iterator[Asked | Refused]:
     """Yield the commands to replicate and the replies to wrong ones, in order. Several `items` are all calls."""
     if not is_call(items[0]):
-        yield _session(items[0].args, replica, user)
+        yield _session(items[0].args, replica, shares, user)
         return
     bytes_max = min(limits.run_bytes - RUN_HEADER.size, MAX_ENTRIES * ENTRY.size)
     commands: list[Command] = []
@@ -119,19 +119,24 @@ def handle_of(session: SessionId, *, fifo: bool) -> str:
     return str(session) + (_FIFO if fifo else "")
 
 
-def _session(args: Sequence[bytes], replica: Namer, user: UserConfig) -> Asked | Refused:
+def _session(args: Sequence[bytes], replica: Namer, shares: Shares, user: UserConfig) -> Asked | Refused:
     if len(args) not in (3, 4):
         return Refused(wrong_arity("epaxos|session"))
     what, word = args[2].lower(), args[3] if len(args) == 4 else None
     if what == b"open" and (word is None or word.lower() == b"fifo"):
         session = replica.new_session()
         if not user.is_free:
-            session = session._replace(incarnation=user.tag << _TAG_SHIFT | session.incarnation)
+            session = session.with_tag(user.tag)
+            if refused := shares.open_session(user, session):
+                return refused
         handle = handle_of(session, fifo=word is not None)
         return Asked(open_run(replica.secret, session, fifo=word is not None), 1, replies.bulk(handle.encode()))
     if what == b"close" and word is not None:
         found = _parse_handle(word, user)
-        return found if isinstance(found, Refused) else Asked(end_run([Ended(found[0], None)]), 1, replies.OK)
+        if isinstance(found, Refused):
+            return found
+        shares.close_session(found[0])
+        return Asked(end_run([Ended(found[0], None)]), 1, replies.OK)
     return Refused(SYNTAX_ERROR)
 
 
@@ -147,7 +152,8 @@ def _call(args: Sequence[bytes], limits: ParseLimits, scripts: Scripts, user: Us
     limits = limits if limits.dialect == 2 else limits._replace(dialect=2)
     planned = plan(args[5:], limits)
     if isinstance(planned, Local):
-        planned = permissions.refusal(user, planned.args) or scripts.command(planned.args, limits) or planned
+        refused = permissions.refusal(user, planned.args)
+        planned = refused or scripts.command(planned.args, limits, user=user) or planned
     if isinstance(planned, Refused):
         return planned
     if isinstance(planned, (Blocking, Local, Foreign)):
@@ -170,5 +176,5 @@ def _parse_handle(word: bytes, user: UserConfig) -> tuple[SessionId, bool] | Ref
         session = _session_of(text.removesuffix(_FIFO))
     except ValueError:
         return _NO_SESSION
-    is_own = user.is_free or session.incarnation >> _TAG_SHIFT == user.tag
+    is_own = user.is_free or session.tag == user.tag
     return (session, text.endswith(_FIFO)) if is_own else _NOT_OWN

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, TypeGuard
 
 from epaxos.command import MAX_ENTRIES, READ, WHOLE, Command, Entry, count_entries
@@ -76,6 +76,11 @@ class Transactions:
     def is_open(self) -> bool:
         """True between MULTI and EXEC. Otherwise `take` returns what is to be replicated as it is."""
         return self._queue is not None
+
+    @property
+    def watched(self) -> Collection[bytes]:
+        """A live view of the watched keys."""
+        return self._watched.keys()
 
     @property
     def scripts(self) -> set[bytes] | None:

@@ -16,6 +16,7 @@ from epaxos.kv.parse.table import TABLE
 from epaxos.kv.server.blocking import Room
 from epaxos.kv.server.context import Client, Context, Server, Traffic
 from epaxos.kv.server.local import answer
+from epaxos.kv.server.shares import Shares
 from epaxos.security.users import Users
 from tests.shell.fake_replica import FakeReplica
 
@@ -65,6 +66,8 @@ class Conversation:
             Traffic(),
             Room(FakeReplica(), 1, News(lambda key: None)),
             Channels(),
+            Shares(FakeReplica(), LimitsConfig(), (), ()),
+            {},
         )
 
     def ask(self, *words: str | bytes) -> bytes:
