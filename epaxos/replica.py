@@ -287,19 +287,26 @@ class Replica:
         return self._driver.changes
 
     async def add_members(
-        self, name: str, *more: str, timeout_s: float = TIMEOUT_S, progress: Callable[[str], object] | None = None
+        self,
+        name: str,
+        *more: str,
+        timeout_s: float = TIMEOUT_S,
+        progress: Callable[[str], object] | None = None,
+        dry_run: bool = False,
     ) -> None:
         """Make the learners of these names voters, in one step. Return when a majority has entered the new epoch.
 
         The learners have `timeout_s` to catch up. `progress` is called with lines for people, in the replica's thread.
         Raises ConfigError for a wrong name. Raises Rejected if nothing was changed, as when the quorum would be lost.
         After Unknown or a cancellation keep all replicas running, until `settle` has decided the change.
-        """
-        await self.changes.carry_out(Job(Plan(add=(name, *more)), timeout_s, progress))
 
-    async def remove_members(self, name: str, *more: str) -> None:
-        """Remove voters, which then reject commands. Stop them only afterwards. Raises as `add_members`."""
-        await self.changes.carry_out(Job(Plan(remove=(name, *more)), TIMEOUT_S))
+        A `dry_run` changes nothing. It returns if the change would be proposed now, and raises the cause otherwise.
+        """
+        await self.changes.carry_out(Job(Plan(add=(name, *more)), timeout_s, progress, dry_run=dry_run))
+
+    async def remove_members(self, name: str, *more: str, dry_run: bool = False) -> None:
+        """Remove voters, which then reject commands. Stop them only afterwards. Otherwise as `add_members`."""
+        await self.changes.carry_out(Job(Plan(remove=(name, *more)), TIMEOUT_S, dry_run=dry_run))
 
     async def replace_member(
         self,
@@ -308,13 +315,16 @@ class Replica:
         *,
         timeout_s: float = TIMEOUT_S,
         progress: Callable[[str], object] | None = None,
+        dry_run: bool = False,
     ) -> None:
         """Give the vote of a member to the learner of its name, or to `successor`. Otherwise as `add_members`."""
-        await self.changes.carry_out(Job(Plan(add=(successor or name,), remove=(name,)), timeout_s, progress))
+        plan = Plan(add=(successor or name,), remove=(name,))
+        await self.changes.carry_out(Job(plan, timeout_s, progress, dry_run=dry_run))
 
-    async def switch_protocol(self, protocol: str, commit_quorum: int | None = None) -> None:
-        """Let the cluster continue with another protocol, or another flexible quorum. Raises as `add_members`."""
-        await self.changes.carry_out(Job(Plan(protocol=str(protocol), quorum=commit_quorum), TIMEOUT_S))
+    async def switch_protocol(self, protocol: str, commit_quorum: int | None = None, *, dry_run: bool = False) -> None:
+        """Let the cluster continue with another protocol, or another flexible quorum. Otherwise as `add_members`."""
+        plan = Plan(protocol=str(protocol), quorum=commit_quorum)
+        await self.changes.carry_out(Job(plan, TIMEOUT_S, dry_run=dry_run))
 
     async def settle(self) -> None:
         """Decide a change whose outcome was unknown: `members` then shows it, or it never happens."""

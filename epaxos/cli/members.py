@@ -77,7 +77,8 @@ async def find(config: Config, plan: Plan | None = None, earlier: View | None = 
         up = sum(row["up"] for row in view.voters.values())
         is_busy = bool(view.said["change"])  # that replica shows its change, and refuses a second one at once
         stays = plan is None or view.own["name"] not in plan.remove
-        return view.own["epoch"], view.own["role"] == "voter", 2 * up > len(view.voters), is_busy, stays, up
+        is_fit = not view.said.get("obstacle")
+        return view.own["epoch"], view.own["role"] == "voter", 2 * up > len(view.voters), is_busy, is_fit, stays, up
 
     return max(views, key=fitness)
 
@@ -181,8 +182,8 @@ def _state(row: Row, epoch: int) -> str:
 # --------------------------------------------------------------------------------------------------------- changing
 
 
-async def change(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
-    """Carry out a plan, and print the new members. Raises ConfigError, Rejected, Unknown, and Abort for a signal."""
+async def _proposer(config: Config, plan: Plan) -> View:
+    """Return the view of the replica that is to make the change. Raises ConfigError for a wrong name."""
     before = await find(config, plan)
     plan.check(list(before.voters))
     known = dict.fromkeys((*config.names, *(row["name"] for row in before.said["members"])))
@@ -190,6 +191,41 @@ async def change(config: Config, plan: Plan, timeout_s: float, console: Console)
         if name not in known:
             advice = f"add it to the file, and start it with `epaxos replica {name} --join --data DIR`"
             raise ConfigError(f"{name} is neither a learner nor in the file: {advice}{nearest(name, known)}")
+    return before
+
+
+async def check(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
+    """Ask whether a plan would be carried out now, and change nothing. Raises ConfigError or Rejected if not."""
+    view = await _proposer(config, plan)
+    name, words = view.own["name"], ("EPAXOS", "CHANGE", secrets.token_hex(8))
+    try:
+        async with Client(view.at, retry_ms=0) as client:
+            job = await _reply(client, *words, "CHECK", str(timeout_s), *plan.words())
+            while job["state"] == "waiting":
+                console.progress(job["text"])
+                await trio.sleep(POLL_S)
+                job = await _reply(client, *words)
+    except ResponseError as error:
+        if "syntax error" in str(error):
+            raise Rejected("too_new", f"{name} runs a release without --dry-run. Nothing was changed") from None
+        raise
+    except Unknown:
+        raise Rejected("closed", f"the connection to {name} was lost. Nothing was changed") from None
+    finally:
+        console.progress_done()
+    _raise_failure(job)
+    voters = [each for each in view.voters if each not in plan.remove or each in plan.add]
+    voters += [each for each in plan.add if each not in voters]
+    protocol = plan.protocol or view.said["protocol"]
+    console.result(
+        {"dry_run": True, "change": str(plan), "protocol": protocol, "voters": voters},
+        f"The change would be made: {protocol} with the voters {' '.join(voters)}. Nothing was changed.",
+    )
+
+
+async def change(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
+    """Carry out a plan, and print the new members. Raises ConfigError, Rejected, Unknown, and Abort for a signal."""
+    before = await _proposer(config, plan)
     order = _Order(config, plan, before, console)
     try:
         async with bare_nursery() as nursery:
@@ -236,11 +272,10 @@ class _Order:
         except (Rejected, ResponseError, Unknown) as error:
             if job is None and not isinstance(error, Unknown):
                 raise
+            if self._plan == Plan():  # a new epoch would not show that this Stop has won
+                raise Unknown(f"the connection to {self._before.own['name']} was lost. {UNDECIDED}") from None
             return await self._watch()
-        if job["error"] == "Rejected":
-            raise Rejected(job["reason"], job["text"])
-        if job["error"]:
-            raise (ConfigError if job["error"] == "ConfigError" else Unknown)(job["text"])
+        _raise_failure(job)
         return self._latest
 
     async def _watch(self) -> View:
@@ -280,6 +315,13 @@ class _Order:
         self._console.progress_done()
         self._console.warn(f"interrupted. {text}")
         raise click.Abort
+
+
+def _raise_failure(job: dict[str, Any]) -> None:
+    if job["error"] == "Rejected":
+        raise Rejected(job["reason"], job["text"])
+    if job["error"]:
+        raise (ConfigError if job["error"] == "ConfigError" else Unknown)(job["text"])
 
 
 async def _reply(client: Client, *words: str) -> dict[str, Any]:

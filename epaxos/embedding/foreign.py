@@ -107,14 +107,20 @@ class SyncReplica:
         return _in_thread(self._bridge, self._replica.members)
 
     def add_members(
-        self, name: str, *more: str, timeout_s: float = TIMEOUT_S, progress: Callable[[str], object] | None = None
+        self,
+        name: str,
+        *more: str,
+        timeout_s: float = TIMEOUT_S,
+        progress: Callable[[str], object] | None = None,
+        dry_run: bool = False,
     ) -> None:
         """As `Replica.add_members`."""
-        return self._run(partial(self._replica.add_members, name, *more, timeout_s=timeout_s, progress=progress))
+        call = partial(self._replica.add_members, timeout_s=timeout_s, progress=progress, dry_run=dry_run)
+        return self._run(call, name, *more)
 
-    def remove_members(self, name: str, *more: str) -> None:
+    def remove_members(self, name: str, *more: str, dry_run: bool = False) -> None:
         """As `Replica.remove_members`."""
-        return self._run(self._replica.remove_members, name, *more)
+        return self._run(partial(self._replica.remove_members, dry_run=dry_run), name, *more)
 
     def replace_member(
         self,
@@ -123,13 +129,15 @@ class SyncReplica:
         *,
         timeout_s: float = TIMEOUT_S,
         progress: Callable[[str], object] | None = None,
+        dry_run: bool = False,
     ) -> None:
         """As `Replica.replace_member`."""
-        return self._run(partial(self._replica.replace_member, name, successor, timeout_s=timeout_s, progress=progress))
+        call = partial(self._replica.replace_member, timeout_s=timeout_s, progress=progress, dry_run=dry_run)
+        return self._run(call, name, successor)
 
-    def switch_protocol(self, protocol: str, commit_quorum: int | None = None) -> None:
+    def switch_protocol(self, protocol: str, commit_quorum: int | None = None, *, dry_run: bool = False) -> None:
         """As `Replica.switch_protocol`."""
-        return self._run(self._replica.switch_protocol, protocol, commit_quorum)
+        return self._run(partial(self._replica.switch_protocol, dry_run=dry_run), protocol, commit_quorum)
 
     def settle(self) -> None:
         """As `Replica.settle`."""

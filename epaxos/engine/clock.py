@@ -41,6 +41,8 @@ class ClusterClock:
         self._median_us: int | None = None
         self._agreed_us: int | None = None
         """The last median of a majority."""
+        self.jumped_us = 0
+        """The monotonic time at which the own wall clock last jumped, and all readings were forgotten."""
 
     def enter(self, n: int, others: Container[PeerId], *, votes: bool) -> None:
         """Count the clocks of an epoch's `n` voters: the `others`, and this replica if it `votes`."""
@@ -71,7 +73,7 @@ class ClusterClock:
         if self._own_us is not None and abs(own_us - self._own_us) >= JUMP_US:
             self._offsets_us.clear()
             self._heard_us.clear()
-            self._median_us = None
+            self._median_us, self.jumped_us = None, now.mono_us
         self._own_us = own_us
 
     def in_cluster(self, now: Now, version: int) -> Now:
@@ -110,6 +112,12 @@ class ClusterClock:
         """Return how far the wall clock here is ahead of the median, or None while that is unknown."""
         middle = self._middle(now)
         return None if middle is None else now.wall_us - now.mono_us - middle[0]
+
+    def skew_us(self, peer: PeerId | None, now: Now, newest_ms: int) -> int | None:
+        """Return how far the clock of a peer, or with None the own, is ahead of `time_ms`, if both are known."""
+        offset_us = now.wall_us - now.mono_us if peer is None else self._heard_us.get(peer)
+        time_ms = self.time_ms(now, newest_ms)
+        return None if offset_us is None or not time_ms else now.mono_us + offset_us - 1_000 * time_ms
 
     def _middle(self, now: Now) -> tuple[int, int] | None:
         """Return the offsets in the middle, the lower one first. They are one and the same if their number is odd."""

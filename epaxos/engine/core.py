@@ -21,6 +21,7 @@ from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.cleaner import Cleaner
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
+from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, History
 from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
@@ -57,7 +58,7 @@ from epaxos.ids import Lane, PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.machines.interface import BatchMachine, Database
 from epaxos.messages import Compacted, Pull, Pulled
-from epaxos.packing import SECRET_BYTES
+from epaxos.packing import SECRET_BYTES, decode_run
 from epaxos.protocols.interface import (
     NEVER,
     Durable,
@@ -90,9 +91,9 @@ class Engine:
 
     __slots__ = (
         "admission", "applier", "checkpoints", "epoch", "exchange", "freshness", "history", "incarnation", "limits",
-        "me", "peers", "supply", "_backlog_percent", "_cancelled", "_cleaner", "_clock", "_cluster_version",
-        "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_session_numbers", "_since", "_stale",
-        "_succession", "_sweeper", "_takes", "_timed", "__weakref__",
+        "me", "peers", "preflight", "supply", "_backlog_percent", "_cancelled", "_cleaner", "_clock",
+        "_cluster_version", "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_session_numbers", "_since",
+        "_stale", "_succession", "_sweeper", "_takes", "_timed", "__weakref__",
     )  # fmt: skip
 
     def __init__(
@@ -195,8 +196,17 @@ class Engine:
         self.exchange = Exchange(checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save)
         self.supply = Supply(out, self.applier, checkpoints, self.freshness, self.limits)
         self._succession = Succession(
-            out, self.incarnation, self.admission, self.applier, checkpoints, self.freshness, self._entered
+            out,
+            self.incarnation,
+            self.admission,
+            self.applier,
+            checkpoints,
+            self.freshness,
+            self._clock,
+            self._memory,
+            self._entered,
         )
+        self.preflight = self._succession.preflight
 
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
@@ -209,6 +219,7 @@ class Engine:
             PeerUp: self._peer_up,
             PeerDown: self._peer_down,
             PeerEpoch: self._peer_epoch,
+            PeerFitness: self.preflight.hear,
             Change: self._succession.change,
             Rtt: self._take_rtt,
             Clock: self._hear_clock,
@@ -407,22 +418,30 @@ class Engine:
             self._submit(request)
 
     def _submit(self, submit: Submit) -> None:
-        """Queue a run, or reject it while the disk is behind or there is no room for the session that it opens.
+        """Queue a run, or reject it while the disk is behind or if the session that it opens is refused.
 
-        In the second case an idle session is ended, so that the client can try again. While the disk is full only reads
-        are queued, and runs without a client: those remove what a client has left behind.
+        While the disk is full only reads are queued, and runs without a client: those remove what a client has left
+        behind.
         """
         if self._backlog_percent >= CLIENTS_WAIT_PERCENT:
             detail = f"the disk is behind, with {self._backlog_percent} % of the backlog that it can take"
             submit.waiter.fail(0, submit.count, Rejected("busy", detail))
-        elif is_opening(submit.run) and len(self.applier.sessions) >= self.limits.sessions:
-            submit.waiter.fail(0, submit.count, Rejected("busy", f"{len(self.applier.sessions)} sessions are open"))
-            self._expiry.evict(self._out.now.mono_us)
+        elif is_opening(submit.run) and (refused := self._refuse_session(submit.run)):
+            submit.waiter.fail(0, submit.count, refused)
         elif self._memory.refusal and not self._no_room and submit.waiter is not NO_CLIENT:
             self._queue.submit(self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
         else:
             refused = None if submit.waiter is NO_CLIENT else self._no_room
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
+
+    def _refuse_session(self, run: bytes) -> Rejected | None:
+        """Return why a run may not open its session. At the limit an idle one is ended, so that a retry succeeds."""
+        if SessionId.of_key(decode_run(run)[0][0].key).origin == NO_MEMBER:  # any learner may have given that name
+            return Rejected("busy", "the session was named before this replica's promotion: open it again")
+        if len(self.applier.sessions) < self.limits.sessions:
+            return None
+        self._expiry.evict(self._out.now.mono_us)
+        return Rejected("busy", f"{len(self.applier.sessions)} sessions are open")
 
     def _stale_time_ms(self) -> int:
         """Return the time for stale reads. While the clocks of a majority are unknown, the local one counts."""
@@ -493,8 +512,7 @@ class Engine:
 
     def lag_us(self, now_us: int) -> int | None:
         """Return the time since a learner had all that its source had. None if it never had, and for a voter."""
-        current_us = self._succession.pulling.current_us
-        return None if current_us is None or self.lane is not None else now_us - current_us
+        return self.preflight.fitness(now_us).lag_us
 
     def entries(self, after: int, limit: int) -> list[LogEntry]:
         """Return executed commands behind cursor `after` from the durable log, oldest first."""

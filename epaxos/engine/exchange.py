@@ -172,6 +172,7 @@ class Exchange:
             return
         self._drop_transfer(now_us)
         checkpoints.snapshots.abandon()
+        fetching.offered_bytes = head.size_bytes
         if head.size_bytes > checkpoints.room.free_bytes:
             self._report("fetch_failed", f"the snapshot needs {head.size_bytes / 1e6:.0f} MB of free space", now_us)
             return

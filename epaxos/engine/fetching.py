@@ -142,6 +142,8 @@ class Fetching:
         """When to call `ask`."""
         self.heard_us = 0
         """When the fetch began or last made progress."""
+        self.offered_bytes = 0
+        """The size of the last useful snapshot that a peer offered."""
         self._polls = 0
         self._rival_us = NEVER
         """When the first other offer came since the last part."""

@@ -90,6 +90,11 @@ class Gate:
         effects, self.patient, self.leave_us = self.patient, [], NEVER
         return effects
 
+    @property
+    def oldest_unsynced(self) -> int | None:
+        """The number of the oldest write batch that is not durable yet, if there is one."""
+        return self._groups[0][0] if self._groups else None
+
     def durable(self, group: int) -> int | None:
         """Take note that groups up to `group` are on disk. Return the protocol's mark for them, or None if it has not
         moved."""

@@ -91,6 +91,10 @@ class MemoryPressure:
         if self.refusal:
             self._queue.refuse_large(self.refusal, self.passes)
 
+    def is_full(self, replica: PeerId) -> bool:
+        """True if this replica, or that voter, is at its memory limit."""
+        return bool(self._advice.get(replica))
+
     def passes(self, run: bytes) -> bytes:
         """Return a byte for each command: 1 if it goes on."""
         return bytes(all(map(self._goes_on, command)) for command in decode_run(run))

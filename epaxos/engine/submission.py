@@ -89,12 +89,16 @@ class Change:
     """Propose the Stop that leads to `configuration`, a `successor` of the present one.
 
     The waiter gets an empty reply once this replica has entered that epoch, or `Rejected("busy")` if another Stop won.
-    After `Unknown` the Stop may still commit.
+    After `Unknown` the Stop may still commit. A change that fails the check of `epochs/preflight.py` is rejected.
     """
 
     waiter: Waiter
     configuration: Configuration
     deadline_us: int
+    asked_us: int | None = None
+    """When the operator asked. Only peers that have reported since then count as fit."""
+    is_forced: bool = False
+    """True skips the check. Fitness may be lost right after it, so the simulator tries such Stops too."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from epaxos.accel import quick
 from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import (
     Backlog,
@@ -43,6 +44,7 @@ Input = (
     | Version
     | Change
     | PeerEpoch
+    | PeerFitness
 )
 
 

@@ -29,6 +29,7 @@ from epaxos.net.frames import (
     IN_USE,
     LATER_SINCE,
     MEMORY_FULL,
+    PING,
     Control,
     encode_frame,
 )
@@ -112,6 +113,8 @@ class Links:
         """Returns this replica's report."""
         self.reported: Callable[[], None] = lambda: None
         """Called when the report of a peer has changed."""
+        self.pinged: Callable[[Peer], None] = lambda peer: None
+        """Called at each ping of a peer, which follows its news and its report."""
         self._strangers = 0
         self._is_memory_full = False
         self._complaints: dict[tuple[str, str], tuple[str, int]] = {}
@@ -307,6 +310,8 @@ class Links:
         if isinstance(news, Report):
             peer.report = news
             self.reported()
+        elif news.kind == PING:
+            self.pinged(peer)
         elif news.kind == EPOCH:
             self._hear_epoch(peer, news.token)
         elif news.kind == MEMORY_FULL:

@@ -164,6 +164,7 @@ class Hearing(Endpoint):
             self._next_ping_us = now_us() + PING_EVERY_US
             pong = encode_control(PONG, found.token)
             self._pongs.put(now_us(), with_checksum(pong) if self._checksums else pong)
+            self._tell(found)
         elif found.kind == CLOCK:
             now = now_us()
             self._inbox.put(Clock(self._peer.id, found.token - now, max(0, now - self._next_ping_us)))

@@ -23,14 +23,18 @@ class Report(NamedTuple):
     """The disks that it is about to remove. They drain their clients for as long as it says so."""
     is_drained: bool = False
     is_read_replica: bool = False
+    executed: int | None = None
+    """This field and the next eight are those of `engine.epochs.fitness.Fitness`."""
+    lacks_state: bool = False
+    oversized_bytes: int = 0
+    is_disk_stalled: bool = False
+    is_disk_full: bool = False
     lag_us: int | None = None
-    """For a learner: the time since it last had all that its source had, if it ever did."""
     behind: int = 0
-    """For a learner: the SCCs that it still has to pull."""
     fetched_bytes: int = 0
     fetch_bytes: int = 0
     clock_ahead_us: int | None = None
-    """For a learner: the skew of its clock against the voters', if that is known."""
+    """For a learner: the skew of its clock against the voters', if that is known. Only 0.2.0 reads it."""
     settings: tuple[str, ...] = ()
     """`name=value` for each setting that replicas must share (`shell/settings.py`). No value is a secret."""
     challenge: bytes = b""

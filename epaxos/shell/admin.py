@@ -19,7 +19,7 @@ OK: Final = b"+OK\r\n"
 class Jobs(Interface):
     """The part of `changes.Changes` for remote clients."""
 
-    def start(self, token: str, plan: Plan, timeout_s: float) -> None:
+    def start(self, token: str, plan: Plan, timeout_s: float, *, dry_run: bool = False) -> None:
         """See `Changes.start`."""
 
     def poll(self, token: str, *, cancel: bool = False) -> Mapping[str, object]:
@@ -84,8 +84,9 @@ def _finish_upgrade(request: Request) -> None:
 def _change(request: Request) -> str:
     token, *words = request.args
     match [word.lower() for word in words[:2]]:
-        case ["start", seconds] if re.fullmatch(r"\d+(\.\d+)?(e[+-]\d+)?", seconds):
-            request.replica.changes.start(token, Plan.parse(words[2:]), float(seconds))
+        case ["start" | "check" as verb, seconds] if re.fullmatch(r"\d+(\.\d+)?(e[+-]\d+)?", seconds):
+            # A dry run has a verb of its own, which 0.2.0 refuses.
+            request.replica.changes.start(token, Plan.parse(words[2:]), float(seconds), dry_run=verb == "check")
         case [] | ["cancel"]:
             pass
         case _:
@@ -110,7 +111,7 @@ COMMANDS: Final = {
     for each in (
         AdminCommand("backup", -3, "BEGIN, READ or END the transfer of a backup.", _backup, True),
         AdminCommand("finishupgrade", -2, "Enable this release, without the named members.", _finish_upgrade, True),
-        AdminCommand("change", -3, "Start, follow or cancel a change of the members or the protocol.", _change, True),
+        AdminCommand("change", -3, "Check, start, follow or cancel a change of members or protocol.", _change, True),
         AdminCommand("members", 2, "The epoch, the protocol, the voters and the learners, as JSON.", _members),
         AdminCommand("metrics", 2, "Counters and latencies of this replica, for Prometheus.", _metrics),
         AdminCommand("status", 2, "Counters and watermarks of this replica, as JSON.", _status),

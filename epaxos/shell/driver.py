@@ -130,6 +130,7 @@ class Driver:
         )
         self.membership = Membership(self.engine, self.witness, joining, log)
         self.links.report, self.links.reported = self.membership.report, self.membership.look
+        self.links.pinged = lambda peer: self._inbox.put(self.membership.fitness_of(peer))
         self.changes = Changes(self.membership, self._inbox.put)
         self.readiness = Readiness(config, self.engine, self.membership, self.store, log)
         self._wall_us = WALL.get()

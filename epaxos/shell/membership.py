@@ -11,6 +11,7 @@ import trio
 
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.epochs.fitness import Fitness, PeerFitness, has_little_lag
 from epaxos.net.report import Report
 from epaxos.net.roster import Peer
 from epaxos.net.signal import now_us
@@ -19,8 +20,6 @@ from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
 from epaxos.shell.settings import SharedSettings
 
-LAG_MAX_US: Final = 1_000_000
-"""A learner is caught up if it lags by no more than this and the two round trips that the measurement takes."""
 LOOK_EVERY_S: Final = 0.1
 """How often a read replica that does not serve yet looks whether it has caught up."""
 
@@ -28,6 +27,8 @@ VOTER: Final = "voter"
 LEARNER: Final = "learner"
 READ_REPLICA: Final = "read replica"
 REMOVED: Final = "removed"
+_REPORTED: Final = tuple(name for name in Fitness._fields if name in Report._fields and name != "links")
+"""The fields that a report has in the engine's form."""
 
 
 class Joining(NamedTuple):
@@ -161,16 +162,9 @@ class Membership:
 
     def _is_readable(self) -> bool:
         if not self._has_caught_up:
-            self._has_caught_up = self._has_little_lag(self.engine.lag_us(now_us()))
+            rtt_us = max(peer.rtt_us or 0 for peer in self.roster.peers.values())
+            self._has_caught_up = has_little_lag(self.engine.lag_us(now_us()), rtt_us)
         return self._has_caught_up
-
-    def is_caught_up(self, learner: Peer) -> bool:
-        """True if a learner could vote at once."""
-        return learner.epoch >= self.engine.epoch and self._has_little_lag(learner.report.lag_us)
-
-    def _has_little_lag(self, lag_us: int | None) -> bool:
-        rtt_us = max(peer.rtt_us or 0 for peer in self.roster.peers.values())
-        return lag_us is not None and lag_us <= LAG_MAX_US + 2 * min(rtt_us, LAG_MAX_US // 2)
 
     # --------------------------------------------------------------------------------------------------------- clients
 
@@ -227,11 +221,23 @@ class Membership:
         report = self.roster.me.report._replace(draining=self._draining, is_drained=is_drained)
         report = report._replace(links=tuple(peer.disk for peer in self.roster.peers.values() if peer.is_linked))
         report = self._settings.add_to(report, self._callers())
-        if self.is_voter:
-            return report
-        status: dict[str, Any] = {**self.engine.checkpoints.status(), **self.engine.status()}
-        fields = {key: status[key] for key in ("fetched_bytes", "fetch_bytes", "clock_ahead_us")}
-        return report._replace(lag_us=self.engine.lag_us(now_us()), behind=status["pull_behind"], **fields)
+        fitness = self.engine.preflight.fitness(now_us())
+        fields = {name: getattr(fitness, name) for name in _REPORTED}
+        if not self.is_voter:
+            fields["clock_ahead_us"] = self.engine.status()["clock_ahead_us"]
+        return report._replace(**fields)
+
+    def fitness_of(self, peer: Peer) -> PeerFitness:
+        """Return the last report of a peer as an input of the engine."""
+        report = peer.report
+        links = frozenset(each.id for each in self.roster.peers.values() if each.disk in report.links)
+        fitness = Fitness(
+            **{name: getattr(report, name) for name in _REPORTED},
+            is_memory_full=peer.is_memory_full,
+            links=links,
+            settings_differ=self._settings.differences(peer),
+        )
+        return PeerFitness(peer.id, fitness)
 
     def _callers(self) -> list[Peer]:
         return [peer for peer in self.roster.peers.values() if peer.hearing is not None]
@@ -253,6 +259,7 @@ class Membership:
             {**self._row(roster.of_member(each), VOTER), "id": each.id, "peer": each.peer, "client": each.client}
             for each in (() if shown is None else shown.voters)
         ]
+        obstacle = self.engine.preflight.own_obstacle(roster.me.name)
         own = [] if roster.me in roster.voters(shown) else [roster.me]
         return {
             "cluster_id": self.witness.me.home,
@@ -260,6 +267,7 @@ class Membership:
             "protocol": roster.file.protocol if shown is None else shown.protocol,
             "quorums": None if shown is None else spec_of(shown.protocol).quorums(shown.n, shown.options)._asdict(),
             "seen_by": roster.me.disk,
+            "obstacle": "" if obstacle is None else obstacle.text,
             "members": rows + [self._row(each, self.role_of(each)) for each in (*roster.learners(), *own)],
         }
 

@@ -312,10 +312,17 @@ class ByHand:
         *,
         timeout_us: int = FOREVER_US,
         waiter: Waiter | None = None,
+        is_checked: bool = False,
     ) -> Waiter:
-        """Have site `i` propose an epoch with these voters and this protocol. By default they stay."""
+        """Have site `i` propose an epoch with these voters and this protocol. By default they stay.
+
+        The preflight check is skipped unless the change `is_checked`.
+        """
         waiter = waiter or Waiter()
-        self.turn(i, Change(waiter, self.successor(i, sites, protocol), self.clock_us(i) + timeout_us))
+        self.turn(
+            i,
+            Change(waiter, self.successor(i, sites, protocol), self.clock_us(i) + timeout_us, is_forced=not is_checked),
+        )
         return waiter
 
     def successor(self, i: ReplicaId, sites: Iterable[ReplicaId] | None, protocol: str | None) -> Configuration:

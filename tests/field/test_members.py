@@ -117,6 +117,9 @@ def test_the_page_about_replacing_a_machine(operator: Operator, tmp_path: Path) 
         client.incr("n")
         operator.kill("VA")
         assert "would lose the quorum" in operator.type("epaxos members remove IR", 1)
+        assert "epaxos with the voters CA IR. Nothing was changed" in operator.type(
+            "epaxos members remove VA --dry-run"
+        )
         shutil.rmtree(tmp_path / "VA")
         assert "3 of 3 voters up" in operator.follow(page, "The disk is lost or damaged")
         (tmp_path / "new").mkdir()
@@ -158,6 +161,9 @@ def test_bad_input_an_interrupt_and_a_replica_that_removes_itself(operator: Oper
     operator.found("CA")
     config = operator.configure("CA", "VA")
     assert "did you mean VA" in operator.type("epaxos members add VAA", 2)
+    assert "no learner VA is connected" in operator.type("epaxos members add VA --dry-run --timeout 0.1", 1)
+    assert json.loads(operator.type("epaxos protocol raft --dry-run --json 2>/dev/null"))["protocol"] == "raft"
+    assert "epoch 0, epaxos" in operator.type("epaxos members")
     with epaxos.SyncClient(config) as client:
         client.set("k", "v")
         for words in (["start"], ["start", "nan"], ["start", "0"], ["start", "1", "add"], ["start", "1", "a", "b"], []):
@@ -197,6 +203,7 @@ def test_embedded_replicas_change_by_methods_and_by_commands(operator: Operator,
         added = pool.submit(epaxos.replica_of(first).add_members, "VA")
         second = stack.enter_context(joining)
         added.result()
+        epaxos.replica_of(second).remove_members("CA", dry_run=True)
         epaxos.replica_of(second).switch_protocol("raft")
         assert first.add() == 2
         assert "raft: 1 of 1 voters up" in operator.type("epaxos members remove CA")

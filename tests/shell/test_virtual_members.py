@@ -15,7 +15,7 @@ from epaxos.engine.submission import NO_CLIENT, Change
 from epaxos.net import roster, witness
 from epaxos.net.signal import now_us
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.shell import changes, driver
+from epaxos.shell import changes
 from epaxos.shell.plan import Plan
 from tests.conftest import ClusterText, MakeConfig
 from tests.shell.members import Cluster, join, named, put, running, until, wipe
@@ -121,7 +121,7 @@ async def test_a_change_that_would_lose_the_quorum_is_refused(autojump_clock: Mo
     for name in ("CA", "VA"):
         for wire in cluster.network.wires(name, "IR"):
             wire.stall()  # its links still count as up
-    with pytest.raises(epaxos.Rejected, match="would lose the quorum, with no answer from IR"):
+    with pytest.raises(epaxos.Rejected, match="would lose the quorum, because IR does not answer"):
         await cluster.replicas["CA"].remove_members("VA")
     assert await put(cluster, "VA") == 1
     await cluster.stop("VA")
@@ -142,19 +142,6 @@ async def test_a_majority_that_cannot_elect_says_so(autojump_clock: MockClock, m
         leader = cluster.replicas["CA"].status()["detail"]["leader"]
         await cluster.stop(other := "IR" if leader == 3 else "OR")
         await cluster.replicas["CA"].remove_members(other, "JP")  # a leader needs no election
-
-
-async def test_a_learner_with_a_wrong_clock_is_not_promoted(
-    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def skewed(self: driver.Engine, now: driver.Now, inputs: list[driver.Input]) -> driver.Turn:
-        return turn(self, now._replace(wall_us=now.wall_us + 5_000_000 * (self.lane is None)), inputs)
-
-    turn = driver.Engine.turn
-    monkeypatch.setattr(driver.Engine, "turn", skewed)
-    join(cluster, "OR")
-    with pytest.raises(epaxos.Rejected, match=r"the clock of OR is [45]\.\d s off"):
-        await cluster.replicas["CA"].add_members("OR")
 
 
 @pytest.mark.parametrize("second", ["CA", "VA"])

@@ -24,7 +24,7 @@ def longest_wait(before: str, after: str, voters: list[int]) -> tuple[int, int]:
     for at_s, protocol, sites in ((4, before, [0, 1, 2]), (8, after, voters)):
         lab.run_until(at_s * SECOND_US)
         following = lab.latest.successor(voters=voters_of(lab.latest, sites), protocol=protocol)
-        proposer.put(Change(change, following, FOREVER_US))
+        proposer.put(Change(change, following, FOREVER_US, is_forced=True))
     lab.run_until(12 * SECOND_US)
     assert change.replies == [b"", b""]
     return max(each.took_us or FOREVER_US for each in lab.asked), 2 * max(map(max, lab.swarm.delay_us))

@@ -6,6 +6,7 @@ from typing import Final
 
 from epaxos.testing.mutants import MUTANTS, Mutant
 
+_PREFLIGHT: Final = "epaxos.engine.epochs.preflight"
 _ROWS: Final = (
     (
         "m01-after-the-stop",
@@ -229,6 +230,66 @@ _ROWS: Final = (
             "from epaxos.engine.submission import NO_CLIENT\n"
             "                piece.waiter = piece.waiter or NO_CLIENT\n                if True:",
         ),
+    ),
+    (
+        "preflight-silence",
+        "counts-dead-voters",
+        "the preflight check counts voters without a link",
+        (_PREFLIGHT, "return None if self._is_linked(peer) else _no_answer(name)", "return None"),
+    ),
+    (
+        "preflight-silence",
+        "any-learner-is-promoted",
+        "a new voter need not be fit itself",
+        (_PREFLIGHT, "if found := _first(unfit[peer] for peer in new):", "if found := None:"),
+    ),
+    (
+        "preflight-lag",
+        "counts-lagging-voters",
+        "a voter that lags counts as fit",
+        (_PREFLIGHT, "return report.executed >= self._most_executed() or", "return True or"),
+    ),
+    (
+        "preflight-cut-off-source",
+        "lag-by-the-source",
+        "a learner that has all of its source counts as caught up",
+        (_PREFLIGHT, "if report.executed is None:", "if report.executed is None or peer not in peers.voters:"),
+    ),
+    (
+        "preflight-disks",
+        "ignores-pressure",
+        "a quorum with full disks counts as fit",
+        (_PREFLIGHT, "return _without_quorum(pressed, needed(following))", "return None"),
+    ),
+    (
+        "preflight-disks",
+        "no-repair-under-pressure",
+        "a cluster with full disks cannot replace them",
+        (_PREFLIGHT, "<= self._pressed_now(before)", "< 0"),
+    ),
+    (
+        "preflight-hung-disk",
+        "counts-hung-disks",
+        "a disk that completes no write is not reported",
+        (_PREFLIGHT, "is_waiting and now_us - since_us > LAG_MAX_US", "False"),
+    ),
+    (
+        "preflight-memory",
+        "promoted-without-memory",
+        "a learner's memory is not looked at",
+        (_PREFLIGHT, "if report.is_memory_full:", "if False:"),
+    ),
+    (
+        "preflight-clocks",
+        "any-clock-will-do",
+        "a voter with a wrong clock counts as fit",
+        (_PREFLIGHT, "abs(skew_us) <= SKEW_MAX_US", "True"),
+    ),
+    (
+        "preflight-links",
+        "links-of-the-proposer",
+        "only the links of the proposer are looked at",
+        (_PREFLIGHT, "if links is None or peer == self._peers.me:", "if True:"),
     ),
 )
 """(file, name, story, edit)"""

@@ -23,6 +23,11 @@ timeout_option = click.option(
     metavar="SECONDS",
     help="How long to wait for learners to catch up.",
 )
+dry_run_option = click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Change nothing. Exit with 0 if the change would be made now, and otherwise with the cause.",
+)
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:
@@ -30,13 +35,19 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _change(
-    plan: Plan, config_path: str, overrides: Sequence[str], as_json: bool, timeout_s: float = TIMEOUT_S
+    plan: Plan,
+    config_path: str,
+    overrides: Sequence[str],
+    as_json: bool,
+    timeout_s: float = TIMEOUT_S,
+    dry_run: bool = False,
 ) -> None:
     import trio
 
     from epaxos.cli import members as module
 
-    trio.run(module.change, Config.load(config_path, overrides), plan, timeout_s, Console(as_json))
+    run = module.check if dry_run else module.change
+    trio.run(run, Config.load(config_path, overrides), plan, timeout_s, Console(as_json))
 
 
 @click.group(invoke_without_command=True)
@@ -72,6 +83,7 @@ def members(context: click.Context, /, as_toml: bool, settle: bool, **options: A
 @members.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @timeout_option
+@dry_run_option
 @_options
 def add(names: tuple[str, ...], **options: Any) -> None:
     """Make learners voters, all in one step, once they have caught up.
@@ -85,6 +97,7 @@ def add(names: tuple[str, ...], **options: Any) -> None:
 
 @members.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@dry_run_option
 @_options
 def remove(names: tuple[str, ...], **options: Any) -> None:
     """Remove voters, running or dead, all in one step.
@@ -100,6 +113,7 @@ def remove(names: tuple[str, ...], **options: Any) -> None:
 @click.argument("name")
 @click.option("--with", "successor", metavar="NAME", help="The name of the learner, if it has another.")
 @timeout_option
+@dry_run_option
 @_options
 def replace(name: str, successor: str | None, **options: Any) -> None:
     """Give the vote of NAME to a learner on a new disk or machine, once that has caught up.
@@ -119,6 +133,7 @@ def replace(name: str, successor: str | None, **options: Any) -> None:
     metavar="N",
     help="For paxos: commit with N voters instead of a majority. Then only N-1 may be down.",
 )
+@dry_run_option
 @_options
 def protocol(name: str, commit_quorum: int | None, **options: Any) -> None:
     """Switch a running cluster to another protocol.

@@ -62,6 +62,10 @@ class Peers:
         """Return the lane of this replica in a configuration, if it has one."""
         return next((lane for lane, each in enumerate(configuration.voters) if self._peer_of(each) == self.me), None)
 
+    def names_in(self, configuration: Configuration) -> dict[PeerId, str]:
+        """Return the voters of a configuration, with their names."""
+        return {self._peer_of(each): each.name for each in configuration.voters}
+
     def first_in(self, configuration: Configuration) -> Lane:
         """Return the lane that campaigns first: this replica's, else a linked one's, at best a present voter's."""
         peers = self.voters_of(configuration)

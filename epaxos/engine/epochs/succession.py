@@ -13,14 +13,17 @@ from typing import Final
 from epaxos.engine.admission import Admission
 from epaxos.engine.applier import Applier
 from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
 from epaxos.engine.epochs.history import UNKNOWN, Epoch
 from epaxos.engine.epochs.output import Output
+from epaxos.engine.epochs.preflight import Preflight
 from epaxos.engine.epochs.pulling import Pulling
 from epaxos.engine.epochs.seat import Seat
 from epaxos.engine.epochs.staging import Staged
 from epaxos.engine.epochs.stretch import Stretch
 from epaxos.engine.freshness import Freshness
+from epaxos.engine.room import MemoryPressure
 from epaxos.engine.snapshots import no_state
 from epaxos.engine.submission import (
     NO_CLIENT,
@@ -66,6 +69,8 @@ class Succession:
         applier: Applier,
         checkpoints: Checkpoints,
         freshness: Freshness,
+        clock: ClusterClock,
+        memory: MemoryPressure,
         entered: Callable[[], None],
     ) -> None:
         """`entered` is called when the present epoch has changed, after the start of its protocol."""
@@ -79,6 +84,7 @@ class Succession:
         self._freshness = freshness
         self._entered = entered
         self.pulling = Pulling(out, incarnation, checkpoints, admission.limits.internal)
+        self.preflight = Preflight(out, applier, checkpoints, self.pulling, clock, memory, admission.limits)
         self.is_due = True
         """True if the next turn begins with `begin`."""
         self._open()
@@ -89,6 +95,7 @@ class Succession:
         self._admission.enter(self.member, self.seat.executor.entangled, reads_apart=self.seat.protocol.reads_apart)
         self._staged = Staged(self._history.log, epoch.number, max(1, epoch.configuration.n))
         self._drains = self._staged.is_complete()
+        self._has_postponed = False
         self.is_behind = not epoch.votes or max(self._peers.epochs.values(), default=0) > epoch.number
         """True if every turn calls `catch_up`."""
 
@@ -109,6 +116,11 @@ class Succession:
         """Queue a Stop, or reject it. Commands go on meanwhile, so a Stop that is never decided needs no undo."""
         following = self._peers.identified(change.configuration)
         refusal = self._refusal(following)
+        if refusal is None and not change.is_forced and (found := self.preflight.obstacle(following, change.asked_us)):
+            refusal = Rejected(found.reason, f"{found.text}. Nothing was changed")
+            if change.waiter is NO_CLIENT and not self._has_postponed:  # the protocol asks again
+                self._has_postponed = True
+                self._out.note(Note(event="change_postponed", detail=found.text, is_urgent=True))
         if refusal is not None:
             change.waiter.fail(0, 1, refusal)
             return

@@ -24,7 +24,7 @@ from epaxos.testing.invariants.common.convergence import Convergence
 from epaxos.testing.invariants.common.cycles import NoCycles
 from epaxos.testing.invariants.common.databases import BehindTheLog
 from epaxos.testing.invariants.common.delivery import Delivery
-from epaxos.testing.invariants.common.epochs import ConfirmedOffers, DurableEntry, OneCut, UnderTheFloor
+from epaxos.testing.invariants.common.epochs import ConfirmedOffers, DurableEntry, FitQuorum, OneCut, UnderTheFloor
 from epaxos.testing.invariants.common.history import HistoryLinearizable
 from epaxos.testing.invariants.common.known import KnownOperations
 from epaxos.testing.invariants.common.liveness import Availability, CatchUp
@@ -90,6 +90,7 @@ ALL: tuple[type[Invariant], ...] = (
     FreshReads,
     OneCut,
     DurableEntry,
+    FitQuorum,
     UnderTheFloor,
     ConfirmedOffers,
     StaleBound,
@@ -160,6 +161,8 @@ class Watch:
         self.measured = self._hooks("measured")
         self.truncated = self._hooks("truncated")
         self.resumed = self._hooks("resumed")
+        self.requested = self._hooks("requested")
+        self.reported = self._hooks("reported")
         self.entered = self._hooks("entered")
         self.shared = self._hooks("shared")
         self.replaced = self._hooks("replaced")

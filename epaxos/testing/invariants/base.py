@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
 from epaxos.command import Payload
+from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, InstanceId, ReplicaId
@@ -78,6 +79,12 @@ class Invariant:
 
     def applied(self, life: Life, applied: Applied) -> None:
         """The machine of this life is about to run this batch, for the first time or again after a restart."""
+
+    def requested(self, life: Life, following: Configuration, voters: set[ReplicaId]) -> None:
+        """An operator asks this life for a change to these voters, which faces the preflight check."""
+
+    def reported(self, life: Life, peer: ReplicaId, engine: Engine) -> None:
+        """This life is about to be told the fitness of a peer, which has that engine."""
 
     def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
         """This life has entered an epoch by a Stop, after that many batches of its log."""

@@ -191,6 +191,13 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         changes=True,
     ),
     Mutant(
+        name="no-preflight",
+        story="a Stop is proposed although its next voters have no fit quorum",
+        edits=(("epaxos.engine.epochs.succession", "not change.is_forced and", "False and"),),
+        n=3,
+        changes=True,
+    ),
+    Mutant(
         name="requeued-last",
         story="requeued commands follow those that still wait",
         edits=(

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from epaxos.engine.epochs.configuration import stop_run
+from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.room import MemoryFull
 from epaxos.testing.byhand import FOREVER_US, LETTERS
 from epaxos.testing.scenarios.arguments import ScenarioError, Usage, Verb, Words, duration_us
 from epaxos.testing.scenarios.narrator import Narrator
@@ -19,6 +22,7 @@ def _join(told: Narrator, words: Words) -> Iterator[str]:
 
 
 def _change(told: Narrator, words: Words) -> Iterator[str]:
+    is_checked = words.flag("checked")
     site, name, sites, protocol = words.up(), words.name(), words.replicas(), words.options.get("protocol")
     timeout_us = duration_us(words.options["timeout"]) if "timeout" in words.options else FOREVER_US
     cluster, peers = told.cluster, told.cluster.sites[site].engine.peers
@@ -26,9 +30,21 @@ def _change(told: Narrator, words: Words) -> Iterator[str]:
         raise ScenarioError(f"{LETTERS[site]} knows no configuration yet")
     following = cluster.successor(site, sites, protocol)
     run = stop_run(following._replace(first=peers.first_in(following)))
-    yield from told.event(
-        lambda: cluster.change(site, sites, protocol, timeout_us=timeout_us, waiter=told.client(site, name, run))
-    )
+    change = partial(cluster.change, site, sites, protocol, timeout_us=timeout_us, is_checked=is_checked)
+    yield from told.event(lambda: change(waiter=told.client(site, name, run)), brief=is_checked)
+
+
+def _report(told: Narrator, words: Words) -> Iterator[str]:
+    cluster = told.cluster
+    for source, target in words.links():
+        if cluster.sites[source].up and cluster.sites[target].up:
+            fitness = cluster.sites[source].engine.preflight.fitness(cluster.clock_us(source))
+            yield from told.event(partial(cluster.turn, target, PeerFitness(source, fitness)))
+
+
+def _exhaust(told: Narrator, words: Words) -> Iterator[str]:
+    site = words.up()
+    yield from told.event(partial(told.cluster.turn, site, MemoryFull(site, f"{LETTERS[site]} is at its memory limit")))
 
 
 def _among(told: Narrator, words: Words) -> Iterator[str]:
@@ -63,12 +79,14 @@ VERBS: Final = {
     ),
     "change": Verb(
         Usage(
-            "change SITE NAME SITES [protocol=NAME] [timeout=TIME]",
-            "SITE proposes a Stop called NAME; SITES are the next voters, by lane",
+            "change SITE NAME SITES [protocol=NAME] [timeout=TIME] [checked]",
+            "SITE proposes a Stop called NAME; SITES are the next voters, by lane; `checked` adds the preflight check",
             ("protocol", "timeout"),
         ),
         _change,
     ),
+    "report": Verb(Usage("report FROM->TO", "replicas tell others their fitness, as with a ping"), _report),
+    "exhaust": Verb(Usage("exhaust SITE", "SITE reaches its own memory limit"), _exhaust),
     "among": Verb(
         Usage("among SITES [TIME]", "as settle or heal, but messages from and to other replicas stay in flight"), _among
     ),

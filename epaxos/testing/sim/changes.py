@@ -1,6 +1,7 @@
-"""An operator who changes voters and protocols while faults strike, without any of the command line's checks.
+"""An operator who changes voters and protocols while faults strike.
 
-A new voter may be down or empty, all voters may change at once, and several changes may race.
+Some changes face the preflight check. The others skip it, as if fitness were lost right after the check: a new voter
+may be down or empty. All voters may change at once, and several changes may race.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ CHANGES_MIN: Final = 2
 """Changes go on after the faults until there were this many."""
 CHANGES_MAX: Final = 6
 VOTERS_MAX: Final = 7
+CHECKED: Final = 0.4
+"""The share of changes that face the preflight check."""
 
 
 class _Proposal:
@@ -83,10 +86,22 @@ class Operator:
             f"{stage.now_us} {node.life} proposes {following.epoch} {following.protocol} {following.names}"
         )
         deadline_us = node.mono_us(stage.now_us + log_between(rng, *self._clients.deadlines_us))
-        node.put(Change(proposal, following, deadline_us))
+        if chance(stage.forks["preflight"], CHECKED):
+            self._ask(node, following)
+            node.put(Change(proposal, following, deadline_us, node.mono_us(stage.now_us)))
+        else:
+            node.put(Change(proposal, following, deadline_us, is_forced=True))
         self._clients.visit(pick(rng, voters))
         if stage.now_us > stage.swarm.fault_us and not stage.swarm.padding and chance(rng, 0.5):
             stage.after(log_between(rng, 100, 3 * stage.swarm.calm_us), self._disturb, proposal)
+
+    def _ask(self, node: Node, following: Configuration) -> None:
+        """Let the peers that a replica can hear report to it, before a change that is checked."""
+        stage = self._stage
+        for hook in stage.watch.requested:
+            hook(node.life, following, set(map(site_of, following.voters)))
+        for peer in stage.in_reach(node):
+            stage.report(node, stage.nodes[peer])
 
     def _disturb(self, proposal: _Proposal) -> None:
         """Crash a replica during a change that comes after the other faults."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 from epaxos import messages
 from epaxos.command import Payload
 from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.engine.submission import Clock, PeerEpoch
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.machines.interface import BatchMachine
@@ -91,6 +92,8 @@ class Stage:
         self.network = Network(n, swarm, forks["net"])
         self._decoded: dict[Message, Message] = {}
         """The result of the codec for each message. Two of three messages are repetitions, or equal to another one."""
+        self._report_us = [[0] * n for _ in range(n)]
+        """When each replica is next told the fitness of each peer."""
         self._breaks = [[0] * n for _ in range(n)]
         # a replica that returns at once may get messages that were sent to its earlier life
         self._haunted = faults.GHOSTS in swarm.kinds or faults.RELAPSE in swarm.kinds
@@ -202,7 +205,17 @@ class Stage:
             return
         self.delivered += 1
         self.trace.line(f"{self.now_us} {receive.peer}>{target.me} {type(receive.message).__name__}")
+        if self._report_us[target.me][receive.peer] <= self.now_us:  # pings of their own would add many turns
+            self.report(target, self.nodes[receive.peer])
         target.put(receive)
+
+    def report(self, node: Node, peer: Node) -> None:
+        """Tell a replica the fitness of another, if that one is up."""
+        if peer.up:
+            self._report_us[node.me][peer.me] = self.now_us + PING_US
+            for hook in self.watch.reported:
+                hook(node.life, peer.me, peer.engine)
+            node.put(PeerFitness(peer.me, peer.engine.preflight.fitness(peer.mono_us(self.now_us))))
 
     def received(self, protocol: Protocol, message: Message) -> None:
         """Take note that `protocol` is about to take `message`."""

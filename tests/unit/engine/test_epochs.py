@@ -9,6 +9,7 @@ import pytest
 
 from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
+from epaxos.engine.epochs.fitness import Fitness, PeerFitness
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.install import seed_records
 from epaxos.engine.epochs.keys import split_key
@@ -22,6 +23,7 @@ from epaxos.messages import Pull, Pulled
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import Blocked, Now, PeerDown, Receive, Reconfigure
 from epaxos.protocols.registry import PROTOCOLS
+from epaxos.sessions.stamps import open_run
 from epaxos.storage.interface import Room, WriteGroup
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
 
@@ -258,6 +260,34 @@ def test_a_protocol_ends_epoch_0_only_with_all_voters_linked(is_linked: bool, mo
     cluster.measure(A, 0, 1_000)
     cluster.heal(SECOND_US)
     assert [site.engine.epoch for site in cluster.sites] == [is_linked] * 3
+
+
+def test_a_protocol_waits_with_its_change_until_a_quorum_is_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, wishes = ByHand(), list[Reconfigure]()
+    protocol = cluster.sites[A].protocol
+    step = protocol.step
+    monkeypatch.setattr(protocol, "step", lambda *given: step(*given) + [wishes.pop() for _ in wishes])
+    for lacks_state in (True, True, False):
+        assert cluster.sites[A].engine.epoch == 0
+        cluster.turn(A, PeerFitness(B, Fitness(lacks_state=True)), PeerFitness(C, Fitness(lacks_state=lacks_state)))
+        wishes.append(Reconfigure(options=b""))
+        cluster.measure(A, 0, 1_000)
+        cluster.heal(SECOND_US)
+    assert cluster.sites[A].engine.epoch == 1
+    (note,) = [note for note in cluster.sites[A].notes if note.event == "change_postponed"]
+    assert "C waits for a snapshot" in note.detail
+
+
+def test_a_session_that_a_learner_has_named_never_opens() -> None:
+    cluster = cluster_of(spare=1)
+    cluster.restart(D)
+    engine = cluster.sites[D].engine
+    early = engine.new_session()
+    outcome(cluster, cluster.change(A, [A, B, C, D]))
+    cluster.heal(SECOND_US)
+    for session, expected in ((early, "busy"), (engine.new_session(), b"")):
+        cluster.submit_run(D, open_run(SECRET, session), waiter := Waiter())
+        assert outcome(cluster, waiter) == expected
 
 
 def test_a_directory_of_staged_stretches_enters_its_last_epoch_without_peers() -> None:

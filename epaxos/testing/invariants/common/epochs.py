@@ -6,14 +6,16 @@ from collections import defaultdict
 from string import ascii_uppercase
 
 from epaxos.command import Batch, Payload
+from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.marks import floor_of, is_checkpoint
 from epaxos.engine.snapshots import read_heads
 from epaxos.execution.interface import Group
-from epaxos.ids import BatchNumber, InstanceId, Vector, covers
+from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part
 from epaxos.protocols.interface import Order
+from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Invariant
@@ -48,6 +50,37 @@ class DurableEntry(Invariant):
     def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
         if stored_configuration(self.record.disks()[life.replica]) != configuration:
             raise self.no(f"{life} enters epoch {configuration.epoch}, which its disk does not have")
+
+
+class FitQuorum(Invariant):
+    """A change that was checked takes effect only if a quorum of its voters has been heard since it was asked for.
+
+    Each of them had a state then, and was in the epoch that the change ends.
+    """
+
+    name = "fit_quorum"
+    reason = "An epoch serves only once a quorum has entered it, and nothing can undo its Stop."
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(record)
+        self._requests: dict[str, tuple[Life, int, set[ReplicaId]]] = {}
+        """By the cluster id that marks a change: its proposer, the epoch that it ends, and its unproven voters."""
+
+    def requested(self, life: Life, following: Configuration, voters: set[ReplicaId]) -> None:
+        self._requests[following.cluster_id] = life, following.epoch - 1, voters - {life.replica}
+
+    def reported(self, life: Life, peer: ReplicaId, engine: Engine) -> None:
+        if engine.configuration is not None and not engine.checkpoints.needs_snapshot:
+            for proposer, epoch, unproven in self._requests.values():
+                if proposer == life and engine.epoch >= epoch:
+                    unproven.discard(peer)
+
+    def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
+        if configuration.cluster_id in self._requests:
+            proposer, _, unproven = self._requests.pop(configuration.cluster_id)
+            sizes = PROTOCOLS[configuration.protocol].quorums(configuration.n, configuration.options)
+            if configuration.n - len(unproven) < sizes.election:
+                raise self.no(f"{proposer} proposed {configuration.names}, with replicas {sorted(unproven)} unfit")
 
 
 class UnderTheFloor(Invariant):

@@ -1,0 +1,79 @@
+"""The fitness of replicas to vote: their own reports, and how far their execution lags.
+
+An epoch serves only once a quorum of its voters has executed the Stop and written it to disk. A voter without a state
+can still vote in the present epoch, so a cluster that serves proves nothing about the next one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from epaxos.ids import PeerId
+
+LAG_MAX_US: Final = 1_000_000
+"""A replica is caught up if it lags by no more than this, apart from the time that the measurement takes."""
+REPORT_US: Final = 500_000
+"""The pause between two reports on a link."""
+
+
+def has_little_lag(lag_us: int | None, rtt_us: int) -> bool:
+    """True if a learner's `Fitness.lag_us` is small. The measurement takes two round trips."""
+    return lag_us is not None and lag_us <= LAG_MAX_US + 2 * min(rtt_us, LAG_MAX_US // 2)
+
+
+class Fitness(NamedTuple):
+    """The condition of one replica. A field that the replica's release does not report has its default."""
+
+    executed: int | None = None
+    """The number of commands that it has executed."""
+    lacks_state: bool = False
+    """True until it has fetched a snapshot that it needs."""
+    fetched_bytes: int = 0
+    fetch_bytes: int = 0
+    """The size of the snapshot in transfer, or 0."""
+    oversized_bytes: int = 0
+    """The size of a snapshot that it needs and that does not fit its disk, or 0."""
+    is_disk_stalled: bool = False
+    is_disk_full: bool = False
+    """True while disk pressure makes it refuse writes."""
+    is_memory_full: bool = False
+    lag_us: int | None = None
+    """For a learner: the time since it last had all that its source had, if it ever did."""
+    behind: int = 0
+    """For a learner: the SCCs that it still has to pull."""
+    links: frozenset[PeerId] | None = None
+    """The peers to which it has a link, if that is known."""
+    settings_differ: tuple[str, ...] | None = ()
+    """The shared settings in which it differs from the replica that has this report. None until they are compared."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerFitness:
+    """An input: a peer has just been heard, and this is its condition."""
+
+    peer: PeerId
+    fitness: Fitness
+
+
+class Lag:
+    """Measures one replica's execution against the most commands that any voter is known to have executed."""
+
+    def __init__(self) -> None:
+        self._goal: tuple[int, int] | None = None
+        """A time, and the commands that had executed by then."""
+        self._current_us: int | None = None
+        """The replica has all commands that had executed by this time."""
+
+    def measure(self, now_us: int, executed: int, most: int) -> None:
+        """Take the count of the replica, and the highest count."""
+        if executed >= most:
+            self._current_us, self._goal = now_us, (now_us, most)
+        elif self._goal is None:
+            self._goal = now_us, most
+        elif executed >= self._goal[1]:
+            self._current_us, self._goal = self._goal[0], (now_us, most)
+
+    def is_small(self, now_us: int, rtt_us: int) -> bool:
+        """True if the replica is caught up. The measurement takes two reports."""
+        return self._current_us is not None and has_little_lag(now_us - self._current_us - 2 * REPORT_US, rtt_us)

@@ -1,0 +1,316 @@
+"""The preflight check: the one gate for every change of epoch, whether an operator or a protocol asks for it.
+
+A Stop is always safe, but nothing can undo one whose next voters have no working quorum. So it is proposed only if:
+
+1. a quorum of the present voters can commit it;
+2. every new voter is fit, and the next voters share their settings if there is a new one;
+3. a quorum of the next voters is fit: they answer, reach one another, have the state, are caught up, can write to
+   their disks, and have clocks close to the cluster's time. Then the median of their clocks is close to it too;
+4. that quorum is under no disk or memory pressure. All replicas fill up together, and replacing them one by one is a
+   remedy. So a change of members may leave the pressure as bad as it was.
+
+A Stop that changes nothing only settles an undecided one, so clocks and pressure do not hold it back.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from epaxos.engine.applier import Applier
+from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.clock import ClusterClock
+from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration
+from epaxos.engine.epochs.fitness import LAG_MAX_US, REPORT_US, Fitness, Lag, PeerFitness, has_little_lag
+from epaxos.engine.epochs.output import Output
+from epaxos.engine.epochs.pulling import Pulling
+from epaxos.engine.room import MemoryPressure, Shortage, shortage
+from epaxos.engine.submission import Limits
+from epaxos.ids import PeerId
+from epaxos.protocols.registry import spec_of
+from epaxos.quorums import quorums
+
+SKEW_MAX_US: Final = 1_000_000
+"""The most that the clock of a fit voter may differ from the cluster's time."""
+PATIENCE_S: Final = 5.0
+"""How long an operator's change waits for an obstacle that may be a passing one."""
+_UNREPORTED: Final = Fitness()
+
+
+class Obstacle(NamedTuple):
+    """The cause for which a Stop is not proposed, and the remedy."""
+
+    text: str
+    reason: str = "deadline"
+    """The `Rejected.reason` of a refusal."""
+    patience_s: float = PATIENCE_S
+    """How long an operator's change waits before it is refused."""
+    work: tuple[str, int] = ("", 0)
+    """A task that ends the obstacle, and the amount of it that is left."""
+
+
+def needed(configuration: Configuration) -> int:
+    """Return how many voters must enter an epoch before it serves."""
+    return spec_of(configuration.protocol).quorums(configuration.n, configuration.options).election
+
+
+class Preflight:
+    """The fitness of this replica and its peers, and the check of a change against it."""
+
+    def __init__(
+        self,
+        out: Output,
+        applier: Applier,
+        checkpoints: Checkpoints,
+        pulling: Pulling,
+        clock: ClusterClock,
+        memory: MemoryPressure,
+        limits: Limits,
+    ) -> None:
+        self._out = out
+        self._applier = applier
+        self._checkpoints = checkpoints
+        self._history = checkpoints.history
+        self._peers = checkpoints.peers
+        self._pulling = pulling
+        self._clock = clock
+        self._memory = memory
+        self._reserve_bytes = limits.reserve_bytes
+        self._reports: dict[PeerId, Fitness] = {}
+        self._heard_us: dict[PeerId, int] = {}
+        self._lags: dict[PeerId, Lag] = defaultdict(Lag)
+        self._unsynced: tuple[int | None, int] = (None, 0)
+        """The oldest write batch that was not durable at the last report, and when it was first seen."""
+
+    # -- reports
+
+    def hear(self, item: PeerFitness) -> None:
+        """Take the report of a peer. Reports are regular, so they also time this replica's own measurements."""
+        now_us = self._out.now.mono_us
+        self._reports[item.peer], self._heard_us[item.peer] = item.fitness, now_us
+        most = self._most_executed()
+        self._lags[self._peers.me].measure(now_us, self._applier.commands, most)
+        if item.fitness.executed is not None:
+            self._lags[item.peer].measure(now_us, item.fitness.executed, most)
+        if self._unsynced[0] != self._out.gate.oldest_unsynced:
+            self._unsynced = self._out.gate.oldest_unsynced, now_us
+
+    def _most_executed(self) -> int:
+        return max([self._applier.commands, *(self._report(peer).executed or 0 for peer in self._peers.lanes)])
+
+    def fitness(self, now_us: int) -> Fitness:
+        """Return the condition of this replica."""
+        checkpoints, transfer = self._checkpoints, self._checkpoints.fetching.transfer
+        offered_bytes = checkpoints.fetching.offered_bytes if checkpoints.needs_snapshot and transfer is None else 0
+        unsynced, since_us = self._unsynced
+        is_waiting = unsynced is not None and unsynced == self._out.gate.oldest_unsynced
+        current_us = self._pulling.current_us if self._history.current.lane is None else None
+        return Fitness(
+            executed=self._applier.commands,
+            lacks_state=checkpoints.needs_snapshot,
+            fetched_bytes=0 if transfer is None else transfer.size_bytes,
+            fetch_bytes=0 if transfer is None else transfer.head.size_bytes,
+            oversized_bytes=offered_bytes if offered_bytes > checkpoints.room.free_bytes else 0,
+            is_disk_stalled=is_waiting and now_us - since_us > LAG_MAX_US,
+            is_disk_full=shortage(checkpoints.room, self._reserve_bytes) is Shortage.FULL,
+            is_memory_full=self._memory.is_full(self._peers.me),
+            lag_us=None if current_us is None else now_us - current_us,
+            behind=self._pulling.behind if self._history.current.lane is None else 0,
+            links=frozenset(self._peers.linked),
+        )
+
+    def _report(self, peer: PeerId) -> Fitness:
+        return self.fitness(self._out.now.mono_us) if peer == self._peers.me else self._reports.get(peer, _UNREPORTED)
+
+    # -- the check
+
+    def own_obstacle(self, name: str) -> Obstacle | None:
+        """Return why this replica, which has that name, can propose no Stop at all."""
+        epoch, me = self._history.current, self._peers.me
+        if epoch.lane is None:
+            return Obstacle(f"{name} is no voter: ask one that is", "closed", 0)
+        if self._out.now.version < EPOCHS_SINCE:
+            advice = "run `epaxos finish-upgrade`, with `--without NAME` for a member that is down"
+            return Obstacle(f"changes need cluster version {EPOCHS_SINCE}: {advice}", "too_new")
+        if self._peers.later(epoch.number):
+            return Obstacle(f"{name} is catching up with the last change", patience_s=math.inf)
+        if found := self._disk_obstacle(me, name) or self._lag_obstacle(me, name):
+            return Obstacle(f"{found.text}. Another voter may be able to make the change")
+        return None
+
+    def obstacle(self, following: Configuration, asked_us: int | None) -> Obstacle | None:
+        """Return why the Stop that leads to a configuration must not be proposed now, or None if it may.
+
+        A link stays up for seconds after its peer has frozen. With `asked_us`, only peers count that reported since.
+        """
+        present = self._history.current.configuration
+        before, after = self._peers.names_in(present), self._peers.names_in(following)
+        new = {peer: name for peer, name in after.items() if peer not in before}
+        has_same_voters = before.keys() == after.keys()
+        settles = has_same_voters and (following.protocol, following.options) == (present.protocol, present.options)
+        if found := self.present_obstacle():
+            return found
+        unfit = {
+            peer: self._link_obstacle(peer, name)
+            or self._disk_obstacle(peer, name)
+            or (self._pressure(peer, name) or self._settings_obstacle(peer, name) if peer in new else None)
+            or self._lag_obstacle(peer, name)
+            or (None if settles else self._clock_obstacle(peer, name))
+            or self._reach_obstacle(peer, after, new, needed(following))
+            or self._silence(peer, name, asked_us)
+            for peer, name in after.items()
+        }
+        if found := _first(unfit[peer] for peer in new):
+            return found
+        if new and (found := _first(self._settings_obstacle(*each) for each in after.items() if not unfit[each[0]])):
+            return found
+        if found := _without_quorum(unfit.values(), needed(following)):
+            return found
+        pressed = [unfit[peer] or self._pressure(peer, name) for peer, name in after.items()]
+        if settles or (not has_same_voters and _shortfall(pressed, needed(following)) <= self._pressed_now(before)):
+            return None
+        return _without_quorum(pressed, needed(following))
+
+    def present_obstacle(self) -> Obstacle | None:
+        """Return why the present voters can commit no Stop. A leader that is in office needs no election quorum."""
+        present = self._history.current.configuration
+        voters = self._peers.names_in(present)
+        if found := self.own_obstacle(voters.get(self._peers.me, "this replica")):
+            return found
+        size = needed(present) if self._history.running.obstacle() else quorums(present.n).majority
+        down = [name for peer, name in voters.items() if not self._is_linked(peer)]
+        if present.n - len(down) < size:
+            remedy = f"start {' '.join(down)}. If their disks are lost, see `epaxos recover`"
+            return Obstacle(f"the cluster has no quorum: {remedy}", "no_quorum")
+        stalled = [name for peer, name in voters.items() if name not in down and self._report(peer).is_disk_stalled]
+        if present.n - len(down) - len(stalled) < size:
+            remedy = f"the disk of {' and '.join(stalled)} completes no write. See the log there"
+            return Obstacle(f"the cluster has no quorum: {remedy}", "no_quorum")
+        return None
+
+    def _pressed_now(self, voters: dict[PeerId, str]) -> int:
+        """Return how many of the present voters would have to recover for a quorum without pressure."""
+        found = (self._link_obstacle(*each) or self._pressure(*each) for each in voters.items())
+        return _shortfall(found, needed(self._history.current.configuration))
+
+    # -- one replica
+
+    def _is_linked(self, peer: PeerId) -> bool:
+        return peer == self._peers.me or peer in self._peers.linked
+
+    def _link_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
+        return None if self._is_linked(peer) else _no_answer(name)
+
+    def _silence(self, peer: PeerId, name: str, asked_us: int | None) -> Obstacle | None:
+        if peer == self._peers.me or asked_us is None:
+            return None
+        lately_us = self._out.now.mono_us - 2 * (REPORT_US + self._peers.rtts_us.get(peer, 0))
+        is_heard = self._heard_us.get(peer, -math.inf) >= max(asked_us, lately_us, self._clock.jumped_us)
+        return None if is_heard else _no_answer(name)
+
+    def _reach_obstacle(
+        self, peer: PeerId, voters: dict[PeerId, str], new: dict[PeerId, str], size: int
+    ) -> Obstacle | None:
+        """Return why a voter would reach no quorum. Learners have no links to one another before their promotion."""
+        links = self._report(peer).links
+        if links is None or peer == self._peers.me:
+            return None
+        reached = {peer, *links, *(new if peer in new else ())}
+        apart = [each for each in voters if each not in reached]
+        names = " ".join(voters[each] for each in apart if self._is_linked(each))
+        if not names or len(voters) - len(apart) >= size:
+            return None
+        return Obstacle(f"{voters[peer]} cannot reach {names}: check the network", "no_quorum")
+
+    def _disk_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
+        report = self._report(peer)
+        if report.oversized_bytes:
+            size = math.ceil(report.oversized_bytes / 1e6)
+            return Obstacle(f"{name} has no space for the snapshot of {size} MB: {_MORE_SPACE}", "no_room")
+        if report.is_disk_stalled:
+            stalled = Obstacle(f"the disk of {name} completes no write: see its log, or replace it")
+            return _disk_pressure(name) if report.is_disk_full else stalled
+        return None
+
+    def _pressure(self, peer: PeerId, name: str) -> Obstacle | None:
+        report = self._report(peer)
+        if report.is_memory_full:
+            return Obstacle(f"{name} is at its memory limit: give it more memory, or delete data", "no_memory")
+        return _disk_pressure(name) if report.is_disk_full else None
+
+    def _lag_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
+        """Return why a replica could not execute a Stop at once. A learner is expected to lag, and is waited for."""
+        report, is_learner = self._report(peer), peer not in self._peers.voters
+        patience_s, remedy = (math.inf, "") if is_learner else (PATIENCE_S, ": repeat the change when it is done")
+        if report.fetch_bytes:
+            done, total = (math.ceil(size / 1e6) for size in (report.fetched_bytes, report.fetch_bytes))
+            work = f"{name} fetches", report.fetch_bytes - report.fetched_bytes
+            return Obstacle(f"{name} fetches the snapshot: {done} of {total} MB{remedy}", "deadline", patience_s, work)
+        if report.lacks_state:
+            return Obstacle(f"{name} waits for a snapshot{remedy}", "deadline", patience_s)
+        if self._is_caught_up(peer, report):
+            return None
+        left = f": {report.behind} batches to go" if report.behind else ""
+        return Obstacle(
+            f"{name} is catching up{left}{remedy}", "deadline", patience_s, (f"{name} pulls", report.behind)
+        )
+
+    def _is_caught_up(self, peer: PeerId, report: Fitness) -> bool:
+        """A learner's source may be cut off, so its own measurement does not suffice. 0.2.0 reports no count."""
+        peers = self._peers
+        rtt_us = max(peers.rtts_us.values(), default=0)
+        if peer != peers.me and peers.epochs.get(peer, 0) < self._history.current.number:
+            return False
+        if peer not in peers.voters and not has_little_lag(report.lag_us, rtt_us):
+            return False
+        if report.executed is None:
+            return peer not in self._checkpoints.left_behind()
+        return report.executed >= self._most_executed() or self._lags[peer].is_small(self._out.now.mono_us, rtt_us)
+
+    def _clock_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
+        skew_us = self._clock.skew_us(None if peer == self._peers.me else peer, self._out.now, self._applier.newest_ms)
+        if skew_us is None or abs(skew_us) <= SKEW_MAX_US:
+            return None
+        remedy = "see to NTP or chrony at all replicas"
+        return Obstacle(f"the clock of {name} is {abs(skew_us) / 1e6:.1f} s off the cluster's time: {remedy}")
+
+    def _settings_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
+        names = self._report(peer).settings_differ
+        if names is None:
+            return Obstacle(f"{name} has not compared its passwords yet: check the network")
+        if not names:
+            return None
+        own = self._peers.names_in(self._history.current.configuration)[self._peers.me]
+        remedy = "give all replicas the same, and restart those that change"
+        return Obstacle(f"the settings of {name} and {own} differ in {', '.join(names)}: {remedy}")
+
+
+_MORE_SPACE: Final = "enlarge or clear its disk, or raise its limits.map_bytes"
+
+
+def _disk_pressure(name: str) -> Obstacle:
+    return Obstacle(f"the disk of {name} is full: {_MORE_SPACE}", "no_room")
+
+
+def _no_answer(name: str) -> Obstacle:
+    return Obstacle(f"{name} does not answer: start, replace or remove it first", "no_quorum")
+
+
+def _first(obstacles: Iterable[Obstacle | None]) -> Obstacle | None:
+    """Return the obstacle that is refused soonest."""
+    return min(filter(None, obstacles), key=lambda each: each.patience_s, default=None)
+
+
+def _shortfall(voters: Iterable[Obstacle | None], size: int) -> int:
+    """Return how many voters without an obstacle a quorum of that size lacks."""
+    return max(0, size - sum(each is None for each in voters))
+
+
+def _without_quorum(voters: Iterable[Obstacle | None], size: int) -> Obstacle | None:
+    found = list(voters)
+    if not _shortfall(found, size):
+        return None
+    causes = "; ".join(each.text for each in found if each is not None)
+    return Obstacle(f"the change would lose the quorum, because {causes}", "no_quorum")
