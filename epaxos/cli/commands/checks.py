@@ -46,6 +46,11 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
     show_default=True,
     help="Run these seeds, both ends included.",
 )
+@click.option(
+    "--operations",
+    is_flag=True,
+    help="Test the commands of operators instead: changes, backups, repairs and health, with mistakes.",
+)
 @click.option("--seed", type=click.IntRange(min=0), metavar="N", help="Run one seed and show its setup.")
 @click.option("--trace", is_flag=True, help="With --seed: print every event.")
 @click.option(
@@ -79,6 +84,7 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
 @json_option
 def sim(
     seeds: range,
+    operations: bool,
     seed: int | None,
     trace: bool,
     shrink: bool,
@@ -97,13 +103,20 @@ def sim(
 
     Example: epaxos sim --seeds 1..500 --jobs 2
     """
-    from epaxos.cli.testkit import sim as module
-
     console = Console(as_json)
     if seed is None:
         _refuse("only with --seed", "trace", "shrink", "without", "commands")
+    else:
+        _refuse("not with --seed", "seeds", "jobs")
+    if operations:
+        from epaxos.cli.testkit.operations import many, one
+
+        _refuse("not with --operations", "shrink", "without", "commands", "protocol", "replicas", "load")
+        return many(seeds, jobs=jobs, console=console) if seed is None else one(seed, trace=trace, console=console)
+    from epaxos.cli.testkit import sim as module
+
+    if seed is None:
         return module.many(seeds, protocol=protocol, n=replicas, load=load, jobs=jobs, console=console)
-    _refuse("not with --seed", "seeds", "jobs")
     return module.one(
         seed,
         protocol=protocol,

@@ -1,0 +1,160 @@
+"""Changes of the members and of the protocol. Each reported outcome must be true, and the cluster must serve on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Final
+
+import trio
+
+from epaxos.config import Config
+from epaxos.protocols.registry import PROTOCOLS
+from epaxos.shell.plan import Plan
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
+from epaxos.testing.operations import mishaps
+from epaxos.testing.operations.hosts import Host, Process
+from epaxos.testing.operations.ledger import Violation
+from epaxos.testing.operations.world import FILE, World
+
+VOTERS_MAX: Final = 5
+_WAIT: Final = ("--timeout", 6)
+_UNFIT: Final = ("full disk", "full memory", "wrong clock", "client port taken", "no password")
+"""The faults with which no learner may be promoted."""
+
+
+async def add(world: World) -> None:
+    """Start one or two learners, and promote them."""
+    count = min(world.rng.choice([1, 1, 2]), VOTERS_MAX - len(world.cluster.names))
+    if learners := [_start_learner(world) for _ in range(count)]:
+        names = tuple(host.name for host in learners)
+        await _change(world, Plan(add=names), ["members", "add", *names, *_WAIT], learners)
+
+
+async def remove(world: World) -> None:
+    """Remove one or two voters, running or not."""
+    names = world.cluster.names
+    if chosen := tuple(world.rng.sample(names, min(world.rng.choice([1, 1, 2]), len(names) - 1))):
+        await _change(world, Plan(remove=chosen), ["members", "remove", *chosen])
+
+
+async def replace(world: World) -> None:
+    """Give a vote to the learner that has its name, or to a new host with that name or another."""
+    cluster = world.cluster
+    waiting = [host for host in cluster.hosts if host.name in cluster.names and host not in cluster.voters]
+    if waiting:
+        name, learner = waiting[-1].name, waiting[-1]
+    else:
+        name = world.rng.choice(cluster.names)
+        learner = _start_learner(world, world.rng.choice([name, name, ""]))
+    words = ["members", "replace", name, *(() if learner.name == name else ("--with", learner.name)), *_WAIT]
+    await _change(world, Plan(add=(learner.name,), remove=(name,)), words, [learner], is_new=not waiting)
+
+
+async def switch(world: World) -> None:
+    """Switch the protocol, sometimes to flexible quorums."""
+    protocol, n = world.rng.choice(list(PROTOCOLS)), len(world.cluster.names)
+    quorum = 2 if PROTOCOLS[protocol].is_flexible and n >= 4 and world.rng.random() < 0.7 else None
+    words = ["protocol", protocol, *(("--commit-quorum", quorum) if quorum else ())]
+    await _change(world, Plan(protocol=protocol, quorum=quorum), words)
+
+
+async def settle(world: World) -> None:
+    """Decide a pending change. The table that this prints is final."""
+    await _change(world, Plan(), ["members", "--settle"])
+
+
+async def add_read_replica(world: World) -> None:
+    """Start a read replica."""
+    if not any("--read-replica" in host.flags for host in world.cluster.hosts):
+        host = _set_up(world, "", "--read-replica")
+        world.start(host)
+        await trio.sleep(1)
+
+
+async def distribute_file(world: World) -> None:
+    """Print the current file, and give it to the operator and to some of the hosts that it lists."""
+    printed = await world.run("members", "--toml")
+    if printed.code != EXIT_DONE:
+        return
+    (path := world.new_path("printed")).write_text(printed.result)
+    if (checked := await world.run("config", "check", path)).code != EXIT_DONE:
+        raise Violation(f"a printed file is invalid: {checked.last_words}")
+    listed = {(each.name, each.peer) for each in Config.load(path).replicas}
+    hosts = [host for host in world.cluster.voters if (host.name, host.peer) in listed and world.rng.random() < 0.8]
+    for target in FILE, *(host.file for host in hosts):
+        world.tell(f"$ cp {path} {target}")
+        target.write_text(printed.result)
+
+
+def _set_up(world: World, name: str, flag: str) -> Host:
+    cluster, host = world.cluster, world.new_host(name)
+    host.flags = (flag,)
+    host.file.write_text(world.config([*cluster.voters, host], cluster.id))
+    cluster.hosts.append(host)
+    return host
+
+
+def _start_learner(world: World, name: str = "") -> Host:
+    """Start a learner on a new host, which is sometimes unfit."""
+    host = _set_up(world, name, "--join")
+    if world.rng.random() < 0.3:
+        world.rng.choice([*mishaps.FAULTS, _take_client_port, _forget_password])(world, host)
+    world.start(host)
+    return host
+
+
+def _take_client_port(world: World, host: Host) -> None:
+    world.network.taken.add(host.client)
+    world.trouble("client port taken", [host], partial(world.network.taken.remove, host.client))
+
+
+def _forget_password(world: World, host: Host) -> None:
+    if world.has_password:
+        right = host.file.read_text()
+        host.file.write_text(world.config([*world.cluster.voters, host], world.cluster.id, has_password=False))
+        world.trouble("no password", [host], partial(host.file.write_text, right))
+
+
+async def _change(
+    world: World, plan: Plan, words: Sequence[object], learners: Sequence[Host] = (), *, is_new: bool = True
+) -> None:
+    """Run the command of a plan, and check its outcome. The `learners` that are not new may be in any state."""
+    cluster, has_accident = world.cluster, world.rng.random() < 0.25
+    if learners:
+        world.list_hosts(*learners)
+        await trio.sleep(world.rng.choice([0, 0.5]))
+    await world.let_notice()
+    served = await world.server() is not None and not has_accident
+    is_due = served and world.is_sound and is_new
+    commands: list[Process] = []
+    with mishaps.accident(world, commands) if has_accident else nullcontext():
+        command = await world.run(*words, on=commands.append)
+    if command.code == EXIT_DONE:
+        cluster.changed(plan, is_certain=True)
+        cluster.confirm(command.result)
+    elif command.code not in (EXIT_FAILED, EXIT_USAGE) and "Nothing was changed" not in command.last_words:
+        cluster.changed(plan, is_certain=False)
+        await trio.sleep(1)
+    if is_due and command.code != EXIT_DONE:
+        raise Violation(f"a sound cluster does not make a sound change: {plan}: {command.last_words}")
+    if served:
+        await world.must(world.server, f"a change has stopped the cluster: {plan}, with exit code {command.code}")
+    if command.code == EXIT_DONE:
+        await _after(world, [host for host in learners if host in cluster.voters and is_new], plan.remove)
+
+
+async def _after(world: World, promoted: Sequence[Host], removed: Sequence[str]) -> None:
+    """Check the new voters, and mostly switch off the removed ones."""
+    cluster = world.cluster
+    for host in promoted:
+        if faults := [each for each in world.troubles_of(host) if each.kind in _UNFIT]:
+            raise Violation(f"an unfit learner was promoted: {faults[0]}")
+        if world.is_sound:
+            await world.must(partial(world.writes, host), f"a new voter does not serve: {host}")
+    for host in [host for host in cluster.hosts if host.name in removed and host not in cluster.voters]:
+        if world.rng.random() < 0.8:
+            await world.stop(host)
+            world.mend(world.troubles_of(host))
+            cluster.hosts.remove(host)

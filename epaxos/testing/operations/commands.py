@@ -1,0 +1,61 @@
+"""Run a command line of `epaxos` as a task, beside all others.
+
+A command blocks in `trio.run`, which cannot nest. So that call is deferred: it unwinds the command, its function is
+awaited, and the command runs again from its start, where the same call now returns the outcome. Commands only read
+their arguments and files before that call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
+
+import outcome
+import trio
+
+from epaxos.cli import app
+from epaxos.testing.operations.hosts import PROCESS, Process
+
+_OUTCOMES: Final = ContextVar[Iterator[outcome.Outcome[Any]]]("outcomes")
+"""The outcomes of the calls that the current command has deferred so far."""
+
+
+class _Deferred(BaseException):
+    """Carries an asynchronous function out of a command."""
+
+    def __init__(self, function: Callable[[], Awaitable[Any]]) -> None:
+        self.function = function
+
+
+def defer(function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    """Stand in for `trio.run`."""
+    match next(_OUTCOMES.get(), None):
+        case outcome.Value(value=value):
+            return value
+        case outcome.Error(error=error):
+            raise error
+    raise _Deferred(partial(function, *arguments))
+
+
+async def execute(process: Process, words: Sequence[str]) -> None:
+    """Run `epaxos WORDS` in this task, until it exits or is killed. An unexpected error is raised."""
+    PROCESS.set(process)
+    outcomes: list[outcome.Outcome[Any]] = []
+    try:
+        with process.scope:
+            while process.code is None:
+                await trio.lowlevel.checkpoint()
+                _OUTCOMES.set(iter(outcomes))
+                try:
+                    process.code = app.run(words)
+                except _Deferred as deferred:
+                    function = deferred.function
+                else:
+                    break
+                outcomes.append(await outcome.acapture(function))
+    finally:
+        for release in process.at_exit:
+            release()
+        process.ended.set()

@@ -1,0 +1,177 @@
+"""A virtual TCP connection. A task can use it as a stream, and an `Endpoint` is served from the agenda."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
+
+import trio
+
+from epaxos.errors import ProtocolError
+from epaxos.net.endpoint import Carrier, Endpoint
+from epaxos.net.signal import now_us
+from epaxos.testing.operations.agenda import Agenda
+
+
+@dataclass(eq=False)
+class Path:
+    """The way from one host to another."""
+
+    delay_us: int
+    bytes_per_s: int | None = None
+    is_silent: bool = False
+    """True while nothing arrives, and nothing breaks."""
+    is_blocked: bool = False
+    """True while connections in this direction are refused."""
+    calls: list[Socket] = field(default_factory=list)
+    """The connections that were opened in this direction."""
+
+
+class Socket(trio.abc.Stream, Carrier):
+    """One end of a connection, which sends on `path`. Sending never waits."""
+
+    other: Socket
+
+    def __init__(self, agenda: Agenda, path: Path) -> None:
+        self.socket = self
+        """As `trio.SocketStream.socket`."""
+        self._agenda = agenda
+        self._path = path
+        self._arriving: deque[tuple[int, bytes]] = deque()
+        """Pairs of the time of arrival and the data. Empty data ends the input."""
+        self._free_us = 0
+        """The time at which a slow path has taken all data so far."""
+        self._is_open = True
+        self._is_broken = False
+        self._is_held = False
+        self._is_woken = False
+        self._changed = trio.lowlevel.ParkingLot()
+        self._carried: tuple[Context, Endpoint] | None = None
+        self._why = ""
+
+    def reset(self) -> None:
+        """Break the connection, and lose the data in flight."""
+        for end in self, self.other:
+            end._is_broken = True
+            end.end("Connection reset by peer")
+
+    def close(self) -> None:
+        """Close this end. Data in flight still arrives."""
+        if self._is_open:
+            self._send(b"")
+            self._is_open = False
+            self.end()
+
+    def setsockopt(self, level: int, option: int, value: int) -> None:
+        """As that of a socket. No option has an effect."""
+
+    def _send(self, data: bytes) -> None:
+        path, sent_us = self._path, now_us()
+        if path.bytes_per_s is not None:
+            sent_us = self._free_us = max(sent_us, self._free_us) + len(data) * 1_000_000 // path.bytes_per_s
+        self.other._arriving.append((sent_us + path.delay_us, data))
+        self._agenda.add(sent_us + path.delay_us if path.delay_us else 0, self.other.deliver)
+
+    def _take(self, at_us: int) -> bytes | None:
+        if self._arriving and self._arriving[0][0] <= at_us and not self.other._path.is_silent:
+            return self._arriving.popleft()[1]
+        return None
+
+    def deliver(self) -> None:
+        """Hand on the data that has arrived."""
+        if self._carried is None:
+            self._changed.unpark_all()
+        else:
+            self._carried[0].run(self._feed, self._carried[1])
+
+    # -- as a stream
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """As `trio.abc.SendStream`."""
+        await self.wait_send_all_might_not_block()
+        if data:
+            self._send(bytes(data))
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """As `trio.abc.SendStream`."""
+        await trio.lowlevel.checkpoint()
+        self._check()
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """As `trio.abc.ReceiveStream`."""
+        await trio.lowlevel.checkpoint()
+        self._check()
+        while (data := self._take(now_us())) is None:
+            await self._changed.park()
+            self._check()
+        if not data or (max_bytes is not None and len(data) > max_bytes):
+            self._arriving.appendleft((0, data[max_bytes:]))
+        return data[:max_bytes]
+
+    async def aclose(self) -> None:
+        """As `trio.abc.AsyncResource`."""
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def _check(self) -> None:
+        if not self._is_open:
+            raise trio.ClosedResourceError("this end was closed")
+        if self._is_broken:
+            raise trio.BrokenResourceError("Connection reset by peer")
+
+    # -- as the carrier of an endpoint
+
+    async def carry(self, endpoint: Endpoint, rest: bytes = b"") -> str:
+        """As `endpoint.carry`."""
+        endpoint.carrier = self
+        if rest:
+            self._arriving.appendleft((0, rest))
+        try:
+            if not self._is_broken:
+                self._carried = copy_context(), endpoint
+                self.resume()
+                self.wake()
+                await self._changed.park()
+        finally:
+            self._carried = None
+        return self._why
+
+    def wake(self, *, urgent: bool = True) -> None:
+        """As `Carrier.wake`."""
+        if not self._is_woken:
+            self._is_woken = True
+            self._agenda.add(0, self._flush)
+
+    def hold(self) -> None:
+        """As `Carrier.hold`."""
+        self._is_held = True
+
+    def resume(self) -> None:
+        """As `Carrier.resume`."""
+        self._is_held = False
+        self._agenda.add(0, self.deliver)
+
+    def end(self, why: str = "") -> None:
+        """As `Carrier.end`."""
+        self._carried, self._why = None, self._why or why
+        self._changed.unpark_all()
+
+    def _feed(self, endpoint: Endpoint) -> None:
+        while self._carried and not self._is_held and (data := self._take(self._agenda.now_us)) is not None:
+            try:
+                endpoint.received(data) if data else endpoint.input_ended()
+            except ProtocolError as error:
+                self.end(str(error))
+
+    def _flush(self) -> None:
+        self._is_woken = False
+        if self._carried is not None:
+            self._carried[0].run(self._drain, self._carried[1])
+
+    def _drain(self, endpoint: Endpoint) -> None:
+        while self._carried and (data := endpoint.outgoing()):
+            self._send(bytes(data))
+            endpoint.sent(len(data))
+        if self._carried and (due_us := endpoint.due_us) is not None:
+            self._agenda.add(due_us, self.wake)

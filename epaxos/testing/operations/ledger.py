@@ -1,0 +1,73 @@
+"""The model of the data: one list that clients append to, and one lock that is never released."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from epaxos.client import Client, ResponseError
+from epaxos.errors import ConfigError, EpaxosError, Rejected
+
+READ: Final = ("LRANGE", "list", "0", "1000000")
+DAMAGE: Final = "damage"
+"""A key that no client writes."""
+LOCK_MS: Final = 1_800_000
+"""Longer than any seed, and shorter than the error of a wrong clock."""
+
+
+class Violation(Exception):
+    """A promise is broken. The message says which."""
+
+
+class Ledger:
+    """The outcomes of all writes to one cluster. `items` are those that it begins with."""
+
+    def __init__(self, prefix: str, items: Sequence[str] = ()) -> None:
+        self.acknowledged = dict(enumerate(items, 1))
+        """The items by their positions in the list, from 1."""
+        self.is_locked = False
+        self._prefix = prefix
+        self._sent = set(items)
+        self._rejected: set[str] = set()
+
+    async def append(self, client: Client, where: object) -> bool:
+        """Append a new item, and return True if that was acknowledged. Raises Violation."""
+        item, length = f"{self._prefix}{len(self._sent)}", max(self.acknowledged, default=0)
+        self._sent.add(item)
+        try:
+            position = await client.execute("RPUSH", "list", item)
+        except EpaxosError as error:
+            if isinstance(error, Rejected | ResponseError | ConfigError):
+                self._rejected.add(item)
+            return False
+        if position <= length or position in self.acknowledged:
+            raise Violation(f"acknowledged writes are lost: {where} put a write at {position}, after {length} others")
+        self.acknowledged[position] = item
+        return True
+
+    async def try_lock(self, client: Client, where: object) -> None:
+        """Take the lock if it is free. Raises Violation if it was taken before."""
+        was_locked = self.is_locked
+        try:
+            is_given = await client.execute("SET", "lock", "held", "NX", "PX", LOCK_MS) is not None
+        except EpaxosError:
+            return
+        if is_given and was_locked:
+            raise Violation(f"a held lock was given away: by {where}")
+        self.is_locked = True
+
+    def check(self, what: str, items: Sequence[str], due: Mapping[int, str], *, is_ordered: bool = True) -> None:
+        """Raise Violation unless a state has the writes that are `due`, each once, and none that it must not have.
+
+        A state that is not ordered may have writes in other positions, and rejected ones.
+        """
+        if lost := [item for item in due.values() if item not in items]:
+            raise Violation(f"acknowledged writes are lost: {what} lacks {len(lost)} of {len(due)}, such as {lost[0]}")
+        if foreign := [item for item in items if item not in self._sent]:
+            raise Violation(f"a write of another cluster appears: {what} has {foreign[0]}")
+        if len(set(items)) < len(items):
+            raise Violation(f"a write was applied twice: in {what}")
+        if is_ordered and (rejected := [item for item in items if item in self._rejected]):
+            raise Violation(f"a rejected write was applied: {what} has {rejected[0]}")
+        if is_ordered and any(list(items[position - 1 : position]) != [item] for position, item in due.items()):
+            raise Violation(f"acknowledged writes are reordered: in {what}")

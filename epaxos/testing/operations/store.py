@@ -1,0 +1,54 @@
+"""The records of a real data directory, held in memory while a replica runs in virtual time.
+
+The identity, the lock and the rollback check are those that ship. When the replica ends, its durable records go back
+into the directory, where `recover` and `reset-state` find them.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import lmdb
+
+from epaxos.storage.grouplog import Position
+from epaxos.storage.interface import WriteGroup
+from epaxos.storage.memory import MemoryDisk
+from epaxos.storage.records import END_OF_KEYS
+from epaxos.storage.recovery import commit_all
+from epaxos.storage.staged import StoredRecords
+from epaxos.storage.stages import POSITION
+from epaxos.testing.operations.hosts import PROCESS
+from epaxos.testing.virtual.disk import VirtualStore
+
+
+class DirectoryStore(VirtualStore):
+    """The store of the current process, on the drive of its host."""
+
+    def __init__(self, path: Path, map_bytes: int) -> None:
+        self._path = path
+        self._process = PROCESS.get()
+        with closing(StoredRecords(path)) as stored:
+            self._loaded, reached = dict(stored.scan(b"", END_OF_KEYS)), stored.reached
+        disk = MemoryDisk()
+        disk.write(WriteGroup(tuple(self._loaded.items()), (), 1))
+        super().__init__(self._process.host.drive, disk.crash(keep=1), map_bytes)
+        self._earlier = reached - self._disk.reached
+        """The commits of the directory that the disk in memory has not counted."""
+
+    @property
+    def reached(self) -> int:
+        """As `LiveStore.reached`."""
+        return self._earlier + self._disk.reached
+
+    def close(self) -> None:
+        """As `Store.close`. A killed process loses the groups that were not durable."""
+        if self._closed:
+            return
+        if not self._process.is_killed:
+            super().close()
+        self._closed = True
+        records = dict.fromkeys(self._loaded) | dict(self._disk.copy().crash().scan(b"", END_OF_KEYS))
+        with lmdb.open(os.fspath(self._path), sync=False) as env:
+            commit_all(env, records | {POSITION: Position(0, self.reached).encode()})

@@ -1,0 +1,144 @@
+"""The operating system of the virtual hosts: the calls that would leave the process, or differ from run to run.
+
+They are replaced beneath the code that ships, which therefore needs no argument for this test.
+"""
+
+from __future__ import annotations
+
+import io
+import random
+import socket
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, chdir, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, Final, NoReturn
+from unittest.mock import patch
+
+import trio
+
+from epaxos.kv.machine import Kv, PyKv
+from epaxos.net.loop import DRIVER
+from epaxos.shell import heap
+from epaxos.storage.interface import LiveStore
+from epaxos.storage.staged import StagedStore
+from epaxos.testing.operations.commands import defer
+from epaxos.testing.operations.connection import Socket
+from epaxos.testing.operations.hosts import PROCESS
+from epaxos.testing.operations.network import Network, Port
+from epaxos.testing.operations.store import DirectoryStore
+from epaxos.testing.virtual.cluster import BEGAN_US
+
+MEMORY_BYTES: Final = 1 << 30
+_IN_MEMORY: Final = Path("/dev/shm")
+_OF_THE_PROCESS: Final = (
+    *("gc.collect", "gc.freeze", "gc.unfreeze", "gc.set_threshold", "sys.setswitchinterval", "resource.setrlimit"),
+    *("epaxos.shell.heap.Malloc.trim", "epaxos.shell.heap.Malloc.keep_buffers", "os.fsync"),
+)
+"""Calls that do nothing here: they tune a process that all replicas share, or only take time."""
+
+
+@contextmanager
+def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
+    """Replace the system while the block lasts, in a temporary working directory. Call it within `trio.run`."""
+    now_s, seed, open_store = trio.lowlevel.current_clock().current_time, random.Random.seed, StagedStore.open
+
+    def store(path: Path, *, map_bytes: int, **options: Any) -> LiveStore:
+        if PROCESS.get() is PROCESS.get().host.replica:
+            return DirectoryStore(path, map_bytes)
+        return open_store(path, map_bytes=map_bytes, **options)
+
+    calls = {
+        "trio.run": defer,
+        "epaxos.net.host.run": defer,
+        "epaxos.net.loop.carry": Socket.carry,
+        "trio.open_tcp_stream": network.dial,
+        "socket.socket": lambda *kind: Port(network),
+        "trio.socket.from_stdlib_socket": lambda port: port,
+        "trio.SocketListener": lambda port: port,
+        "trio.socket.getaddrinfo": _look_up,
+        "trio.socket.socket": _no_socket,
+        "trio.to_thread.run_sync": _in_place,
+        "trio.from_thread.run_sync": lambda call, *arguments: call(*arguments),
+        "trio.open_signal_receiver": _signals,
+        "time.time_ns": lambda: 1_000 * (BEGAN_US + round(1e6 * (now_s() + PROCESS.get().host.ahead_s))),
+        "time.monotonic": now_s,
+        "time.thread_time": lambda: 0.0,
+        "os.urandom": rng.randbytes,
+        "random._urandom": rng.randbytes,
+        "random.uniform": rng.uniform,
+        "random.Random.seed": lambda self, value=None: seed(self, rng.random() if value is None else value),
+        "sys.stdout": _Output(is_stderr=False),
+        "sys.stderr": _Output(is_stderr=True),
+        "epaxos.storage.staged.StagedStore.open": store,
+        "epaxos.cli.replica.Kv": _machine,
+        "epaxos.shell.heap.sizes": _sizes,
+        "epaxos.shell.heap.allowed": lambda sizes: (MEMORY_BYTES, "the machine"),
+        "epaxos.shell.heap.FreedMemory.measure": lambda self, resident_bytes: 0,
+        "epaxos.shell.watchdog.Watchdog": _NoWatchdog,
+        **dict.fromkeys(_OF_THE_PROCESS, lambda *arguments: None),
+    }
+    DRIVER.set(network.agenda.drive)
+    with ExitStack() as stack:
+        folder = tempfile.TemporaryDirectory(prefix="epaxos-", dir=_IN_MEMORY if _IN_MEMORY.is_dir() else None)
+        stack.enter_context(chdir(stack.enter_context(folder)))
+        for name, replacement in calls.items():
+            stack.enter_context(patch(name, replacement))
+        yield
+
+
+async def _look_up(host: str, port: int, **options: int) -> list[tuple[Any, ...]]:
+    return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port))]
+
+
+def _no_socket(*arguments: object, **options: object) -> NoReturn:
+    raise AssertionError("the test of operations opens no real socket: give the caller a virtual one")
+
+
+async def _in_place(call: Callable[..., Any], *arguments: Any, **options: object) -> Any:
+    await trio.lowlevel.checkpoint()
+    return call(*arguments)
+
+
+def _signals(*numbers: int) -> AbstractContextManager[AsyncIterator[int]]:
+    return nullcontext(PROCESS.get().signals)
+
+
+def _machine() -> PyKv:
+    machine = PROCESS.get().machine = Kv()
+    return machine
+
+
+def _sizes() -> heap.Sizes:
+    used_bytes = MEMORY_BYTES * 3 // 4 if PROCESS.get().host.is_memory_full else MEMORY_BYTES // 10
+    return heap.Sizes(used_bytes, used_bytes, used_bytes)
+
+
+class _Output(io.TextIOBase):
+    """A standard stream that leads to the buffer of the current process."""
+
+    encoding = "utf-8"
+    errors = "strict"
+
+    def __init__(self, *, is_stderr: bool) -> None:
+        self._is_stderr = is_stderr
+
+    def write(self, text: str) -> int:
+        process = PROCESS.get()
+        if self._is_stderr and process.on_stderr is not None and not process.is_killed:
+            process.on_stderr(text)
+        return (process.stderr if self._is_stderr else process.stdout).write(text)
+
+
+class _NoWatchdog:
+    """The real one would end the whole test with one replica."""
+
+    def arm(self) -> None:
+        """Do nothing."""
+
+    def disarm(self) -> None:
+        """Do nothing."""
+
+    def watching(self) -> AbstractContextManager[None]:
+        """Do nothing."""
+        return nullcontext()

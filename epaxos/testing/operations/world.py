@@ -1,0 +1,282 @@
+"""The world of one seed: hosts, the cluster in use, its clients, what is broken, and the story so far."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import signal
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from epaxos.client import Client
+from epaxos.config import Config
+from epaxos.errors import EpaxosError
+from epaxos.protocols.registry import PROTOCOLS
+from epaxos.testing.operations.cluster import Cluster
+from epaxos.testing.operations.commands import execute
+from epaxos.testing.operations.hosts import PROCESS, Host, Process
+from epaxos.testing.operations.ledger import Ledger, Violation
+from epaxos.testing.operations.network import Network
+
+FILE: Final = Path("cluster.toml")
+"""The operator's own configuration."""
+TIMEOUT_S: Final = 2
+"""The deadline of a client's command."""
+PATIENCE_S: Final = 20
+"""How long the operator waits for a command before Ctrl-C, and for a cluster that has to serve."""
+HANG_S: Final = 120
+"""A command that takes this long hangs."""
+
+
+class Trouble(NamedTuple):
+    """A fault that lasts until it is mended."""
+
+    kind: str
+    hosts: tuple[Host, ...]
+    mend: Callable[[], object]
+
+    def __str__(self) -> str:
+        return f"{self.kind}: {', '.join(map(str, self.hosts))}"
+
+
+class World:
+    """Everything that the steps of one seed share. With `trace` the story has the events of the replicas."""
+
+    def __init__(self, seed: int, nursery: trio.Nursery, story: list[str], *, trace: bool) -> None:
+        self.rng = rng = random.Random(seed)
+        """The choices of the steps. Clients and the network draw apart, so that timing seldom changes these."""
+        self._noise = noise = random.Random(f"noise {seed}")
+        self.network = Network(lambda: noise.choice([5_000, 10_000, 40_000]))
+        self.nursery = nursery
+        self.story = story
+        self._trace = trace
+        self.desk = Host(0)
+        """The host of the operator and of all clients. Its links never fail."""
+        PROCESS.set(Process(self.desk))
+        self.hosts: list[Host] = []
+        self.cluster = Cluster(Ledger("a"), [])
+        self.troubles: list[Trouble] = []
+        self.troubled_s = 0.0
+        """The time of the last fault."""
+        self.backups: list[tuple[Path, list[str]]] = []
+        """The backup files, each with its items."""
+        self.old_copies: list[Path] = []
+        """Copies of data directories of the cluster, whose replicas have run since."""
+        self.protocol = rng.choice(list(PROTOCOLS))
+        """The protocol in new files."""
+        self.has_password = rng.random() < 0.4
+        self._has_listen = rng.random() < 0.3
+        self._limits = f"request_timeout_ms = {TIMEOUT_S * 1_000}\ncheckpoint_bytes = 65536\n"
+        self._limits += rng.choice(["", "log_bytes = 0\naway_bytes = 0\n"])
+        self._clients: dict[str, Config] = {}
+        self._paths = 0
+
+    def tell(self, text: str) -> None:
+        """Add a line to the story."""
+        self.story.append(f"{trio.current_time():7.3f}  {text}".rstrip())
+
+    # ------------------------------------------------------------------------------------------------ hosts and files
+
+    def new_host(self, name: str = "") -> Host:
+        """Return a new host, by default for a replica with a new name. Its clock is a little off."""
+        number = len(self.hosts) + 1
+        self.hosts.append(Host(number, name or f"R{number}", ahead_s=self.rng.uniform(0, 0.3)))
+        return self.hosts[-1]
+
+    def new_path(self, stem: str) -> Path:
+        """Return a path that is not in use."""
+        self._paths += 1
+        return Path(f"{stem}{self._paths}")
+
+    def config(self, hosts: Iterable[Host], cluster_id: str, *, has_password: bool = True) -> str:
+        """Return a `cluster.toml` that lists these hosts. Of several with one name it lists the last."""
+        text = f'cluster = "shop"\nprotocol = "{self.protocol}"\n'
+        text += f'cluster_id = "{cluster_id}"\n' if cluster_id else ""
+        text += 'password = "open sesame"\n' if self.has_password and has_password else ""
+        text += f"[limits]\n{self._limits}"
+        for host in {host.name: host for host in hosts}.values():
+            text += f'[[replica]]\nname = "{host.name}"\npeer = "{host.peer}"\nclient = "{host.client}"\n'
+            text += f'peer_listen = "{host.peer}"\n' if self._has_listen else ""
+        return text
+
+    def list_hosts(self, *learners: Host) -> None:
+        """Write the operator's file anew, with the voters and those learners that have names of their own."""
+        FILE.write_text(self.config([*learners, *self.cluster.voters], self.cluster.id))
+
+    async def found(self, n: int) -> None:
+        """Found a cluster on `n` new hosts, and return when each of them serves."""
+        hosts = [self.new_host() for _ in range(n)]
+        self.cluster, self.old_copies = Cluster(Ledger(f"{hosts[0].name}."), hosts), []
+        self.tell(f"-- found a cluster of {n} with {self.protocol}")
+        for path in FILE, *(host.file for host in hosts):
+            path.write_text(self.config(hosts, ""))
+        for host in hosts:
+            self.start(host)
+        for host in hosts:
+            await self.must(partial(self.writes, host), f"a new cluster does not serve: at {host}")
+        self.cluster.begin(self.protocol)
+        async with self.client(hosts[0]) as client:
+            await self.cluster.ledger.try_lock(client, hosts[0])
+
+    def wipe(self, host: Host) -> None:
+        """Delete the data directory of a stopped host."""
+        self.tell(f"$ rm -r {host.data}")
+        shutil.rmtree(host.data, ignore_errors=True)
+
+    # ------------------------------------------------------------------------------------------------------- processes
+
+    async def run(self, *words: object, on: Callable[[Process], object] | None = None) -> Process:
+        """Run a command line of the operator with `--json`, and return it when it has ended. `on` gets it first."""
+        process, line = Process(self.desk), [*map(str, words), "--json"]
+        self.tell(f"$ epaxos {' '.join(line[:-1])}")
+        self.nursery.start_soon(execute, process, line)
+        if on is not None:
+            on(process)
+        with trio.move_on_after(PATIENCE_S):
+            await process.ended.wait()
+        if not process.ended.is_set():
+            self.tell("  Ctrl-C")
+            process.signal.send_nowait(signal.SIGINT)
+        await self._await_end(process, f"epaxos {words[0]}")
+        self.tell(f"  exit {process.code}  {process.last_words if process.code else ''}".rstrip())
+        return process
+
+    async def _await_end(self, process: Process, what: str) -> None:
+        with trio.move_on_after(HANG_S):
+            return await process.ended.wait()
+        raise Violation(f"a process hangs: {what} has not ended after {HANG_S} s")
+
+    def start(self, host: Host, *flags: str, cluster: Cluster | None = None) -> Process:
+        """Start the replica of a host, and a client of it."""
+        words = ["replica", host.name, "--config", str(host.file), "--data", str(host.data), *host.flags, *flags]
+        self.tell(f"$ epaxos {' '.join(words)} &")
+        host.replica = Process(host, partial(self._tell_event, host) if self._trace else None)
+        self.nursery.start_soon(self._supervise, host.replica, words, cluster or self.cluster)
+        return host.replica
+
+    def _tell_event(self, host: Host, line: str) -> None:
+        with suppress(ValueError):
+            event = json.loads(line)
+            self.tell(f"        {host}: {event['event']} {event.get('text', '')}")
+
+    async def _supervise(self, process: Process, words: Sequence[str], cluster: Cluster) -> None:
+        host, identity, left = process.host, process.host.data / "identity", list[bytes]()
+        process.at_exit.append(lambda: left.append(identity.read_bytes() if identity.exists() else b""))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_writing, host, cluster)
+            await execute(process, words)
+            if process.is_killed and left[0]:
+                identity.write_bytes(left[0])  # undoes what the code has written while it unwound
+            nursery.cancel_scope.cancel()
+        if process.code:
+            self.tell(f"{host} exits with {process.code}  {process.last_words}")
+            if not (process.may_fail or self.troubles_of(host, "client port taken")):
+                raise Violation(f"a sound replica stops: {host}, with {process.last_words}")
+
+    async def stop(self, *hosts: Host) -> None:
+        """Stop the replicas of these hosts, with SIGTERM or by a power cut."""
+        processes = [host.replica for host in hosts if host.replica is not None]
+        for process in processes:
+            if self.rng.random() < 0.5 or process.host.drive.stuck:
+                self.kill(process.host)
+            elif process.host.is_running:
+                self.tell(f"{process.host} gets SIGTERM")
+                process.signal.send_nowait(signal.SIGTERM)
+        for process in processes:
+            await self._await_end(process, str(process.host))
+
+    def kill(self, host: Host) -> None:
+        """Cut the power of a host."""
+        if host.is_running and host.replica is not None:
+            self.tell(f"{host} crashes")
+            host.replica.kill()
+
+    # --------------------------------------------------------------------------------------------------------- clients
+
+    def client(self, host: Host, cluster: Cluster | None = None) -> Client:
+        """Return a client of one host, which sends nothing twice."""
+        cluster_id = (cluster or self.cluster).id
+        if cluster_id not in self._clients:
+            self._clients[cluster_id] = Config.parse(self.config([host], cluster_id))
+        return Client(self._clients[cluster_id].only(host.name, host.client), retry_ms=0)
+
+    async def _keep_writing(self, host: Host, cluster: Cluster) -> None:
+        """Write at a host from the moment when its port opens."""
+        async with self.client(host, cluster) as client:
+            for _ in range(50):
+                if host.client not in self.network.ports:
+                    await trio.sleep(0.02)
+            while True:
+                if host.client in self.network.ports:
+                    await cluster.ledger.append(client, host)
+                    if self._noise.random() < 0.3:
+                        await cluster.ledger.try_lock(client, host)
+                await trio.sleep(self._noise.choice([0.02, 1, 2, 3]) * self._noise.random())
+
+    async def writes(self, host: Host, cluster: Cluster | None = None) -> bool:
+        """True if a write at this host succeeds now."""
+        cluster = cluster or self.cluster
+        with trio.move_on_after(TIMEOUT_S + 1):
+            async with self.client(host, cluster) as client:
+                if host.is_running and await cluster.ledger.append(client, host):
+                    cluster.stateless.discard(host.disk)
+                    return True
+        return False
+
+    async def server(self) -> Host | None:
+        """Return a host at which a write succeeds now, if there is one."""
+        for host in dict.fromkeys([*self.cluster.voters, *self.cluster.hosts]):
+            if host.is_running and await self.writes(host):
+                return host
+        return None
+
+    async def fill_log(self, host: Host) -> None:
+        """Write enough for a checkpoint."""
+        with trio.move_on_after(TIMEOUT_S), suppress(EpaxosError):
+            async with self.client(host) as client:
+                for _ in range(2):
+                    await client.execute("SET", "ballast", self._noise.randbytes(40_000))
+
+    async def must(self, condition: Callable[[], Awaitable[object]], otherwise: str) -> None:
+        """Return when the condition holds. Raises Violation if it does not within `PATIENCE_S`."""
+        deadline_s, pause_s = trio.current_time() + PATIENCE_S, 0.1
+        while not await condition():
+            if trio.current_time() > deadline_s:
+                raise Violation(otherwise)
+            await trio.sleep(pause_s := min(2 * pause_s, 2))
+
+    # -------------------------------------------------------------------------------------------------------- troubles
+
+    def trouble(self, kind: str, hosts: Sequence[Host], mend: Callable[[], object]) -> None:
+        """Take note of a fault that has begun."""
+        self.troubles.append(Trouble(kind, tuple(hosts), mend))
+        self.troubled_s = trio.current_time()
+        self.tell(str(self.troubles[-1]))
+
+    def troubles_of(self, host: Host, kind: str = "") -> list[Trouble]:
+        """Return the faults of a host, all or those of one kind."""
+        return [each for each in self.troubles if host in each.hosts and kind in ("", each.kind)]
+
+    def mend(self, troubles: Iterable[Trouble]) -> None:
+        """End these faults."""
+        for each in list(troubles):
+            self.tell(f"mended {each}")
+            self.troubles.remove(each)
+            each.mend()
+
+    @property
+    def is_sound(self) -> bool:
+        """True if nothing is broken or undecided, and all voters run with a state."""
+        cluster = self.cluster
+        running = [host for host in cluster.voters if host.is_running and host.disk not in cluster.stateless]
+        return not self.troubles and len(cluster.shapes) == 1 and len(running) == len(cluster.names)
+
+    async def let_notice(self) -> None:
+        """Wait until the replicas can have noticed the last fault. A silent link takes them a few seconds."""
+        await trio.sleep_until(self.troubled_s + 4 if self.troubles else 0)

@@ -1,0 +1,64 @@
+"""The random test of operations: it replays, it leaves nothing behind, and its model notices what is wrong."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import trio
+
+from epaxos.cli.app import run
+from epaxos.shell.plan import Plan
+from epaxos.testing.operations.cluster import Cluster, Shape
+from epaxos.testing.operations.ledger import Ledger, Violation
+from epaxos.testing.operations.seeds import run_seed
+from tests.conftest import WITHIN_S
+
+
+def test_a_seed_has_the_same_story_in_another_process_and_restores_the_system() -> None:
+    def system() -> tuple[object, ...]:
+        return trio.run, socket.socket, time.time_ns, os.urandom, sys.stdout, Path.cwd()
+
+    line = [sys.executable, "-m", "epaxos", "sim", "--operations", "--seed", "2", "--trace", "--json"]
+    done = subprocess.run(
+        line, capture_output=True, timeout=WITHIN_S, check=False, env=os.environ | {"PYTHONHASHSEED": "7"}
+    )
+    before, story = system(), run_seed(2, trace=True).story
+    assert json.loads(done.stdout)["story"] == story
+    assert any("R1 on host1: serving" in line for line in story)
+    assert system() == before
+
+
+def test_options_of_the_simulator_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["sim", "--operations", "--protocol", "raft"]) == 2
+    assert "--protocol: not with --operations" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("items", "complaint"), [("a", "are lost"), ("abx", "another cluster"), ("abb", "twice"), ("ba", "reordered")]
+)
+def test_the_ledger_refuses_a_wrong_state(items: str, complaint: str) -> None:
+    ledger = Ledger("w", ["a", "b"])
+    ledger.check("the state", ["a", "b"], ledger.acknowledged)
+    with pytest.raises(Violation, match=complaint):
+        ledger.check("the state", list(items), ledger.acknowledged)
+
+
+def test_only_an_unknown_outcome_leaves_both_tables_possible() -> None:
+    def confirm(names: str, *, is_certain: bool) -> None:
+        cluster = Cluster(Ledger("w"), [], shapes=[Shape((("A", "a"), ("B", "b")), "raft")])
+        cluster.changed(Plan(remove=("B",)), is_certain=is_certain)
+        rows = [{"name": name, "disk": name.lower(), "role": "voter"} for name in names]
+        cluster.confirm({"members": rows, "protocol": "raft", "quorums": {"commit": len(rows)}})
+
+    confirm("AB", is_certain=False)
+    confirm("A", is_certain=False)
+    confirm("A", is_certain=True)
+    with pytest.raises(Violation, match="contradict"):
+        confirm("AB", is_certain=True)
