@@ -16,6 +16,7 @@ from epaxos.engine.executed import ExecutedLog
 from epaxos.engine.leases import LEASE_US
 from epaxos.engine.snapshots import Head
 from epaxos.engine.submission import Submit
+from epaxos.engine.verdicts import Comparison
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import InstanceId, PeerId
 from epaxos.net.handshake import fingerprint
@@ -120,16 +121,25 @@ class _Export:
         """See `submission.Waiter`. Every write that was acknowledged before the backup began has executed here."""
         engine = self._engine
         applier, checkpoints = engine.applier, engine.checkpoints
-        head = checkpoints.confirmed()
-        if head is None or head.number < checkpoints.deleted:
-            head = checkpoints.snapshots.head
+        head, is_disputed = self._snapshot()
         after, last = head.marks[-1].groups if head else 0, applier.groups
         configuration = engine.history.current.configuration
-        manifest = Manifest.of(configuration, head, cluster_version=checkpoints.version, **self._origin)
+        origin = self._origin | {"complete": not is_disputed, "disputed_state": is_disputed}
+        manifest = Manifest.of(configuration, head, cluster_version=checkpoints.version, **origin)
         self._records = encode(manifest, self._parts(head), self._batches(after, last))
         self._cursor, self._checkpoint = applier.cursor, head.number if head else 0
         self._estimate_bytes = applier.logged_bytes + (head.size_bytes - head.marks[-1].logged_bytes if head else 0)
         self._retain()
+
+    def _snapshot(self) -> tuple[Head | None, bool]:
+        """Return the snapshot to begin with, and whether it is disputed. The whole log is better than such a one."""
+        checkpoints = self._engine.checkpoints
+        head = checkpoints.confirmed()
+        if head is None or head.number < checkpoints.deleted:
+            head = checkpoints.snapshots.head
+        if head is None or checkpoints.snapshots.verdict(head).comparison is not Comparison.DISPUTED:
+            return head, False
+        return (head, True) if checkpoints.deleted else (None, False)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""

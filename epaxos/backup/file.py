@@ -10,6 +10,8 @@ The first record is the `Manifest` as JSON. The parts of the snapshot follow, th
 from __future__ import annotations
 
 import enum
+import fcntl
+import glob
 import hashlib
 import json
 import os
@@ -17,7 +19,7 @@ import struct
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, fields
 from itertools import chain
 from pathlib import Path
@@ -42,6 +44,7 @@ _RECORD: Final = struct.Struct("<BI")
 _MANIFEST: Final = 1
 _PART: Final = 2
 _OMITTED: Final = 3
+_PARTIAL: Final = ".partial"
 _READ_BYTES: Final = 1 << 20
 SYNC_BYTES: Final = 8 << 20
 """A draft is synced at this interval. The syncs of a replica on the same disk wait for each of these."""
@@ -85,6 +88,8 @@ class Manifest:
     """The replicas whose data it has."""
     complete: bool = True
     """False if writes may be missing that were acknowledged before it began."""
+    disputed_state: bool = False
+    """True if a voter had another state than the snapshot, and no majority decided. `complete` is False then."""
     epoch: int
     protocol: str
     voters: list[str]
@@ -185,7 +190,7 @@ class _Reader:
         self._verify()
         try:
             said = json.loads(next(self._records(_MANIFEST))[1])
-            manifest = Manifest(**{each.name: said[each.name] for each in fields(Manifest)})
+            manifest = Manifest(**{each.name: said[each.name] for each in fields(Manifest) if each.name in said})
         except (StopIteration, ValueError, KeyError, TypeError):
             raise self._damaged("has no valid manifest") from None
         if manifest.cluster_version > NEWEST_VERSION:
@@ -233,7 +238,10 @@ class _Reader:
 
 
 class Draft:
-    """A backup that is being written beside `path`. Only its owner may read it. `close` removes an unfinished one."""
+    """A backup that is being written beside `path`. Only its owner may read it.
+
+    `close` removes an unfinished one. A killed process leaves one without its lock, and the next draft removes it.
+    """
 
     def __init__(self, path: Path) -> None:
         """Raises ConfigError if `path` is something other than a backup, and StorageError."""
@@ -241,7 +249,10 @@ class Draft:
         with self._explained():
             if path.exists() and not _is_replaceable(path):
                 raise ConfigError(f"{path}: exists, and is no backup. Name another file")
-            fd, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
+            _remove_abandoned(path)
+            fd, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=_PARTIAL, dir=path.parent)
+        with suppress(OSError):  # on a file system without locks no draft is taken for abandoned
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         self._file, self._draft = os.fdopen(fd, "r+b", buffering=0), Path(name)
         self.size_bytes = self._synced_bytes = 0
 
@@ -278,6 +289,14 @@ class Draft:
             yield
         except OSError as error:
             raise StorageError(f"{self._path}: cannot be written: {error.strerror}. Choose another place") from None
+
+
+def _remove_abandoned(path: Path) -> None:
+    """Remove the drafts of this backup that no process has locked. `mkstemp` gave each 8 random characters."""
+    for draft in path.parent.glob(f".{glob.escape(path.name)}.{'?' * 8}{_PARTIAL}"):
+        with suppress(OSError), draft.open("r+b") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            draft.unlink()
 
 
 def _is_replaceable(path: Path) -> bool:

@@ -1,20 +1,21 @@
 """Recovery: make a backup from the disks of stopped replicas.
 
 1. The protocol runs on copies (`rerun.py`). If a Barrier executes, no acknowledged write is lost or reordered.
-2. The backup takes the newest sound snapshot, and every batch that a survivor has executed after it. Executed sets are
-   closed under conflicts, so appending one survivor's further batches to another's gives a valid order.
+2. The backup takes the newest sound snapshot (`candidates.py`), or none if the log is whole. Then it takes every batch
+   that a survivor has executed after it. Executed sets are closed under conflicts, so appending one survivor's further
+   batches to another's gives a valid order.
 3. Without the Barrier, `Protocol.salvage` adds the batches that no survivor could execute.
 """
 
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+from epaxos.backup.candidates import Candidate, Doubt, ranked
 from epaxos.backup.export import executed_ids
 from epaxos.backup.file import Backup, Draft, Manifest, Progress, Standing, belongs, quiet
 from epaxos.backup.rerun import Copy, Rerun
@@ -22,7 +23,7 @@ from epaxos.backup.survivors import Survivor, blaming, open_survivors
 from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import stop_of
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.snapshots import CONDITION, HEADS, Head, heads_record, part_key, read_heads
+from epaxos.engine.snapshots import Head
 from epaxos.errors import StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.protocols.interface import Evidence
@@ -35,8 +36,8 @@ def recover(
 ) -> dict[str, Any]:
     """Write a backup from the data directories of stopped replicas, as `epaxos recover` does. It blocks.
 
-    The directories are not changed. Return the report, with the fields of `epaxos recover DIR --json`. Raises
-    ConfigError and StorageError.
+    The directories are not changed, and their order does not matter. Return the report, with the fields of
+    `epaxos recover DIR --json`. Raises ConfigError and StorageError.
     """
     paths = [Path(directories)] if isinstance(directories, str | Path) else list(map(Path, directories))
     progress = progress or quiet
@@ -64,14 +65,15 @@ class Recovery:
     """What some survivors hold together."""
 
     def __init__(self, survivors: Sequence[Survivor], progress: Progress = quiet) -> None:
-        """Raises StorageError if they hold no state."""
+        """Raises StorageError if they hold no state, or several between which only the operator can choose."""
         self._survivors = survivors
         self._rerun = Rerun(survivors, progress)
         if not self._rerun.configuration.voters:
             raise StorageError("these replicas never got any data from their cluster: restore a backup instead")
         self._had_quorum = self._rerun.run()
         self._last = self._rerun.configuration
-        self._holder, self._head = _snapshot(survivors)
+        self._candidates = ranked(survivors, self._last)
+        self._chosen = self._choose()
         self._executed: dict[BatchNumber, tuple[Copy, int, InstanceId]] = {}
         self._applied: set[BatchNumber] = set()
         self._salvaged: dict[BatchNumber, tuple[Standing, Batch]] = {}
@@ -82,17 +84,51 @@ class Recovery:
         if not self._had_quorum:
             self._salvage()
 
-    def _merge(self) -> None:
-        first = reached = self._head.number if self._head else 0
+    def _choose(self) -> Candidate | None:
+        """Return the snapshot to begin with, or None for the start of the log. Raises StorageError."""
+        usable = (each for each in self._candidates if not self._has_gap(each.head.number) and each.is_intact())
+        best = next(usable, None)
+        if (best is None or best.doubt) and not self._has_gap(0):
+            return None
+        if best is not None and best.doubt is Doubt.CONTESTED:
+            raise StorageError(
+                f"the states of {' '.join(self._named(Doubt.CONTESTED))} differ, no majority decides between them, and "
+                "the log before them is compacted. Add the directory of another voter, or choose: run `epaxos "
+                "reset-state --force` on each directory that you distrust, or `--undo` on one that you trust"
+            )
+        if best is None or best.doubt > Doubt.CONTESTED:
+            raise StorageError(
+                f"no sound snapshot reaches the log of {self._logs(0)[-1].survivor.name}: its own has diverged, "
+                "or was discarded and cannot be verified. Add the directory of another replica, leave this one out, "
+                "or restore a backup"
+            )
+        return best
+
+    def _logs(self, first: int) -> list[Copy]:
+        """Return the copies that have executed a checkpoint, in the order in which their logs after it begin."""
         copies = (each for each in self._rerun.copies if each.engine.checkpoints.number >= first)
-        for copy in sorted(copies, key=lambda each: _log_start(each, first)):
-            checkpoint, after = _log_start(copy, first)
-            if checkpoint > reached:
-                raise StorageError(
-                    f"the state of {copy.survivor.name} has diverged, and no sound snapshot reaches its log. Add the "
-                    "directory of another replica, leave this one out, or restore a backup"
-                )
-            reached, applier = max(reached, copy.engine.checkpoints.number), copy.engine.applier
+        return sorted(copies, key=lambda each: _log_start(each, first))
+
+    def _has_gap(self, first: int) -> bool:
+        """True if no survivor has some part of the log after that checkpoint."""
+        reached = first
+        for copy in self._logs(first):
+            if _log_start(copy, first)[0] > reached:
+                return True
+            reached = max(reached, copy.engine.checkpoints.number)
+        return False
+
+    def _named(self, *doubts: Doubt) -> list[str]:
+        return sorted({each.holder.name for each in self._candidates if each.doubt in doubts})
+
+    @property
+    def _head(self) -> Head | None:
+        return None if self._chosen is None else self._chosen.head
+
+    def _merge(self) -> None:
+        first = self._head.number if self._head else 0
+        for copy in self._logs(first):
+            (_, after), applier = _log_start(copy, first), copy.engine.applier
             with blaming(copy.survivor.name):
                 for scc, id_ in executed_ids(applier.executed, after, applier.groups):
                     if isinstance(batch := applier.executed.payload(scc, id_), Batch) and belongs(batch):
@@ -135,8 +171,9 @@ class Recovery:
 
     def backup(self, **origin: Any) -> Backup:
         """Return the result. `origin` has the fields of the manifest that the records lack."""
-        sources = [each.name for each in self._survivors]
-        manifest = Manifest.of(self._last, self._head, sources=sources, complete=self._is_complete, **origin)
+        is_disputed = self._chosen is not None and self._chosen.doubt is Doubt.DISPUTED
+        origin |= {"complete": self._is_complete and not is_disputed, "disputed_state": is_disputed}
+        manifest = Manifest.of(self._last, self._head, sources=[each.name for each in self._survivors], **origin)
         return Backup(manifest, self._parts, self._batches)
 
     def report(self) -> dict[str, Any]:
@@ -145,17 +182,21 @@ class Recovery:
             "quorum": self._had_quorum,
             "surviving_voters": [each.name for each in self._rerun.voters],
             "outdated": [each.name for each in self._survivors if not each.is_current],
-            "diverged": [each.name for each in self._survivors if each.log.get(CONDITION)],
+            "diverged": self._named(Doubt.DIVERGED),
+            "disputed": self._named(Doubt.DISPUTED, Doubt.CONTESTED),
+            "discarded": sorted({each.holder.name for each in self._candidates if each.is_discarded}),
+            "snapshot_of": None if self._chosen is None else self._chosen.holder.name,
             "missing_batches": self._missing,
             "open_change": self._has_open_stop,
         }
 
     def _parts(self) -> Iterator[bytes]:
-        if self._head is None:
+        if self._chosen is None:
             return
-        with blaming(self._holder.name):
-            for index in range(self._head.parts):
-                if (part := self._holder.log.get(part_key(self._head.number, index))) is None:
+        holder, snapshots, head, _ = self._chosen
+        with blaming(holder.name):
+            for index in range(head.parts):
+                if (part := snapshots.part(head.number, index)) is None:
                     raise StorageError(f"part {index} of its snapshot is missing")
                 yield part
 
@@ -165,16 +206,6 @@ class Recovery:
             assert isinstance(batch, Batch)
             yield Standing.APPLIED if name in self._applied else Standing.DECIDED, batch
         yield from self._salvaged.values()
-
-
-def _snapshot(survivors: Sequence[Survivor]) -> tuple[Survivor, Head | None]:
-    """Return the newest snapshot that is not known to have diverged; of several, one with the most frequent hash."""
-    sound = (each for each in survivors if each.log.get(CONDITION) is None)
-    held = [(each, head) for each in sound for head in read_heads(each.log.get(HEADS) or heads_record([]))]
-    if not held:
-        return survivors[0], None
-    votes = Counter((head.number, head.digest) for _, head in held)
-    return max(held, key=lambda each: (each[1].number, votes[each[1].number, each[1].digest]))
 
 
 def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:

@@ -65,7 +65,8 @@ def restore(
     Raises ConfigError and StorageError, and leaves no data then.
     """
     config, progress = Config.of(config), progress or quiet
-    config.replica(name)
+    if config.replica(name).read_replica:
+        raise ConfigError(f"{name} is a read replica, and never votes: restore as one of {' '.join(config.voters)}")
     with _empty(Path(data)) as draft, open_backup(Path(backup), progress) as contents:
         manifest = contents.manifest
         if manifest.secret != fingerprint(config.secret).hex():

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epaxos.engine.epochs.configuration import Configuration, Member
+from epaxos.engine.epochs.history import stored_epochs
 from epaxos.errors import ConfigError, StorageError
+from epaxos.net.handshake import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.lives import KEY as LIVES, check_past
@@ -48,35 +50,86 @@ def open_survivors(paths: Sequence[Path]) -> Iterator[tuple[Identity, list[Survi
     if not paths:
         raise ConfigError("name the data directory of at least one stopped replica")
     with ExitStack() as stack:
-        found = [(path, stack.enter_context(looked_at(path))) for path in paths]
-        for (path, one), (other_path, other) in combinations(found, 2):
+        found = sorted((_Directory.open(path, stack) for path in paths), key=lambda each: each.rank)
+        for one, other in combinations(found, 2):
             if why := _clash(one, other):
-                raise ConfigError(f"{path} and {other_path} {why}: leave one of them out")
-        identities, survivors = [identity for _, identity in found], []
-        for path, identity in found:
-            with blaming(identity.replica):
-                log = stack.enter_context(closing(StoredRecords(path / RECORDS)))
+                raise ConfigError(f"{one.path} and {other.path} {why}: leave one of them out")
+        identities, survivors = [each.identity for each in found], []
+        for path, identity, log, _ in found:
             founding = None if identity.joined else Configuration.founding(identity.protocol, identity.members)
             is_current = not unusable(path) and _is_current(path, identity, log, identities)
             survivors.append(Survivor(identity.replica, identity.disk, identity.incarnation, founding, log, is_current))
         yield max(identities, key=lambda each: (each.agreed, each.machine)), survivors
 
 
-def _clash(one: Identity, other: Identity) -> str:
+class _Directory(NamedTuple):
+    path: Path
+    identity: Identity
+    log: StoredRecords
+    disks: dict[int | str, str]
+    """Member id, or name of a founder -> its disk, as far as this directory knows it."""
+
+    @classmethod
+    def open(cls, path: Path, stack: ExitStack) -> _Directory:
+        identity = stack.enter_context(looked_at(path))
+        with blaming(identity.replica):
+            log = stack.enter_context(closing(StoredRecords(path / RECORDS)))
+            configurations = [each.configuration for each in stored_epochs(log)]
+        if not identity.home:
+            raise ConfigError(f"{path}: its replica never reached a cluster, so it holds no data: leave it out")
+        founders = {key: seen.disk for key, seen in identity.peers.items() if not key.endswith(seen.disk)}
+        if not identity.joined:
+            founders[identity.replica] = identity.disk
+            configurations.insert(0, Configuration.founding(identity.protocol, identity.members))
+        disks: dict[int | str, str] = {**founders}
+        for each in configurations:
+            disks |= {
+                voter.id: founders[voter.name] for voter in each.voters if not voter.disk and voter.name in founders
+            }
+            disks |= disks_of(each)
+        return cls(path, identity, log, disks)
+
+    @property
+    def rank(self) -> tuple[str, str, Path]:
+        """Its place among the survivors, whatever the order of the arguments."""
+        return self.identity.replica, self.identity.disk, self.path
+
+    @property
+    def met(self) -> set[str]:
+        """The disks to which it has had a link."""
+        return {seen.disk for seen in self.identity.peers.values()}
+
+
+def _clash(first: _Directory, second: _Directory) -> str:
+    one, other = first.identity, second.identity
     are_founders = not one.joined and not other.joined
-    if (one.home, one.secret) != (other.home, other.secret):
+    if one.secret != other.secret or one.cluster != other.cluster:
         return "belong to different clusters"
+    if one.home != other.home:
+        return f"belong to different clusters, with the ids {one.home} and {other.home}. A restore begins a new one"
     if one.disk == other.disk or (are_founders and one.replica == other.replica):
         return f"are both of the replica {one.replica}"
-    met = ((a.peers[b.replica].disk, b.disk) for a, b in ((one, other), (other, one)) if b.replica in a.peers)
-    is_founded_alike = (one.members, one.protocol) == (other.members, other.protocol)
-    if are_founders and not (is_founded_alike and all(seen == disk for seen, disk in met)):
+    if (are_founders and (one.members, one.protocol) != (other.members, other.protocol)) or _are_forks(first, second):
         return "belong to different clusters of the same name, or one was emptied"
     return ""
 
 
+def _are_forks(first: _Directory, second: _Directory) -> bool:
+    """True if one cluster was founded again on empty disks. It then has the same id, and other disks as its members."""
+    one, other = first.identity, second.identity
+    if one.disk in second.met and other.disk in first.met:
+        return False
+    if any(second.disks.get(member, disk) != disk for member, disk in first.disks.items()):
+        return True
+    # A replica that joined has learned the disks of most founders.
+    is_informed = bool(first.disks and second.disks) and (one.joined or other.joined)
+    return is_informed and set(first.disks.values()).isdisjoint(second.disks.values())
+
+
 def _is_current(path: Path, identity: Identity, log: StoredRecords, others: Sequence[Identity]) -> bool:
     """Run the rollback check, against the directory's own identity and what the other survivors saw of it."""
+    if not (identity.joined or identity.peers or len(identity.members) == 1):
+        return False  # a founder that has met no peer may have lost its disk
     try:
         past = check_past(path, identity.seen, dict(log.framed(LIVES, LIVES + b"\0")).get(LIVES), log.reached)
     except StorageError:

@@ -47,7 +47,13 @@ _CLASSES: Final = {
     "accepted": "salvaged: possibly in another order, or never committed",
     "preaccepted": "salvaged: likewise, with less evidence",
 }
+_DOUBTS: Final = {
+    "diverged": "States that a majority contradicts",
+    "disputed": "States that differ from another replica's, without a majority for either",
+    "discarded": "States that `epaxos reset-state` has discarded",
+}
 _INCOMPLETE: Final = "acknowledged writes MAY BE MISSING"
+_DISPUTED: Final = "its state is DISPUTED: another replica had a different one, and no majority decided between them"
 _OFF: Final = "Nothing can fence the old replicas: a majority of them would accept writes beside the new cluster."
 
 Summary = dict[str, Any]
@@ -72,6 +78,15 @@ def take(config: Config, path: Path, at: str | None, console: Console) -> None:
     with _working(console) as progress:
         summary = trio.run(_take, config, path, at, progress)
     console.result(summary, _described(path, summary))
+    _warn(path, summary, console)
+
+
+def _warn(path: Path, summary: Summary, console: Console) -> None:
+    """Say so if a backup may not have the state that its cluster's clients saw."""
+    if summary["disputed_state"]:
+        console.warn(f"{path}: {_DISPUTED}")
+    elif not summary["complete"]:
+        console.warn(f"{path}: it was recovered from a minority: {_INCOMPLETE}")
 
 
 async def _take(config: Config, path: Path, at: str | None, progress: Progress) -> Summary:
@@ -93,6 +108,7 @@ def inspect(path: Path, console: Console) -> None:
     with _working(console) as progress, open_backup(path, progress) as backup:
         summary = backup.summary() | {"size_bytes": path.stat().st_size}
     caveat = "" if summary["complete"] else f"\nIt was recovered from a minority: {_INCOMPLETE}."
+    caveat = f"\nIt may be damaged, since {_DISPUTED}." if summary["disputed_state"] else caveat
     console.result(summary, f"{_described(path, summary)}\n\n{_classes(summary)}\n{caveat}".rstrip())
 
 
@@ -125,13 +141,18 @@ def recover(directories: Sequence[str], out: Path, console: Console, *, is_confi
 
 def _verdict(report: Summary) -> Iterator[str]:
     if report["outdated"]:
-        yield f"Old copies, which count for no quorum: {' '.join(report['outdated'])}."
-    if report["diverged"]:
-        yield f"Diverged or discarded snapshots, which were ignored: {' '.join(report['diverged'])}."
+        yield f"Old copies or empty directories, which count for no quorum: {' '.join(report['outdated'])}."
+    doubts = {field: names for field in _DOUBTS if (names := " ".join(report[field]))}
+    yield from (f"{_DOUBTS[field]}: {names}." for field, names in doubts.items())
+    if doubts:
+        holder = report["snapshot_of"]
+        yield f"The backup begins with {f'a snapshot of {holder}' if holder else 'the start of the log'}."
     if report["missing_batches"]:
         yield f"Batches that the survivors know of, and do not have: {report['missing_batches']}."
     survivors = f"With {len(report['surviving_voters'])} of {len(report['voters'])} voters"
-    if report["quorum"]:
+    if report["disputed_state"]:
+        yield f"{survivors} {_INCOMPLETE} or wrong, since {_DISPUTED}."
+    elif report["quorum"]:
         yield f"{survivors} there was a quorum: no acknowledged write is lost or reordered."
     elif report["complete"]:
         yield f"{survivors} no acknowledged write is lost, since every commit reached one of them."
@@ -150,11 +171,12 @@ def restore(path: Path, config_path: str, config: Config, console: Console, name
     console.result(found | {"config": text}, text.rstrip())
     if has_comments(config_path):
         console.warn(f"the comments of {config_path} are not copied")
+    _warn(path, found["backup"], console)
     if found["skipped"]:
         console.warn(
             f"commands skipped: {found['skipped']}. Clients may have seen their effect before a replica crashed"
         )
-    machine, others = found["backup"]["machine"], " ".join(each for each in config.names if each != name)
+    machine, others = found["backup"]["machine"], " ".join(each for each in config.voters if each != name)
     program = "`epaxos replica`" if machine in ("", MACHINE_KEY_VALUE) else f"the program of the machine {machine!r}"
     lines = [
         _described(path, found["backup"]),
@@ -177,7 +199,9 @@ def read(path: Path, words: Sequence[str], console: Console) -> Any:
     machine = Kv()
     with _working(console) as progress:
         summary = load_state(path, machine, progress=progress)
-    if not summary["complete"]:
+    if summary["disputed_state"]:
+        _warn(path, summary, console)
+    elif not summary["complete"]:
         console.warn("this is the state of a minority: it may lack the last writes, or have unacknowledged ones")
     run = encode_run(bytes(SECRET_BYTES), [writing(command)])  # so that it removes an expired key
     batch = Batch.of(BatchNumber(0, 0, 0), run, time_ms=max(1, summary["newest_ms"]), version=LAST_VERSION)

@@ -119,6 +119,7 @@ def run(path: Path, *, verify: bool, console: Console) -> int:
             store.close()
     found = {
         "identity": asdict(identity),
+        "cluster_id": identity.home,
         "epoch": contents.current.epoch,
         "protocol": contents.current.protocol,
         "voters": contents.current.names,
@@ -141,6 +142,7 @@ def run(path: Path, *, verify: bool, console: Console) -> int:
 def _text(identity: Identity, contents: _Contents, used_bytes: int) -> Iterator[str]:
     current = contents.current
     yield f"replica {identity.replica} of cluster {identity.cluster}: {' '.join(current.names)}"
+    yield f"cluster_id {identity.home or 'unknown: the replica never reached a cluster'}"
     yield (
         f"protocol {current.protocol}, epoch {current.epoch}, incarnation {identity.incarnation}, "
         f"disk {identity.disk}, schema {identity.schema}, created by {identity.created_by} at {identity.created_at}"

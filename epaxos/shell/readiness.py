@@ -8,6 +8,7 @@ import trio
 
 from epaxos.config import Config
 from epaxos.engine.core import Engine
+from epaxos.engine.snapshots import UNDO
 from epaxos.observe.health import NO_MAJORITY, NO_QUORUM
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
@@ -55,6 +56,8 @@ class Readiness:
             return self._why_no_quorum()
         if self._engine.checkpoints.needs_snapshot:
             transfer = self._engine.checkpoints.fetching.transfer
+            if transfer is None and not self._engine.checkpoints.has_state:
+                return f"its state was reset, and no peer sends it a snapshot yet: {UNDO}"
             return "it is fetching a snapshot" + ("" if transfer is None else f": {transfer.progress}")
         is_starting = not self.not_ready_s and trio.current_time() < self._membership.entered_s + NEW_EPOCH_S
         if self._membership.is_voter and not is_starting and (obstacle := self._protocol_obstacle()):

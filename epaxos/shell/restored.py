@@ -66,7 +66,7 @@ async def promote_members(membership: Membership, changes: Changes, log: Log) ->
 
     while membership.is_restoring:
         reads = {peer.name: peer.report.is_read_replica for peer in roster.learners()}
-        names = tuple(name for name in roster.file.names if name != roster.me.name and not reads.get(name))
+        names = tuple(name for name in roster.file.voters if name != roster.me.name and not reads.get(name))
         if absent := [name for name in names if name not in reads]:
             tell(f"waiting for {' '.join(absent)}: start the other members with this file, on empty directories")
         else:

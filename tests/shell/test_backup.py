@@ -5,13 +5,15 @@ from __future__ import annotations
 import itertools
 import os
 import stat
+from contextlib import closing
 
 import pytest
 import trio
 
 import epaxos
+from epaxos import cli
 from epaxos.backup import export
-from epaxos.backup.file import open_backup
+from epaxos.backup.file import Draft, open_backup
 from epaxos.backup.recovering import Recovery
 from epaxos.backup.saving import save
 from epaxos.backup.survivors import Survivor
@@ -106,6 +108,36 @@ async def test_a_failed_backup_leaves_the_old_file(autojump_clock, cluster, tmp_
     with pytest.raises(epaxos.Refused, match="epaxos recover"):
         await ca.backup(path)
     assert (os.listdir(tmp_path), path.read_bytes()) == (["file"], old)
+
+
+async def test_the_next_backup_removes_the_draft_of_a_killed_one(autojump_clock, cluster, tmp_path):
+    path = tmp_path / "f[i]le"
+    with closing(Draft(path)):
+        (live,) = tmp_path.iterdir()
+        for name in ".f[i]le.killed_0.partial", ".f[i]le.2.killed_0.partial":
+            (tmp_path / name).touch()
+        await cluster.replicas["CA"].backup(path)
+        assert set(os.listdir(tmp_path)) == {path.name, live.name, ".f[i]le.2.killed_0.partial"}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_a_backup_avoids_a_disputed_snapshot_or_says_so(
+    autojump_clock, cluster_text, tmp_path, capsys, is_compacted
+):
+    limits = COMPACTING if is_compacted else "[limits]\ncheckpoint_bytes = 65536\n"
+    async with open_cluster(Config.parse(cluster_text(2, extra=limits)), History) as cluster:
+        await cluster.start()
+        await linked(cluster)
+        await (ca := cluster.replicas["CA"]).propose(b"sound")
+        cluster.machines["CA"].commands[0] = b"damaged"
+        while not ca.status()["checkpoints"]["differs_from"]:
+            await ca.propose(bytes(20_000))
+            await trio.sleep(1)
+        summary = await ca.backup(tmp_path / "file")
+    assert (summary["disputed_state"], summary["complete"]) == (is_compacted, not is_compacted)
+    assert commands_in(tmp_path / "file")[0] == (b"damaged" if is_compacted else b"sound")
+    assert cli.run(["inspect", str(tmp_path / "file")]) == 0
+    assert ("DISPUTED" in capsys.readouterr().out) == is_compacted
 
 
 async def test_bad_requests(autojump_clock, cluster, tmp_path):

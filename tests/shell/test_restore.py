@@ -12,6 +12,7 @@ import pytest
 import trio
 
 import epaxos
+from epaxos import cli
 from epaxos.backup.file import Backup, Standing
 from epaxos.backup.skipping import Skipping
 from epaxos.bench.harness.cluster import free_ports
@@ -241,6 +242,17 @@ async def test_the_status_says_what_a_restore_waits_for(configure, capsys, port)
 
 
 @pytest.mark.trio
+async def test_a_restore_waits_for_no_read_replica(configure):
+    await back_up(configure(1))
+    ca, va = (config := configure(2)).replicas
+    config = replace(config, replicas=(ca, replace(va, read_replica=True)))
+    with pytest.raises(epaxos.ConfigError, match="VA is a read replica"):
+        restored(config, name="VA")
+    async with running(restored(config), "new", ["CA"]) as replicas:
+        assert await states(replicas) == [[b"one"]]
+
+
+@pytest.mark.trio
 async def test_m17_restores_on_each_host_serve_no_client(configure):
     await back_up(configure(1))
     config = configure(2)
@@ -352,13 +364,15 @@ async def test_recovery_with_laggards_old_copies_and_strangers(configure, tmp_pa
     report = epaxos.recover(["old/CA", "copy"], "backup")
     assert (report["outdated"], report["complete"]) == (["VA"], False)
     reset_state.run(tmp_path / "old" / "VA", force=True, console=Console(False))
-    assert epaxos.recover(["old/VA", "old/CA"], "backup")["diverged"] == ["VA"]
+    assert epaxos.recover(["old/VA", "old/CA"], "backup")["discarded"] == ["VA"]
     restored(config)
     assert inspect.run(tmp_path / "new" / "CA", verify=True, console=Console(False)) == 0
     epaxos.load_state("new/CA", loaded := History())
     assert loaded.commands == expected
+    assert cli.run(["reset-state", "old/VA", "--undo"]) == 0
+    assert epaxos.recover(["old/VA"], "backup")["discarded"] == []
+    assert cli.run(["reset-state", "old/VA", "--undo"]) == 2
     for directories, why in (
-        (["old/VA"], "no sound snapshot"),
         (["old/VA", "copy"], "both of the replica VA"),
         (["old/VA", "new/CA"], "different clusters"),
         (["old"], "not a data directory"),

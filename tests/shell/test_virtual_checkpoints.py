@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 import epaxos
 from epaxos.config import Config
+from epaxos.engine.snapshots import reset_records
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.shell.virtual import History, linked, set_world
@@ -127,3 +129,20 @@ async def test_replicas_go_on_if_their_machine_cannot_be_saved(
         await cluster.stop("CA")
         await cluster.start("CA")
         assert len(cluster.machines["CA"].commands) == 50
+
+
+async def test_replicas_that_were_all_reset_name_the_way_back(
+    cluster_text: ClusterText, autojump_clock: MockClock
+) -> None:
+    async with open_cluster(small(cluster_text(2)), History) as cluster:
+        await cluster.start()
+        await linked(cluster)
+        await write(cluster, "CA", 0, 50)
+        await cluster.stop()
+        for disk in cluster.disks.values():
+            with disk.open(disk._owner, map_bytes=1 << 30) as mounted:
+                mounted.store.write(reset_records(mounted.store))
+        await cluster.start()
+        await trio.sleep(10)
+        assert "reset-state --undo" in cluster.replicas["CA"].status()["not_ready_reason"]
+        assert "reset-state --undo" in str(cluster.events("CA", "fetch_stalled"))

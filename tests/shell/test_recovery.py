@@ -1,0 +1,283 @@
+"""The choices of `recover`: which directories belong together, which snapshot it trusts, and what it reports."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import epaxos
+from epaxos import cli
+from epaxos.backup.loading import apply
+from epaxos.backup.recovering import Recovery
+from epaxos.backup.survivors import Survivor
+from epaxos.engine.epochs.configuration import Configuration, Member
+from epaxos.engine.epochs.history import Epoch
+from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.snapshots import CONDITION, part_key
+from epaxos.engine.verdicts import VERDICTS
+from epaxos.kv.machine import Kv
+from epaxos.messages import Kept
+from epaxos.protocols.epaxos.messages import PreAccept
+from epaxos.quorums import commit_options
+from epaxos.storage.identity import Acquaintance, Owner
+from epaxos.storage.interface import WriteGroup
+from epaxos.storage.memory import MemoryDisk
+from epaxos.storage.volume import DirectoryVolume
+from epaxos.testing.byhand import LETTERS, ByHand, Waiter, append, set_
+
+# ------------------------------------------------------------------------------------------------------------ snapshots
+
+COMPACTING = {"log_bytes": 0, "away_bytes": 0}
+
+
+def checkpoint(cluster: ByHand) -> None:
+    """Write, take a checkpoint, and write again. A replica that diverges goes down."""
+    for step in range(3):
+        if step == 1:
+            cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+        else:
+            cluster.submit(0, append("count", "x"))
+        try:
+            cluster.heal(1_200_000)
+        except epaxos.MachineError:
+            (failed,) = (i for i, site in enumerate(cluster.sites) if site.up and site.engine.checkpoints.failure)
+            cluster.crash(failed)
+            cluster.heal(1_200_000)
+
+
+def damaged(n: int, *, down: Sequence[int] = (), after: int = 0, **limits: int) -> ByHand:
+    """Return a stopped cluster in which the state of B was damaged `after` that many checkpoints, and before one."""
+    cluster = ByHand(n, **limits)
+    cluster.submit(0, set_("k", "sound"))
+    for _ in range(after):
+        checkpoint(cluster)
+    cluster.heal(100_000)
+    for i in down:
+        cluster.crash(i)
+    cluster.damage(1, set_("k", "damaged"))
+    checkpoint(cluster)
+    return stopped(cluster)
+
+
+def stopped(cluster: ByHand) -> ByHand:
+    for i in range(cluster.n):
+        cluster.crash(i)
+    return cluster
+
+
+def rewrite(cluster: ByHand, i: int, key: bytes, value: bytes | None) -> None:
+    disk = cluster.sites[i].disk
+    disk.write(WriteGroup(((key, value),) if value else (), () if value else (key,), disk.newest + 1))
+    disk.sync()
+    cluster.crash(i)
+
+
+def recovered(cluster: ByHand, names: str) -> dict[str, Any]:
+    """Return the report, and under `state` how the backup compares with the state of A."""
+    founding = cluster.configurations[0]
+    recovery = Recovery([Survivor(name, "", 9, founding, cluster.sites[LETTERS.index(name)].disk) for name in names])
+    backup = recovery.backup(cluster="", machine="", secret="", created_us=0, cluster_version=3)
+    apply(backup, machine := Kv())
+    saved, sound = (b"".join(each.save()) for each in (machine, cluster.sites[0].machine))
+    state = "sound" if saved == sound else "damaged" if b"damaged" in saved else "behind"
+    return backup.summary() | recovery.report() | {"state": state}
+
+
+def fields(report: dict[str, Any], names: str) -> list[Any]:
+    return [report[name] for name in names.split()]
+
+
+@pytest.mark.parametrize("names", ["AB", "BA", "B"])
+@pytest.mark.parametrize(("after", "limits"), [(0, {}), (2, COMPACTING)])
+def test_a_disputed_snapshot_gives_way_to_an_earlier_one_or_the_log(names: str, after: int, limits: Any) -> None:
+    report = recovered(damaged(3, down=[2], after=after, **limits), names)
+    assert fields(report, "state disputed disputed_state") == ["sound", sorted(names), False]
+    assert (report["snapshot"] or {"number": 0})["number"] == after
+
+
+def test_damage_lasts_into_a_snapshot_that_was_never_compared() -> None:
+    cluster = damaged(3, down=[2])
+    for i in 0, 1:
+        cluster.restart(i)
+    cluster.heal()
+    cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+    for _ in range(10):
+        cluster.drop(Kept)
+        cluster.pass_on()
+        cluster.wait(100_000)
+    assert cluster.sites[1].engine.checkpoints.snapshots.head.number == 2
+    assert fields(recovered(stopped(cluster), "B"), "state snapshot") == ["sound", None]
+
+
+def test_the_operator_chooses_between_two_states_with_an_equal_claim() -> None:
+    cluster = damaged(2, **COMPACTING)
+    for names in "AB", "BA":
+        with pytest.raises(epaxos.StorageError, match=r"states of A B differ.*reset-state --force"):
+            recovered(cluster, names)
+    cluster.reset_state(1)
+    report = recovered(cluster, "BA")
+    assert fields(report, "state complete snapshot_of discarded disputed") == ["sound", True, "A", ["B"], []]
+
+
+def test_one_side_of_a_dispute_is_never_complete() -> None:
+    report = recovered(damaged(2, **COMPACTING), "B")
+    assert fields(report, "state complete disputed disputed_state") == ["damaged", False, ["B"], True]
+
+
+@pytest.mark.parametrize("names", ["BA", "BAC"])
+def test_a_majority_decides_a_dispute(names: str) -> None:
+    cluster = damaged(3, after=1, **COMPACTING)
+    rewrite(cluster, 1, CONDITION, None)  # as if B had stopped before it heard the others
+    for i in range(3) if "C" in names else [1]:  # three disks show the majority without a verdict
+        rewrite(cluster, i, VERDICTS, None)
+    assert fields(recovered(cluster, names), "state complete diverged disputed") == ["sound", True, ["B"], []]
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_diverged_replica_gives_its_last_agreed_snapshot_and_its_log(is_reset: bool) -> None:
+    cluster = damaged(3, after=1, **COMPACTING)
+    if is_reset:
+        cluster.reset_state(1)
+    report = recovered(cluster, "B")
+    assert (*fields(report, "state diverged"), report["snapshot"]["number"]) == ("behind", ["B"], 1)
+
+
+def test_a_discarded_snapshot_serves_unless_a_fetch_has_overwritten_it() -> None:
+    cluster = ByHand(3, **COMPACTING)
+    checkpoint(cluster)
+    for i in range(stopped(cluster).n):
+        cluster.reset_state(i)
+    rewrite(cluster, 0, part_key(1, 0), b"\1foreign")
+    assert fields(recovered(cluster, "AB"), "state complete snapshot_of diverged") == ["sound", True, "B", []]
+    with pytest.raises(epaxos.StorageError, match="no sound snapshot reaches the log of A"):
+        recovered(cluster, "A")
+
+
+def test_a_snapshot_before_a_gap_in_the_logs_is_refused() -> None:
+    cluster = ByHand(3, **COMPACTING)
+    checkpoint(cluster)
+    cluster.crash(2)
+    for _ in range(2):
+        checkpoint(cluster)
+    stopped(cluster).reset_state(0)
+    rewrite(cluster, 0, part_key(3, 0), b"\1foreign")
+    founding = cluster.configurations[0]
+    disks = [Survivor(LETTERS[i], "", 9, founding, cluster.sites[i].disk, is_current=False) for i in (0, 2)]
+    with pytest.raises(epaxos.StorageError, match="no sound snapshot reaches the log of A"):
+        Recovery(disks)
+
+
+def test_a_write_that_one_voter_of_a_quorum_has_only_voted_for_is_recovered() -> None:
+    cluster = ByHand(3)
+    waiter = cluster.submit(0, append("k", "x"))
+    cluster.pass_on(PreAccept, target=1)
+    cluster.pass_on(source=1, target=0)
+    assert waiter.replies
+    assert fields(recovered(stopped(cluster), "CB"), "state quorum") == ["sound", True]
+    assert fields(recovered(cluster, "C"), "state complete") == ["behind", False]
+
+
+def test_a_flexible_commit_quorum_may_miss_half_of_the_voters() -> None:
+    founding = Configuration.founding("paxos", "ABCD", commit_options(4)[2])
+    recovery = Recovery([Survivor(name, "", 1, founding, MemoryDisk()) for name in "AB"])
+    assert not recovery.backup(cluster="", machine="", secret="", created_us=0, cluster_version=3).manifest.complete
+
+
+# ---------------------------------------------------------------------------------------------------------- directories
+
+
+class Directories:
+    """Writes the directories of the founders A, B and C, and of replicas that joined. No replica runs."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._owners: dict[str, Owner] = {}
+        self.disks: dict[str, str] = {}
+
+    def make(self, *places: str, members: str = "ABC", cluster_id: str | None = None) -> None:
+        """A place is the name of its replica, and perhaps a digit. With a `cluster_id` it has joined."""
+        for place in places:
+            joined = {} if cluster_id is None else {"joined": True, "cluster_id": cluster_id}
+            owner = Owner(
+                cluster="t", replica=place[0], members=tuple(members), protocol="epaxos", secret="0", **joined
+            )
+            with DirectoryVolume(self._folder / place).open(owner, map_bytes=1 << 24) as mounted:
+                self._owners[place], self.disks[place] = owner, mounted.past.disk
+
+    def link(self, *places: str) -> None:
+        for place, other in itertools.permutations(places, 2):
+            key = f"{other[0]}@{self.disks[other]}" if self._owners[other].joined else other[0]
+            with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
+                trio.run(mounted.acquaintances.remember, {key: Acquaintance(self.disks[other], 1)})
+
+    def inform(self, place: str, *founders: str) -> None:
+        """Give a learner the configuration of epoch 0. Founders that are no place were never met."""
+        voters = tuple(Member(lane, each[0], self.disks.get(each, "")) for lane, each in enumerate(founders))
+        records = Epoch(Configuration(0, "epaxos", voters, len(voters)), None).record()
+        with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
+            mounted.store.write(WriteGroup(tuple(records.items()), (), 1))
+
+    def recover(self, *places: str) -> dict[str, Any]:
+        return epaxos.recover([self._folder / place for place in places], self._folder / "backup")
+
+
+@pytest.fixture
+def directories(tmp_path: Path) -> Directories:
+    """A and B are a cluster, which C has never reached. D is its read replica, and has met only A."""
+    found = Directories(tmp_path)
+    found.make("A", "B", "C")
+    found.make("D", cluster_id="t")
+    found.link("A", "B")
+    found.link("A", "D")
+    found.inform("D", "A", "B", "C?")
+    return found
+
+
+def test_the_order_of_the_arguments_changes_nothing(directories: Directories) -> None:
+    first, second = (directories.recover(*order) | {"created_us": 0} for order in ("ABD", "DBA"))
+    assert first == second and first["complete"]
+
+
+def test_a_founder_that_has_met_no_peer_counts_for_no_quorum(directories: Directories) -> None:
+    assert fields(directories.recover("B", "C"), "outdated complete") == [["C"], False]
+
+
+def test_a_cluster_that_was_founded_again_is_another_one(directories: Directories) -> None:
+    directories.make("A2", "C2")
+    directories.link("A2", "C2")
+    directories.make("C3", members="C")
+    directories.make("E", cluster_id="t")
+    directories.inform("E", "A?", "B", "C?")
+    for places in ("B", "C2"), ("C2", "D"), ("A2", "D"), ("C3", "E"), ("A", "C3"):
+        with pytest.raises(epaxos.ConfigError, match="different clusters of the same name"):
+            directories.recover(*places)
+
+
+def test_linked_founders_belong_together_whichever_disk_of_a_third_they_met(directories: Directories) -> None:
+    directories.make("C2")
+    directories.link("A", "C")
+    directories.link("B", "C2")
+    assert directories.recover("A", "B")["quorum"]
+
+
+def test_a_restored_cluster_is_another_one(directories: Directories) -> None:
+    directories.make("E", cluster_id="0123")
+    directories.make("F", cluster_id="")
+    for place, why in ("E", "different clusters, with the ids t and 0123"), ("F", "never reached a cluster"):
+        with pytest.raises(epaxos.ConfigError, match=why):
+            directories.recover(place, "A")
+
+
+def test_inspect_shows_the_cluster_id(directories: Directories, tmp_path: Path, capsys: Any) -> None:
+    directories.make("E", members="E", cluster_id="0123")
+    for place, cluster_id in ("A", "t"), ("E", "0123"):
+        assert cli.run(["inspect", str(tmp_path / place), "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["cluster_id"] == cluster_id
+        assert cli.run(["inspect", str(tmp_path / place)]) == 0
+        assert f"cluster_id {cluster_id}\n" in capsys.readouterr().out
