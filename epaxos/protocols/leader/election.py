@@ -90,6 +90,7 @@ class Election(abc.ABC):
         """End the timeout soon if the link to the leader broke. It may be dead, but that alone does not make others
         vote."""
         state = self.state
+        state.unlinked.add(peer)
         if self._relies_on(peer):
             self._heard_us = None
             self._hurry(state.rng.randrange(0, state.round_trip_us()))
@@ -99,6 +100,7 @@ class Election(abc.ABC):
 
     def peer_up(self, peer: ReplicaId) -> None:
         """Ask the peer again. End the timeout soon if earlier elections failed: they may have lacked this link."""
+        self.state.unlinked.discard(peer)
         self.ask((peer,))
         if self.state.leader is None and self._failures:
             self._failures = 0
@@ -137,10 +139,12 @@ class Election(abc.ABC):
             self._rest()
 
     def on_timeout_now(self, peer: ReplicaId, message: TimeoutNow) -> None:
-        """Begin an election at once, as the leader asked."""
-        if message.term == self.state.term and peer == self.state.leader:
+        """Begin an election at once, as the leader asked, unless this replica lacks the links to win it."""
+        state = self.state
+        can_win = state.n - len(state.unlinked) >= state.election_quorum
+        if message.term == state.term and peer == state.leader and can_win:
             self.campaign(is_invited=True)
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        return (self._since_us, self._timeout_us, self._heard_us, self._failures)
+        return (self._since_us, self._timeout_us, self._heard_us, self._failures, sorted(self.state.unlinked))

@@ -26,6 +26,7 @@ from epaxos.protocols.interface import (
 from epaxos.protocols.leader.base import BASE_KEY, Base, decode_base, encode_base, load_base
 from epaxos.protocols.leader.dedup import Dedup
 from epaxos.protocols.leader.log import Entries, Entry, encode_entry, entry_key
+from epaxos.quorums import quorums
 from epaxos.storage.damage import damaged
 
 ERASED_FOR_EACH: Final = 2
@@ -71,6 +72,10 @@ class Member(abc.ABC):
         """The origin in the names of each replica's batches."""
         self.quorum = quorum
         """The replicas that commit an entry or confirm a leader. Every election must include one of them."""
+        self.election_quorum = quorums(config.n).majority
+        """The replicas that elect a leader."""
+        self.unlinked: set[ReplicaId] = set()
+        """The peers whose link is down."""
         self.others = tuple(p for p in range(config.n) if p != config.me)
         self.dedup = Dedup(base.decided, config.limits.dedup_numbers)
         self.role = Role.FOLLOWER

@@ -215,7 +215,7 @@ class LeaderProtocol(Protocol):
                 self.elect.follow(term)
             elif term == self.state.term and self.state.is_leader:
                 handler(peer, message)
-                self.transfer.check(peer)
+                self.transfer.check()
                 self.reads.proceed()
 
         return handle

@@ -1,4 +1,8 @@
-"""Handing leadership to the preferred replica (Ongaro's dissertation, 3.10)."""
+"""Handing leadership to the preferred replica (Ongaro's dissertation, 3.10).
+
+The election that follows deposes the leader whether it succeeds or not. And a leader may serve with fewer replicas than
+an election needs (Flexible Paxos). So it hands over only once an election quorum has shown that it works.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +43,8 @@ class Transfer:
         self._next_us = self.state.now.mono_us + self.state.election_us()
 
     def tick(self) -> None:
-        """Begin a hand-over when the preferred replica is nearly caught up. Give up if it does not take
-        over in time."""
+        """Begin a hand-over when an election quorum with the preferred replica is nearly caught up. Give up if that
+        replica does not take over in time."""
         state, now_us, preferred = self.state, self.state.now.mono_us, self.state.preferred
         self._ends.append(state.log.last)
         if self.target is not None:
@@ -48,24 +52,29 @@ class Transfer:
                 state.note("transfer_failed", f"to {self.target}")
                 self.target, self.lead.accepting = None, True
                 self._next_us = now_us + PATIENCE * state.election_us()
-        elif preferred not in (None, state.me) and now_us >= self._next_us:
-            progress = self.lead.progress[preferred]
-            alive = now_us < progress.heard_us + state.election_us() // 2
-            if alive and progress.match >= self._ends[0]:
-                self.start(preferred)
+        elif preferred is not None and now_us >= self._next_us and self._can_elect(preferred, self._ends[0]):
+            self.start(preferred)
+
+    def _can_elect(self, target: ReplicaId, index: int) -> bool:
+        """True if an election quorum that includes `target` answers, and has the log up to `index`."""
+        state = self.state
+        since_us = state.now.mono_us - state.election_us() // 2
+        ready = [peer for peer, each in self.lead.progress.items() if each.heard_us > since_us and each.match >= index]
+        return target in ready and 1 + len(ready) >= state.election_quorum
 
     def start(self, target: ReplicaId) -> None:
         """Take no more proposals, so that `target` can catch up. They wait where they are; see `forward`."""
         self.state.note("transfer", f"to {target}")
         self.target, self.lead.accepting = target, False
         self._until_us = self.state.now.mono_us + self.state.election_us()
-        self.check(target)
+        self.check()
 
-    def check(self, peer: ReplicaId) -> None:
-        """Tell `peer` to take over if it has the whole log. Repeated with every answer, since messages may be lost."""
-        if peer == self.target and self.lead.progress[peer].match == self.state.log.last:
+    def check(self) -> None:
+        """Tell the target to take over once an election quorum has the whole log. Repeated with every answer, since
+        messages may be lost."""
+        if self.target is not None and self._can_elect(self.target, self.state.log.last):
             # reveals only the term, which was on disk before the election
-            self.state.send((peer,), TimeoutNow(term=self.state.term), NOTHING)
+            self.state.send((self.target,), TimeoutNow(term=self.state.term), NOTHING)
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
