@@ -41,6 +41,8 @@ class InternalLimits(NamedTuple):
 
     recover_slots: int = 1_024
     """The most slots that one Recover may name. A recoverer splits longer ranges."""
+    competitors: int = 3_072
+    """The most competitors that one answer to Validate names, at most `messages.MAX_INVALID`."""
     gap_ids: int = 64
     """The most ids of a lane that are recovered as gaps at a time."""
     needed_ids: int = 64

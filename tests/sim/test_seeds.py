@@ -45,7 +45,7 @@ def test_nothing_goes_wrong(n: int, seeds: range) -> None:
 
 def is_rare(cell: str) -> bool:
     """May sixty seeds miss it? `make sim` reports what thousands missed."""
-    return cell.split()[1] in ("Validate", "ValidateOK", "Waiting") or cell == "unknown AcceptOK"
+    return cell.split()[1] in ("Validate", "ValidateOK", "ValidatePart", "Waiting") or cell == "unknown AcceptOK"
 
 
 @pytest.mark.slow

@@ -221,7 +221,7 @@ _BUGS: Final = {
         (
             "every-decision-yields",
             "a unanimous candidate is kept whatever became of its competitors (K4)",
-            ("verdict", "if not all(_yields(state, id_, other) for other in decided):", "if False:"),
+            ("verdict", "if not all(yields(state, id_, other) for other in decided):", "if False:"),
         ),
         (
             "the-core-announces-a-wait",

@@ -54,6 +54,7 @@ from epaxos.protocols.epaxos.messages import (
     SurveyOK,
     Validate,
     ValidateOK,
+    ValidatePart,
     Waiting,
 )
 from epaxos.protocols.leader.messages import Forward, ReadIndex, ReadIndexOK, TimeoutNow
@@ -87,6 +88,7 @@ MESSAGES: tuple[Message, ...] = (
     ValidateOK(
         id=ID, ballot=5, invalid=(Invalidator(InstanceId(0, 301, 2), True), Invalidator(InstanceId(0, 8, 0), False))
     ),
+    ValidatePart(id=ID, ballot=5, invalid=(Invalidator(InstanceId(0, 8, 0), False),)),
     Waiting(id=ID, k=1, dep=MORE),
     Nack(id=ID, ballot=8),
     CommitQuery(epoch=0, ranges=(SlotRange(0, 1, 7), SlotRange(2, 300, (1 << 62) - 1)), fresh=True),

@@ -68,10 +68,10 @@ def _recovery(recovery: Recovery | None) -> tuple[object, ...] | None:
         case Stage.EVIDENCE:
             return *seen, recovery.patient, replies
         case Stage.VALIDATION:
-            validated = sorted((peer, answer.invalid) for peer, answer in recovery.validated.items())
+            validated = sorted((peer, answer.code, answer.invalid) for peer, answer in recovery.validated.items())
             return *seen, sorted(read), recovery.k, recovery.candidate, replies, validated
         case Stage.COMPETITORS:
-            against = sorted(recovery.against.items()), sorted(recovery.scheduled)
+            against = sorted(recovery.against.items()), sorted(recovery.scheduled), recovery.is_partial
             return *seen, sorted(read), recovery.k, recovery.candidate, replies, against
         case Stage.VOTES:
             return seen

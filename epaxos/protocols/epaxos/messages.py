@@ -157,6 +157,12 @@ class ValidateOK(Message):
     invalid: tuple[Invalidator, ...] = wire(INVALID)
 
 
+@message(22, since=4)
+class ValidatePart(ValidateOK):
+    """Replica to recoverer, in place of ValidateOK: some of the competitors, since it knows too many to name all. They
+    can rule the candidate out, but cannot show that it is safe (rule W6)."""
+
+
 @message(10)
 class Waiting(Message):
     """Recoverer to all, repeated: k replicas other than the coordinator pre-accepted id with dep (rule V4)."""

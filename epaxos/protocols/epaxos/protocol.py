@@ -35,6 +35,7 @@ from epaxos.protocols.epaxos.messages import (
     SurveyOK,
     Validate,
     ValidateOK,
+    ValidatePart,
     Waiting,
 )
 from epaxos.protocols.epaxos.query import Query
@@ -104,7 +105,7 @@ class EPaxos(Protocol):
     def step(self, now: Now, event: Event) -> list[Effect]:
         self.state.now = now
         _EVENTS[type(event)](self, event)
-        if self.recovery.competing:
+        if self.state.news:
             self.recovery.look_again()
         if self._passed_over and not self._rests():
             self._tick_later()
@@ -286,7 +287,6 @@ class EPaxos(Protocol):
     def _delete(self, event: Delete) -> None:
         assert isinstance(event.floor, tuple)
         self.forgetting.delete(event.floor)
-        self.recovery.delete()
 
     def _install(self, event: Install) -> None:
         assert isinstance(event.floor, tuple)
@@ -487,6 +487,7 @@ _MESSAGES: Final[dict[type[Message], Callable[[EPaxos, ReplicaId, Any], None]]] 
     RecoverOK: lambda self, peer, m: self.recovery.on_recover_ok(peer, m),
     Validate: lambda self, peer, m: on_validate(self.state, peer, m),
     ValidateOK: lambda self, peer, m: self.recovery.on_validate_ok(peer, m),
+    ValidatePart: lambda self, peer, m: self.recovery.on_validate_ok(peer, m),
     Waiting: lambda self, peer, m: on_waiting(self.state, m),
     Nack: lambda self, peer, m: self.recovery.on_nack(m),
     CommitQuery: EPaxos._query,

@@ -1,7 +1,7 @@
 """Recovery of any instance by any replica. `trigger` decides when it starts.
 
 Step 1 joins a new ballot at a slow quorum. Step 2 reads the answers (rules R0 … R3). A candidate goes through Validate
-(R4) and the verdicts of step 3 (V1 … V4 and W1 … W5, in `verdict`). Step 4 is an ordinary round of votes. A restarted
+(R4) and the verdicts of step 3 (V1 … V4 and W1 … W6, in `verdict`). Step 4 is an ordinary round of votes. A restarted
 replica also recovers its own undecided instances: it never acts for ballot 0 again (S18).
 """
 
@@ -15,7 +15,7 @@ from epaxos.messages import SCHEDULED
 from epaxos.protocols.epaxos import verdict, vote
 from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.kinds import IMMEDIATE
-from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, Waiting
+from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, ValidatePart, Waiting
 from epaxos.protocols.epaxos.state import Instance, Own, Phase, Recovery, Stage, State
 from epaxos.protocols.epaxos.validate import DECISIVE, validate
 from epaxos.protocols.interface import SetTimer
@@ -36,7 +36,9 @@ class Recoverer:
         self.active: dict[InstanceId, None] = {}
         """Ids that this replica recovers, oldest first. Some may have ended since the last tick."""
         self.competing: dict[InstanceId, None] = {}
-        """Ids in `active` that wait for competitors, as of the last look."""
+        """Ids in `active` that wait for competitors, as of the last tick."""
+        self._waiters: dict[InstanceId, dict[InstanceId, None]] = {}
+        """An undecided competitor -> the ids whose recoveries have waited for it."""
         self.outbid: dict[InstanceId, Ballot] = {}
         """Ballots from Nacks that are higher than the joined one."""
         self.attempts: dict[InstanceId, int] = {}
@@ -47,6 +49,7 @@ class Recoverer:
         twin = Recoverer(state)
         twin.started, twin.nops = self.started, self.nops
         twin.active, twin.competing = self.active.copy(), self.competing.copy()
+        twin._waiters = {id_: waiters.copy() for id_, waiters in self._waiters.items()}
         twin.outbid, twin.attempts = self.outbid.copy(), self.attempts.copy()
         return twin
 
@@ -92,6 +95,8 @@ class Recoverer:
         recovery.replies[peer] = message
         if recovery.stage is Stage.EVIDENCE:
             self._read_evidence(instance)
+        elif recovery.stage is Stage.COMPETITORS:
+            self._judge(instance)
 
     def _read_evidence(self, instance: Instance) -> None:
         state = self.state
@@ -149,10 +154,8 @@ class Recoverer:
         )
         recovery.enter(Stage.VALIDATION, state.now.mono_us)
         recovery.quorum = frozenset(recovery.replies)
-        answer = validate(state, instance, recovery.candidate)
-        if answer is not None:
-            recovery.validated[state.me] = answer
-            state.due.append((instance.mark, instance.id, Own.VALIDATION, recovery.ballot))
+        recovery.validated[state.me] = validate(state, instance, recovery.candidate)
+        state.due.append((instance.mark, instance.id, Own.VALIDATION, recovery.ballot))
         self._ask_to_validate(instance, state.others)
 
     # -- step 3
@@ -189,13 +192,20 @@ class Recoverer:
             for id_, standing in answer.invalid:
                 recovery.against[id_] = recovery.against.get(id_, False) or standing in DECISIVE
             recovery.scheduled |= {id_ for id_, standing in answer.invalid if standing == SCHEDULED}
+            recovery.is_partial |= isinstance(answer, ValidatePart)
         if any(state.is_deleted(id_) for id_ in recovery.against) and not any(recovery.against.values()):
             self.start([instance])  # nothing here says what became of the competitor
             return
         recovery.enter(Stage.COMPETITORS, state.now.mono_us)
+        if self._judge(instance):
+            return
         self.competing[instance.id] = None
-        if not self._judge(instance):
-            self._tell_waiting(instance)
+        for other in list(recovery.against):
+            if verdict.yields(state, instance.id, other):
+                del recovery.against[other]
+            else:
+                self._waiters.setdefault(other, {})[instance.id] = None
+        self._tell_waiting(instance)
 
     def _judge(self, instance: Instance) -> bool:
         """Propose a value if the competitors allow a verdict. Return whether they did."""
@@ -217,21 +227,39 @@ class Recoverer:
         self.state.send(self.state.others, message)
 
     def look_again(self) -> None:
-        """Check whether a wait for competitors is over, after a decision or a Waiting message."""
-        for id_ in list(self.competing):
-            instance = self.state.live.get(id_)
-            if instance is None or instance.recovery is None or instance.recovery.stage is not Stage.COMPETITORS:
-                del self.competing[id_]
-            else:
-                self._judge(instance)
+        """Take the news of this step to the recoveries that wait for those ids. Each looks at that competitor alone."""
+        state = self.state
+        while state.news:
+            other = state.news.pop()
+            for id_ in list(self._waiters.get(other, ())):
+                instance = self._competing(id_)
+                if instance is not None:
+                    self._hear_of(instance, other)
+            if other in state.decided:
+                self._waiters.pop(other, None)
 
-    def delete(self) -> None:
-        """Wait no longer for competitors that are deleted. Each is decided, and has not ruled the candidate out."""
-        for id_ in self.competing:
-            instance = self.state.live.get(id_)
-            if instance is not None and instance.recovery is not None:
-                against = instance.recovery.against
-                instance.recovery.against = {o: one for o, one in against.items() if not self.state.is_deleted(o)}
+    def _hear_of(self, instance: Instance, other: InstanceId) -> None:
+        recovery = instance.recovery
+        assert recovery is not None
+        if other not in recovery.against:
+            return
+        if verdict.yields(self.state, instance.id, other):
+            del recovery.against[other]
+            if recovery.against:
+                return
+            if recovery.is_partial:  # W6: ask for the others. This is progress, so the back-off does not grow
+                self.attempts[instance.id] -= 1
+                self.start([instance])
+                return
+        elif not verdict.beats(self.state, instance.id, other):
+            return
+        self._judge(instance)
+
+    def _competing(self, id_: InstanceId) -> Instance | None:
+        """Return the instance if its recovery here waits for competitors."""
+        instance = self.state.live.get(id_)
+        recovery = None if instance is None else instance.recovery
+        return instance if recovery is not None and recovery.stage is Stage.COMPETITORS else None
 
     def waits(self, id_: InstanceId) -> bool:
         """True if this replica leads a recovery of `id_` that may have to start over (W5)."""
@@ -242,11 +270,12 @@ class Recoverer:
     def needs(self) -> list[InstanceId]:
         """Return the competitors that recoveries of this replica wait for."""
         needed: list[InstanceId] = []
-        for id_ in self.competing:
-            instance = self.state.live.get(id_)
-            recovery = None if instance is None else instance.recovery
-            if recovery is not None and recovery.stage is Stage.COMPETITORS:
-                needed += recovery.against
+        for id_ in list(self.competing):
+            instance = self._competing(id_)
+            if instance is None or instance.recovery is None:
+                del self.competing[id_]
+            else:
+                needed += instance.recovery.against
         return needed
 
     # -- step 4
@@ -379,6 +408,7 @@ def on_waiting(state: State, message: Waiting) -> None:
         known = state.facts.get(message.id)
         if known is None or known[0] < message.k:
             state.facts[message.id] = (message.k, message.dep)
+            state.news.append(message.id)
 
 
 def _ranges(instances: list[Instance], slots_max: int) -> list[Recover]:

@@ -138,7 +138,9 @@ class Recovery:
     """The value that may have been decided without votes, as the question to Q."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
-    """Competitors -> True if one rules the candidate out (V2, K3, K4)."""
+    """Competitors -> True if one rules the candidate out (V2, K3, K4). One that has yielded (W2) is removed."""
+    is_partial: bool = False
+    """True if a member of Q named only some of its competitors (W6)."""
     scheduled: frozenset[InstanceId] = frozenset()
     """The scheduled ones among them."""
 
@@ -286,8 +288,8 @@ class State:
 
     __slots__ = (
         "core", "decided", "deleted", "due", "durable", "eager", "effects", "evictable", "executed", "facts", "floor",
-        "forgotten", "held", "highest", "hold_us", "index", "limits", "live", "log", "mark", "me", "n", "now", "old",
-        "others", "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
+        "forgotten", "held", "highest", "hold_us", "index", "limits", "live", "log", "mark", "me", "n", "news", "now",
+        "old", "others", "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
     )  # fmt: skip
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
@@ -334,6 +336,8 @@ class State:
         self.durable = 0
         self.now = Now(0, 0)
         self.effects: list[Effect] = []
+        self.news: list[InstanceId] = []
+        """The ids that were decided in this step, or whose entry in `facts` changed. Recoveries may wait for them."""
         self.due: deque[tuple[int, InstanceId, Own, Ballot]] = deque()
         """(mark, id, what, ballot): this replica's answers to itself, which count once the mark is durable."""
         self.evictable: list[tuple[int, InstanceId]] = []
@@ -349,7 +353,7 @@ class State:
         twin.peers, twin.facts = self.peers.copy(), self.facts.copy()
         twin.mark, twin.durable, twin.now = self.mark, self.durable, self.now
         twin.core, twin.held = self.core, self.held.copy()
-        twin.due, twin.evictable = self.due.copy(), self.evictable[:]
+        twin.due, twin.evictable, twin.news = self.due.copy(), self.evictable[:], self.news[:]
         return twin
 
     # -- instances
@@ -529,6 +533,7 @@ class State:
         instance.votes.clear()
         instance.recovery = None
         self.facts.pop(instance.id, None)
+        self.news.append(instance.id)
         self.held.pop(instance.id, None)
         self.decided.add(instance.id.lane, instance.id.slot)
         self.save(instance, urgent=fast)

@@ -14,7 +14,7 @@ from epaxos.ids import EPOCH, InstanceId, ReplicaId, Vector, ballot_owner, cover
 from epaxos.messages import AHEAD, COMMITTED, MAX_INVALID, SCHEDULED, UNDECIDED, Invalidator
 from epaxos.packing import conflicting
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, members
-from epaxos.protocols.epaxos.messages import Nack, Validate, ValidateOK
+from epaxos.protocols.epaxos.messages import Nack, Validate, ValidateOK, ValidatePart
 from epaxos.protocols.epaxos.state import Instance, Phase, State
 
 DECISIVE: Final = (COMMITTED, AHEAD)
@@ -31,21 +31,17 @@ def on_validate(state: State, peer: ReplicaId, message: Validate) -> None:
     elif instance.bal != message.ballot:
         state.send((peer,), Nack(id=instance.id, ballot=instance.bal))
     else:
-        answer = validate(state, instance, message)
-        if answer is not None:
-            state.send((peer,), answer)
+        state.send((peer,), validate(state, instance, message))
 
 
-def validate(state: State, instance: Instance, candidate: Validate) -> ValidateOK | None:
+def validate(state: State, instance: Instance, candidate: Validate) -> ValidateOK:
     """Find the competitors of the candidate here, then register it.
 
-    Returns None if there are more than an answer can hold. A missing answer is safe, an incomplete one is not.
+    The answer is a ValidatePart if there are more competitors than it can hold.
     """
     batch, init_dep, dep = candidate.payload, candidate.init_dep, candidate.dep
     found = invalidators(state, instance.id, batch, dep)
-    invalid = _bounded(_against_the_core(state, candidate, found) if candidate.kind == UNANIMOUS else found)
-    if invalid is None:
-        return None
+    invalid = _decisive(_against_the_core(state, candidate, found) if candidate.kind == UNANIMOUS else found)
     if instance.init_dep is None:
         instance.init_dep = init_dep
         instance.kind, instance.oq = candidate.kind, candidate.oq
@@ -57,7 +53,9 @@ def validate(state: State, instance: Instance, candidate: Validate) -> ValidateO
         if tried != instance.tried:
             instance.tried = tried
             state.save(instance)
-    return ValidateOK(id=instance.id, ballot=instance.bal, invalid=invalid)
+    most = min(state.limits.competitors, MAX_INVALID)
+    answer = ValidateOK if len(invalid) <= most else ValidatePart
+    return answer(id=instance.id, ballot=instance.bal, invalid=invalid[:most])
 
 
 def _against_the_core(state: State, candidate: Validate, found: Iterator[Invalidator]) -> Iterator[Invalidator]:
@@ -102,11 +100,11 @@ def _stands_against(other: Instance, id_: InstanceId, batch: Batch) -> bool:
     return conflicting(other.batch.data, batch.data, HEADER.size, HEADER.size)
 
 
-def _bounded(found: Iterator[Invalidator]) -> tuple[Invalidator, ...] | None:
-    """Return the competitors as a tuple, or None if there are too many. A decisive one is enough by itself (V2)."""
+def _decisive(found: Iterator[Invalidator]) -> tuple[Invalidator, ...]:
+    """Return the first competitor that rules the candidate out by itself (V2), or else all competitors."""
     invalid: list[Invalidator] = []
     for one in found:
         if one.standing in DECISIVE:
             return (one,)
         invalid.append(one)
-    return tuple(invalid) if len(invalid) <= MAX_INVALID else None
+    return tuple(invalid)

@@ -62,25 +62,28 @@ def _unanimous(heard: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
 
 
 def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
-    """Apply V1 … V4 and W1 … W4 to the competitors of the candidate."""
+    """Apply V1 … V4, W1 … W4 and W6 to the competitors of the candidate."""
     assert recovery.candidate is not None
+    keep: Verdict | None
     keep, give_up = (recovery.candidate.payload, recovery.candidate.dep), (NOP, state.zero)
+    if recovery.is_partial:  # W6: a competitor that was not named may be decided without it
+        keep = None
     if not recovery.against:  # V1
         return keep
     if any(recovery.against.values()):  # V2
         return give_up
     if recovery.candidate.kind == UNANIMOUS:  # K4: only W1 and W2
         decided = [other for other in recovery.against if other in state.decided]
-        if not all(_yields(state, id_, other) for other in decided):
+        if not all(yields(state, id_, other) for other in decided):
             return give_up
         return keep if len(decided) == len(recovery.against) else _from_late_members(state, id_, recovery)
     immediate = recovery.against.keys() - recovery.scheduled  # L6
     minimal = recovery.k == len(recovery.quorum) - state.quorums.e
     if minimal and any(other.lane not in recovery.quorum for other in immediate):  # V3
         return give_up
-    if any(_beats(state, id_, other) for other in recovery.against):  # W1, W3
+    if any(beats(state, id_, other) for other in recovery.against):  # W1, W3
         return give_up
-    if all(_yields(state, id_, other) for other in recovery.against):  # W2
+    if all(yields(state, id_, other) for other in recovery.against):  # W2
         return keep
     return _from_late_answers(state, id_, recovery)
 
@@ -93,7 +96,7 @@ def _from_late_members(state: State, id_: InstanceId, recovery: Recovery) -> Ver
     return found
 
 
-def _beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
+def beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
     """True if a competitor rules the candidate out, by its decision (W1) or by its evidence (W3)."""
     instance = state.get(other)
     if instance is not None and instance.phase is Phase.COM:
@@ -105,7 +108,7 @@ def _beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
     return not covers(dep, id_) and k > state.n - state.quorums.f - state.quorums.e
 
 
-def _yields(state: State, id_: InstanceId, other: InstanceId) -> bool:
+def yields(state: State, id_: InstanceId, other: InstanceId) -> bool:
     """True if a competitor is decided as a NOP or with `id_` in its dependencies (W2)."""
     instance = state.get(other)
     return instance is not None and instance.phase is Phase.COM and (instance.nop or covers(instance.dep, id_))

@@ -40,7 +40,7 @@ _PHASES: Final = ("unknown", "init", "pre", "acc", "com", "executed")
 _NAMES: Final = {phase: phase.name.lower() for phase in Phase}
 _MESSAGES: Final = (
     *("PreAccept", "PreAcceptOK", "Accept", "AcceptOK", "Commit", "Recover", "RecoverOK"),
-    *("Validate", "ValidateOK", "Waiting", "Nack", "CommitQuery"),
+    *("Validate", "ValidateOK", "ValidatePart", "Waiting", "Nack", "CommitQuery"),
 )
 
 
@@ -49,7 +49,9 @@ _OF_LANES: Final = ("HighestSlots", "HighestSlotsOK", "Survey", "SurveyOK", "Rea
 _ANY: Final = "any"
 """The phase that they find."""
 
-_IMPOSSIBLE: Final = frozenset(Cell("unknown", answer) for answer in ("RecoverOK", "Validate", "ValidateOK", "Nack"))
+_IMPOSSIBLE: Final = frozenset(
+    Cell("unknown", answer) for answer in ("RecoverOK", "Validate", "ValidateOK", "ValidatePart", "Nack")
+)
 """A replica has a durable record of an id before it asks about it, so no answer finds it without one. Only replicas
 that answered Recover are asked to Validate."""
 
@@ -146,5 +148,5 @@ def _recovery(recovery: Recovery, words: Words) -> str:
     text = f"leads {recovery.ballot}: {recovery.stage.name} {''.join(map(words.replica, sorted(answered)))}"
     if recovery.stage is Stage.COMPETITORS:
         against = " ".join(words.id(id_) for id_ in sorted(recovery.against))
-        text += f" k={recovery.k} against {against}"
+        text += f" k={recovery.k} against {against}" + " and more" * recovery.is_partial
     return f"({text})"

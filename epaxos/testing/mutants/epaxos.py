@@ -138,8 +138,8 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 _EPAXOS + "validate",
-                "            state.send((peer,), answer)\n",
-                "            state.send((peer,), answer, 0)\n",
+                "state.send((peer,), validate(state, instance, message))",
+                "state.send((peer,), validate(state, instance, message), 0)",
             ),
         ),
         inside=True,

@@ -133,6 +133,7 @@ _SMALL: Final[dict[str, tuple[int, ...]]] = {
     "pull_window_bytes": (1_200, 4_000),
     "staged_bytes": (20, 200),
     "recover_slots": (1, 2),
+    "competitors": (1, 1, 2),
     "gap_ids": (1, 2),
     "needed_ids": (1, 2),
     "avoid_us": (1_000, 100_000),

@@ -14,12 +14,9 @@ from epaxos.engine.leases import LEASE_US
 from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.snapshots import HEADS, PARTS_END
 from epaxos.errors import MachineError, Rejected, StorageError
-from epaxos.ids import InstanceId
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import encode_run
-from epaxos.protocols.epaxos.messages import Validate
-from epaxos.protocols.epaxos.state import Recovery, Stage
-from epaxos.protocols.interface import Delete, Now, Receive
+from epaxos.protocols.interface import Receive
 from epaxos.storage.interface import Room
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
 from tests.unit.engine.test_databases import Kept as Committed
@@ -305,19 +302,6 @@ def test_ignoring_the_snapshot_does_not_clear_a_diverged_database(monkeypatch: p
     cluster.reset_state(2)
     with pytest.raises(StorageError, match="empty database"):
         cluster.restart(2)
-
-
-def test_a_recovery_drops_a_competitor_whose_record_is_compacted() -> None:
-    protocol = begun().sites[1].protocol
-    old, waiting, undecided = InstanceId(0, 1, 0), InstanceId(0, 1, 2), InstanceId(0, 2, 0)
-    recovery = Recovery(4, 0, stage=Stage.COMPETITORS, against={old: False, undecided: False})
-    protocol.state.touch(waiting).recovery = recovery
-    protocol.recovery.competing[waiting] = None
-    recovery.candidate = Validate(
-        id=waiting, ballot=4, payload=protocol.recall(old)[0], init_dep=(0,) * 3, dep=(0,) * 3
-    )
-    protocol.step(Now(0, 0), Delete(floor=(1, 0, 0)))
-    assert list(recovery.against) == [undecided]
 
 
 def test_a_cursor_beyond_64_bits_survives_compaction_and_a_restart() -> None:

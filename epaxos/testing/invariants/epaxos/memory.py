@@ -8,7 +8,7 @@ from operator import gt
 from epaxos.command import Batch
 from epaxos.ids import MAX_SLOT, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, RecoverOK, Validate, ValidateOK
+from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, RecoverOK, Validate, ValidateOK, ValidatePart
 from epaxos.protocols.epaxos.state import record_key
 from epaxos.protocols.interface import LogView
 from epaxos.quorums import MAX_REPLICAS
@@ -29,7 +29,7 @@ class RegisteredForEver(Invariant):
     name = "registered_for_ever"
     reason = "A fast commit rests on the answers of replicas that would have named every conflicting command."
     inside = True
-    messages = (PreAccept, PreAcceptOK, Validate, ValidateOK, RecoverOK)
+    messages = (PreAccept, PreAcceptOK, Validate, ValidateOK, ValidatePart, RecoverOK)
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)

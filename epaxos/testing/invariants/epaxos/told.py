@@ -16,6 +16,7 @@ from epaxos.protocols.epaxos.messages import (
     RecoverOK,
     Validate,
     ValidateOK,
+    ValidatePart,
 )
 from epaxos.protocols.epaxos.state import Instance, Phase, record_key
 from epaxos.testing.checkers.record import Life
@@ -26,7 +27,7 @@ from epaxos.testing.invariants.epaxos.stored import stored
 class DurableInstances(DurableWords):
     """Every request and answer rests on the record of its instance."""
 
-    messages = (PreAccept, PreAcceptOK, Accept, AcceptOK, Recover, RecoverOK, Validate, ValidateOK)
+    messages = (PreAccept, PreAcceptOK, Accept, AcceptOK, Recover, RecoverOK, Validate, ValidateOK, ValidatePart)
 
     def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
         replicas = self.record.replicas()
