@@ -34,6 +34,7 @@ class StaleRead(NamedTuple):
     site: ReplicaId
     number: int
     run: bytes
+    stream: int
 
 
 class Cancel(NamedTuple):

@@ -62,7 +62,8 @@ def _stale(told: Narrator, words: Words) -> Iterator[str]:
     site, name, command = words.up(), words.name(), words.command()
     if not all(entry.flags & READ for entry in command):
         raise ScenarioError("a stale read only reads")
-    yield from _handed_in(told, site, name, lambda: told.read_here(site, name, encode_run(SECRET, [command])))
+    stream, run = _option(words, "stream", 0, 1 << 32, len(told.submissions) + 1), encode_run(SECRET, [command])
+    yield from _handed_in(told, site, name, lambda: told.read_here(site, name, run, stream=stream))
 
 
 def _cancel(told: Narrator, words: Words) -> Iterator[str]:
@@ -372,9 +373,10 @@ VERBS: Final[dict[str, Verb]] = {
     ),
     "stale": Verb(
         Usage(
-            "stale SITE NAME COMMAND",
+            "stale SITE NAME [stream=N] COMMAND",
             "a client of SITE reads the state there, which may be old; the read is called NAME, and the answer says how"
             " old the state may be",
+            ("stream",),
         ),
         _stale,
     ),

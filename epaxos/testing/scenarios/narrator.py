@@ -149,9 +149,9 @@ class Narrator:
         waiter, count = self.client(site, name, run), len(decode_run(run))
         self.cluster.submit_run(site, run, waiter, count=count, stream=stream, timeout_us=timeout_us)
 
-    def read_here(self, site: ReplicaId, name: str, run: bytes) -> None:
+    def read_here(self, site: ReplicaId, name: str, run: bytes, *, stream: int) -> None:
         """Have `site` alone answer a run of one command that only reads."""
-        self.cluster.read_here(site, run, self.client(site, name, run), stream=len(self.submissions))
+        self.cluster.read_here(site, run, self.client(site, name, run), stream=stream)
 
     def client(self, site: ReplicaId, name: str, run: bytes) -> Waiter:
         """Return the waiter of a new submission."""

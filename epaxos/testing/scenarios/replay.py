@@ -172,8 +172,8 @@ class Rehearsal:
                 return None
             case events.Submit():
                 return event, partial(self._submit, event)
-            case events.StaleRead(me, _, run):
-                return event, partial(cluster.read_here, me, run, Waiter())
+            case events.StaleRead(me, _, run, stream):
+                return event, partial(cluster.read_here, me, run, Waiter(), stream=stream)
             case events.Cancel(me, number, only) if number in self._clients:
                 return event, partial(cluster.cancel, me, self._clients[number], only)
             case events.Sync(me, groups) if site.disk.unsynced:

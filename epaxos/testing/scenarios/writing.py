@@ -131,8 +131,8 @@ class _Writer:
         match event:
             case Submit():
                 yield self._submit(event)
-            case StaleRead(site, number, run):
-                yield f"stale {LETTERS[site]} {self._name(number)} {_command(run)}"
+            case StaleRead(site, number, run, stream):
+                yield f"stale {LETTERS[site]} {self._name(number)} stream={stream} {_command(run)}"
             case Cancel(site, number, only):
                 yield f"cancel {LETTERS[site]} {self._names[number]}" + ("" if only is None else f" only={only}")
             case Deliver(source, target, message):

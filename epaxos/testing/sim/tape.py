@@ -83,8 +83,8 @@ class Tape:
         match item:
             case Receive(peer=peer, message=message):
                 yield events.Deliver(peer, me, message)
-            case StaleRead(waiter=waiter, run=run):
-                yield events.StaleRead(me, self._number(waiter), run)
+            case StaleRead(waiter=waiter, run=run, stream=stream):
+                yield events.StaleRead(me, self._number(waiter), run, stream)
             case Submit(waiter, stream, run, count, deadline_us):
                 number, timeout_us = self._number(waiter), max(1, deadline_us - self._clocks[me])
                 self.calls[number] = list(getattr(waiter, "calls", ()))
