@@ -17,6 +17,7 @@ from typing import Any, Final
 from epaxos.command import TIME_MAX, TIMED_SINCE, is_opening
 from epaxos.engine.admission import Admission
 from epaxos.engine.applier import Applier
+from epaxos.engine.batching.stale import StaleReads
 from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.cleaner import Cleaner
@@ -35,7 +36,6 @@ from epaxos.engine.marks import CHECKPOINT_RUN
 from epaxos.engine.room import MemoryFull, MemoryPressure, Shortage, refusal, shortage
 from epaxos.engine.session_expiry import SessionExpiry
 from epaxos.engine.snapshots import Condition, Snapshots, no_state
-from epaxos.engine.stale import StaleReads
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
     NO_CLIENT,

@@ -68,7 +68,7 @@ class SubmitSingly(Submit):
 class StaleRead(Submit):
     """Commands that only read. They are answered at once from the state here, which may lack the newest writes.
 
-    A key whose end has passed counts as absent. `engine/stale.py` keeps their order within a stream.
+    A key whose end has passed counts as absent. `batching/stale.py` keeps their order within a stream.
     """
 
     aged: Callable[[int | None], None]

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import chain
-from operator import attrgetter
 from typing import Any
 
 from epaxos.command import HEADER, Batch
@@ -311,7 +310,7 @@ class Seat:
         """Answer the reads whose point in the order has been reached. The oldest go first: others may be deferred."""
         waiting: list[Serve] = []
         if len(self._serving) > 1:
-            self._serving.sort(key=attrgetter("name"))
+            self._serving.sort(key=lambda serve: serve.name)
         for serve in self._serving:
             outstanding = self._flight.batches.get(serve.name)
             if outstanding is None:
