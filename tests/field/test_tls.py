@@ -158,7 +158,7 @@ def test_certificates_of_another_ca_with_an_intermediate(tmp_path: Path) -> None
     own = "-CA middle.crt -CAkey middle.key -addext subjectAltName=URI:epaxos://shop/VA -addext extendedKeyUsage="
     (tmp_path / "replica-VA.crt").write_text(make("replica-VA", own + "serverAuth,clientAuth") + middle)
     for trusted in ("ca.crt", "middle.crt"):
-        assert len(load(TlsConfig(dir=tmp_path, ca=trusted), "shop", "VA").authorities) == 1
+        assert load(TlsConfig(dir=tmp_path, ca=trusted), "shop", "VA").authorities == 1
     (tmp_path / "replica-VA.crt").write_text(make("replica-VA", own + "serverAuth") + middle)
     with pytest.raises(epaxos.ConfigError, match="certificate purpose"):
         load(TlsConfig(dir=tmp_path), "shop", "VA")
