@@ -97,16 +97,15 @@ class ClusterClock:
         """Return the time in milliseconds since 1970, or 0 while the clocks of a majority are unknown.
 
         `newest_ms` is the latest time of a batch that has executed. It decides between the two clocks in the middle of
-        an even number: the slower one counts, unless it is behind what has been.
+        an even number: the closer one counts. That is the slower one, unless it is behind what has been. Clocks always
+        differ a little, so being behind alone must not hand the time to a clock that is far ahead.
         """
         middle = self._middle(now)
         if middle is None:
             return 0
-        slower, faster = middle
-        time_us = now.mono_us + slower
-        if time_us // 1000 < newest_ms:
-            time_us = now.mono_us + faster
-        return min(max(time_us // 1000, 1), TIME_MAX)
+        slower_ms, faster_ms = (now.mono_us + middle[0]) // 1000, (now.mono_us + middle[1]) // 1000
+        time_ms = faster_ms if faster_ms - newest_ms < newest_ms - slower_ms else slower_ms
+        return min(max(time_ms, 1), TIME_MAX)
 
     def ahead_us(self, now: Now) -> int | None:
         """Return how far the wall clock here is ahead of the median, or None while that is unknown."""

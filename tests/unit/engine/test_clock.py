@@ -40,6 +40,10 @@ def test_of_two_clocks_the_slower_counts_unless_it_is_behind_the_log() -> None:
     assert time_s(3, 0, -DAY_S, newest_s=T_S - 60) == time_s(3, -DAY_S, 0, newest_s=T_S - 60) == 0
 
 
+def test_a_clock_that_is_slightly_behind_the_log_does_not_yield_to_one_that_is_far_ahead() -> None:
+    assert time_s(3, 0, DAY_S, newest_s=T_S + 1) == time_s(3, DAY_S, 0, newest_s=T_S + 1) == 0
+
+
 def test_a_clock_outside_of_the_format_counts_as_its_end() -> None:
     assert ClusterClock(1).time_ms(Now(0, -DAY_S * 10**6), 0) == 1
     assert ClusterClock(1).time_ms(Now(0, 1 << 60), 0) == TIME_MAX
