@@ -21,9 +21,21 @@ sys.exit(pytest.main(["-xq", "--tb=short", "-p", "no:cacheprovider", *sys.argv[3
 MUTANTS = {
     "a-change-without-a-quorum": (
         "virtual_members would_lose_the_quorum",
+        "engine.epochs.preflight",
+        "None if is_heard else _no_answer(name)",
+        "None",
+    ),
+    "settled-by-an-old-stop": (
+        "virtual_preflight settle_at_a_voter",
         "shell.changes",
-        "answering.__contains__",
-        "lambda peer: True",
+        "if await self._propose(job, following):",
+        "if await self._propose(job, following) or job.plan == Plan():",
+    ),
+    "a-dry-run-proposes": (
+        "virtual_preflight dry_run_gives",
+        "shell.changes",
+        "job.is_dry_run or self._is",
+        "self._is",
     ),
     "done-before-the-entry": (
         "virtual_members may_go_when",
