@@ -81,12 +81,12 @@ class _Directory(NamedTuple):
         if not identity.joined:
             founders[identity.replica] = identity.disk
             configurations.insert(0, Configuration.founding(identity.protocol, identity.members))
-        disks: dict[int | str, str] = {**founders}
+        disks: dict[int | str, str] = {}
+        disks.update(founders.items())
         for each in configurations:
-            disks |= {
-                voter.id: founders[voter.name] for voter in each.voters if not voter.disk and voter.name in founders
-            }
-            disks |= disks_of(each)
+            unnamed = (voter for voter in each.voters if not voter.disk)
+            disks.update((voter.id, founders[voter.name]) for voter in unnamed if voter.name in founders)
+            disks.update(disks_of(each).items())
         return cls(path, identity, log, disks)
 
     @property

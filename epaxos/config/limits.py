@@ -276,7 +276,7 @@ class LimitsConfig:
         Range(10, 600_000, "milliseconds"),
         bounds="the longest backoff between two attempts to reach a peer; the backoff doubles up to it",
         too_small="many attempts a second to reach a peer that is down",
-        too_large="a peer that returns is reached this much later",
+        too_large="a peer that returns is reached this much later, and a new cluster of one replica starts later",
     )
     uncommitted_commands: int = _limit(
         10_000,

@@ -22,7 +22,7 @@ from epaxos.engine.executed import RESULTS, RESULTS_END
 from epaxos.engine.marks import Mark
 from epaxos.engine.parts import Cut, checksum, chunks_of, packed_parts, plain_parts
 from epaxos.engine.verdicts import VERDICTS, Comparison, Verdict, read_verdicts, verdicts_record
-from epaxos.errors import ConfigError, Rejected
+from epaxos.errors import Rejected
 from epaxos.ids import Frontier, InstanceId
 from epaxos.machines.interface import Frozen
 from epaxos.protocols.interface import LogView
@@ -141,19 +141,6 @@ def reset_records(log: LogView) -> WriteGroup:
     snapshots, results = Snapshots(log, 1), tuple(key for key, _ in log.scan(RESULTS, RESULTS_END))
     verdicts = verdicts_record({(head.number, head.digest): snapshots.verdict(head) for head in snapshots.heads})
     return WriteGroup(puts=((CONDITION, Condition.RESET.value), (VERDICTS, verdicts)), drops=results, mark=1)
-
-
-def undo_records(log: LogView) -> WriteGroup:
-    """Return the write that gives a stopped replica its discarded state back. Raises ConfigError if that is unsound."""
-    snapshots = Snapshots(log, 1)
-    remedy = "Undo the reset of another replica, or run `epaxos recover` on all directories"
-    if snapshots.condition is not Condition.RESET:
-        raise ConfigError("there is no reset to undo: the state was never discarded, or a fetched one has replaced it")
-    if any(snapshots.verdict(head).comparison is Comparison.OUTVOTED for head in snapshots.heads):
-        raise ConfigError(f"the discarded state had diverged from that of a majority. {remedy}")
-    if not all(map(snapshots.is_intact, snapshots.heads)):
-        raise ConfigError(f"a fetch has begun to overwrite the discarded snapshot, or it has no checksum. {remedy}")
-    return WriteGroup(puts=(), drops=(CONDITION,), mark=1)
 
 
 def fetched_records(head: Head) -> dict[bytes, bytes | None]:

@@ -19,9 +19,9 @@ from epaxos.engine.snapshots import (
     heads_record,
     part_key,
     reset_records,
-    undo_records,
 )
 from epaxos.engine.submission import Limits
+from epaxos.engine.undo import undo_records
 from epaxos.engine.verdicts import VERDICTS, Comparison, Verdict
 from epaxos.errors import ConfigError, LogTruncated, MachineError, StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
