@@ -59,8 +59,9 @@ class Refused(EpaxosError):
 class ConfigError(EpaxosError):
     """The configuration or the command line is wrong; the message says where and what is allowed."""
 
-    def __str__(self) -> str:
-        return redacted(super().__str__())  # a Redis URL is easily given for a file, a name or an address
+    def __init__(self, *args: object) -> None:
+        # A Redis URL is easily given for a file, a name or an address.
+        super().__init__(*(redacted(each) if isinstance(each, str) else each for each in args))
 
 
 class ConfigWarning(UserWarning):

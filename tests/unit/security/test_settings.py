@@ -89,7 +89,7 @@ def test_a_redis_url_in_the_wrong_place_is_repeated_without_its_password(
     for arguments in ([url], [Path(url)], [file, url]):
         with pytest.raises(ConfigError, match="…") as caught:
             Client(*arguments)
-        assert "98765" not in str(caught.value)
+        assert "98765" not in repr(caught.value)
     for line in (f"status --config {url}", f"status --wait {url}", f"certs new --host {url}", url):
         assert run([*line.split(), "--json"]) == 2
         assert "98765" not in "".join(capsys.readouterr())
