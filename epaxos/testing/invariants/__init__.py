@@ -48,6 +48,7 @@ from epaxos.testing.invariants.leader.acknowledged import Acknowledged
 from epaxos.testing.invariants.leader.completeness import LeaderCompleteness
 from epaxos.testing.invariants.leader.disks import DurableEntries, EntriesOnDisks, OwnCopies
 from epaxos.testing.invariants.leader.fresh import FreshReads
+from epaxos.testing.invariants.leader.handovers import Handovers
 from epaxos.testing.invariants.leader.leaders import OneLeader
 from epaxos.testing.invariants.paxos.ballots import PromisedBallots, SafeValues
 from epaxos.testing.invariants.raft.ballots import DurableVotes, OneVote
@@ -88,6 +89,7 @@ ALL: tuple[type[Invariant], ...] = (
     CurrentEpochs,
     PrimaryOrder,
     FreshReads,
+    Handovers,
     OneCut,
     DurableEntry,
     FitQuorum,
@@ -157,6 +159,7 @@ class Watch:
         self.replied = self._hooks("replied")
         self.answered = self._hooks("answered")
         self.read_here = self._hooks("read_here")
+        self.read_stale = self._hooks("read_stale")
         self.delivered = self._hooks("delivered")
         self.measured = self._hooks("measured")
         self.truncated = self._hooks("truncated")

@@ -111,6 +111,10 @@ class Invariant:
         """A client is about to get a stale read from this replica. It says that its state has all that was answered
         before `since_us`, in simulated time."""
 
+    def read_stale(self, read: Call) -> None:
+        """A client is about to get the reply to a stale read. It is not among the calls of the record, and its number
+        is that of the next call that was made."""
+
     def delivered(self, life: Life, cursor: int, payload: tuple[int, tuple[bytes, ...], bytes]) -> None:
         """The consumer of this replica's log got one more entry: cursor, (operation, keys, payload)."""
 

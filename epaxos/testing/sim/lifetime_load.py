@@ -44,7 +44,7 @@ class _Source:
         """As `Source.next`."""
         key = self.keys[chance(self._rng, 0.2)]
         if chance(self._rng, 0.75):
-            return self._get(key)
+            return self._mget(key) if chance(self._rng, 0.3) else self._get(key)
         tag = self._tag()
         form = SET_FORM.pack(0, 0, log_between(self._rng, *_LIFETIME_MS))
         command = (Entry(Op.SETEX, 0, key, pack_words((tag, form))),)
@@ -56,6 +56,12 @@ class _Source:
 
     def _get(self, key: bytes) -> Form:
         return Form((Entry(Op.GET, READ, key, self._tag()),), "get", (Part(key, "get"),), pure=True)
+
+    def _mget(self, key: bytes) -> Form:
+        """Read `key` first and then the other one, which may have expired. Only the first value is judged."""
+        tag = self._tag()
+        command = tuple(Entry(Op.MGET, READ, each, tag) for each in sorted(self.keys, key=key.__ne__))
+        return Form(command, "mget", (Part(key, "get"),), pure=True)
 
     def _tag(self) -> bytes:
         self._number += 1
@@ -82,14 +88,21 @@ class GoneForGood(Invariant):
             (part,) = call.form.parts
             if call.outcome is not Outcome.REJECTED:
                 returned = call.returned if call.outcome is Outcome.DONE else None
-                pure = call.form.pure and call.reply != _GONE
-                histories[part.key].append(Operation(call.invoked, returned, part, call.reply, pure))
+                reply = _first(call.reply) if call.reply and call.form.verb == "mget" else call.reply
+                pure = call.form.pure and reply != _GONE
+                histories[part.key].append(Operation(call.invoked, returned, part, reply, pure))
         for key, history in histories.items():
             verdict = check(history, None, _step)
             if verdict is Verdict.BROKEN:
                 raise self.no(f"a value of {key!r} came back, or an older one was read")
             if verdict is Verdict.UNDECIDED:
                 self.record.undecided.append(key)
+
+
+def _first(reply: bytes) -> bytes:
+    """Return the first value of an array."""
+    lines = reply.splitlines(keepends=True)
+    return _GONE if lines[1] == _GONE else lines[1] + lines[2]
 
 
 def _step(state: Any, operation: Operation) -> tuple[bool, Any]:

@@ -7,8 +7,9 @@ from typing import Final
 from epaxos.engine.submission import StaleRead
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import encode_run
+from epaxos.testing.checkers.record import Call
 from epaxos.testing.sim.faults import MEMBERS
-from epaxos.testing.sim.forks import between, pick
+from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.node import Node
 from epaxos.testing.sim.workload import Clients
 
@@ -18,7 +19,7 @@ _TIMEOUT_US: Final = 1_000_000
 
 
 class StaleReader:
-    """One client. It repeats reads of the other clients, at any replica."""
+    """One client. It repeats reads of the other clients, at any replica, and often amid their commands."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
@@ -33,33 +34,40 @@ class StaleReader:
             return
         world = self._clients.world
         up = [node for node in world.nodes if node.up]
-        reads = [call.form.command for call in world.record.calls if call.form.pure]
+        reads = [call for call in world.record.calls if call.form.pure]
         if up and reads:
-            node, run = pick(self._rng, up), encode_run(self._clients.secret, [pick(self._rng, reads)])
-            reader = _Reader(self._clients, node)
-            deadline_us = node.mono_us(world.now_us + _TIMEOUT_US)
-            node.put(StaleRead(reader, self._clients.new_stream(), run, 1, deadline_us, reader.aged))
+            node, form = pick(self._rng, up), pick(self._rng, reads).form
+            busy = [call.stream for call in world.record.calls if call.life == node.life and call.returned is None]
+            stream = pick(self._rng, busy) if busy and chance(self._rng, 0.5) else self._clients.new_stream()
+            reader = _Reader(self._clients, node, Call(len(world.record.calls), node.life, stream, form, 0))
+            run, deadline_us = (
+                encode_run(self._clients.secret, [form.command]),
+                node.mono_us(world.now_us + _TIMEOUT_US),
+            )
+            node.put(StaleRead(reader, stream, run, 1, deadline_us, reader.aged))
         self._later()
 
 
 class _Reader:
     """The waiter of one read."""
 
-    def __init__(self, clients: Clients, node: Node) -> None:
+    def __init__(self, clients: Clients, node: Node, call: Call) -> None:
         self._clients = clients
         self._node = node
-        self._ages: list[int | None] = []
+        self._call = call
+        self._age_ms: int | None = None
 
     def aged(self, age_ms: int | None) -> None:
         """As `StaleRead.aged`."""
-        self._ages.append(age_ms)
+        self._age_ms = age_ms
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """As `Waiter.reply`. A read that had to be ordered has two ages, and proves nothing about other keys."""
-        age_ms = self._ages[-1]
-        if age_ms is None or len(self._ages) > 1:
+        """As `Waiter.reply`."""
+        world, node, age_ms = self._clients.world, self._node, self._age_ms
+        for hook in world.watch.read_stale:
+            hook(self._call)
+        if age_ms is None:
             return
-        world, node = self._clients.world, self._node
         ppm = world.swarm.clock_ppm
         drift = 2 * (ppm[node.me] - min(ppm)) if MEMBERS in world.swarm.kinds else 0  # a source's clock counts a part
         since_us = node.when(node.mono_us(world.now_us) - age_ms * (1_000_000 + drift) // 1_000)

@@ -264,6 +264,18 @@ def overtaken_on_its_stream(run: Run) -> None:
     run.finish()
 
 
+def second_read_is_older(run: Run) -> None:
+    first, second = run.ask(read(b"first")), run.ask(read(b"second"))
+    run.answer(run.ask(write(b"1"), stream=2), OK)
+    for call, reply in ((second, b"$-1\r\n"), (first, b"$1\r\n1\r\n")):
+        if call is first:
+            run.everywhere(write(b"1"))
+        for hook in run.watch.replied:
+            hook(call, Frontier((0, 0), frozenset()))
+        run.answer(call, reply)
+    run.finish()
+
+
 def ordered_against_real_time(run: Run) -> None:
     run.answer(run.ask(write(b"1"), stream=1), OK)
     run.answer(run.ask(write(b"2"), stream=2), OK)
@@ -339,6 +351,7 @@ def half_of_a_command_seen(run: Run) -> None:
         ("visibility", no_edge),
         ("visibility", no_edge_between_write_and_read),
         ("stream_order", overtaken_on_its_stream),
+        ("stream_order", second_read_is_older),
         ("strict_serializability", ordered_against_real_time),
         ("strict_serializability", answered_with_another_value),
         ("linearizability", history_that_no_order_explains),

@@ -8,8 +8,10 @@ from typing import NamedTuple
 
 from epaxos.command import Command, writing
 from epaxos.ids import Frontier
-from epaxos.testing.checkers.record import EVERYTHING, Call, Life, Record, touches
+from epaxos.testing.checkers.record import EVERYTHING, Call, Life, Outcome, Record, touches
 from epaxos.testing.invariants.base import Final, Invariant
+
+_AWAITED = (Outcome.OPEN, Outcome.DONE)
 
 
 class _Read(NamedTuple):
@@ -34,6 +36,19 @@ class StreamOrder(Invariant):
     def __init__(self, record: Record) -> None:
         super().__init__(record)
         self._reads: dict[tuple[Life, int], list[_Read]] = defaultdict(list)
+        self._asked: dict[tuple[Life, int], list[Call]] = defaultdict(list)
+
+    def asked(self, call: Call) -> None:
+        self._asked[call.life, call.stream].append(call)
+
+    def read_stale(self, read: Call) -> None:
+        state = [each for applied in self.record.logs[read.life] for each in applied.commands]
+        self._reads[read.life, read.stream].append(_Read(read.number - 0.5, read.form.command, state))
+        for call in self._asked[read.life, read.stream]:
+            if not call.form.pure and _conflict(call.form.command, read.form.command):
+                is_seen, is_earlier = call.form.command in state, call.number < read.number
+                if is_seen > is_earlier or (is_earlier and not is_seen and call.outcome in _AWAITED):
+                    raise self.no(f"{call} and a stale read of its stream took effect in the opposite order")
 
     def replied(self, call: Call, executed: Frontier) -> None:
         if call.form.pure:
@@ -47,7 +62,7 @@ class StreamOrder(Invariant):
     def finished(self, final: Final) -> None:
         self._judge_logged()
         for (life, stream), reads in self._reads.items():
-            for earlier, later in combinations(sorted(reads), 2):
+            for earlier, later in combinations(sorted(reads, key=lambda read: read.rank), 2):
                 shared = _shared(earlier.command, later.command)
                 for command in earlier.state[len(later.state) :]:
                     if any(writes and _meet(key, each) for key, writes in touches(command) for each in shared):

@@ -1,0 +1,134 @@
+"""The reads of one connection, through whole engines by hand: they never go back, and they share round trips."""
+
+from __future__ import annotations
+
+import random
+import re
+
+import pytest
+
+from epaxos.engine.submission import Clock
+from epaxos.errors import Rejected, Unknown
+from epaxos.packing import encode_run
+from epaxos.protocols.registry import PROTOCOLS
+from epaxos.testing.byhand import SECRET, ByHand, Waiter
+from tests.unit.kv.test_kv import command
+
+EVERY_PROTOCOL = pytest.mark.parametrize("protocol", PROTOCOLS)
+READER, STREAM = 1, 7
+
+
+class Connection(Waiter):
+    """Keeps the replies to one run by their position."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.parts: dict[int, bytes] = {}
+        self.answered = 0
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        self.parts[first] = data
+        self.answered += count
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        raise AssertionError(error)
+
+    def counts(self) -> list[int]:
+        """Return the values of the counter, which is the only key with a number."""
+        data = b"".join(self.parts[first] for first in sorted(self.parts))
+        return [int(found) for found in re.findall(rb"\$\d+\r\n(\d+)\r\n", data)]
+
+
+def begun(protocol: str) -> ByHand:
+    cluster = ByHand(3, protocol=protocol, preferred=0, batch_age_us=0)
+    for i in range(3):
+        cluster.turn(i, *(Clock(peer, 0) for peer in range(3) if peer != i))
+    cluster.heal(4_000_000)
+    cluster.submit(0, command("set n 0"))
+    cluster.heal(200_000)
+    return cluster
+
+
+def send(cluster: ByHand, texts: list[str], *, stale: bool = False) -> Connection:
+    waiter, run = Connection(), encode_run(SECRET, map(command, texts))
+    (cluster.read_here if stale else cluster.submit_run)(READER, run, waiter, count=len(texts), stream=STREAM)
+    return waiter
+
+
+@EVERY_PROTOCOL
+@pytest.mark.parametrize("seed", range(3))
+def test_a_counter_never_falls_whatever_the_order_of_messages(protocol: str, seed: int) -> None:
+    cluster, rng = begun(protocol), random.Random(seed)
+    reads = ("get n", "get n", "mget n other", "mget n brief", "mget brief n")
+    sent, runs = 0, []
+    for step in range(50):
+        site = rng.choice((0, 2))
+        cluster.submit(site, command(rng.choice(("incr n", "incr n", "set brief x px 1"))), stream=100 + step)
+        texts = rng.choices(reads, k=rng.choice((1, 1, 3)))
+        runs.append(send(cluster, texts, stale=rng.random() < 0.1))
+        sent += len(texts)
+        cluster.wait(2_000)
+        for _ in range(rng.randrange(40)):
+            if cluster.flights:
+                cluster.deliver(rng.choice(cluster.flights))
+    cluster.heal(3_000_000)
+    counts = [count for run in runs for count in run.counts()]
+    assert len(counts) == sent and counts == sorted(counts) and counts[-1] > counts[0]
+
+
+def hops(cluster: ByHand, runs: list[Connection]) -> int:
+    """Deliver the messages in flight, again and again. Return how often, until each run has its reply."""
+    for done in range(100):
+        if all(run.answered for run in runs):
+            return done
+        cluster.pass_on()
+        cluster.turn(READER)
+    raise AssertionError("a read has no reply")
+
+
+@EVERY_PROTOCOL
+def test_reads_that_arrive_one_by_one_take_no_longer_than_one(protocol: str) -> None:
+    cluster = begun(protocol)
+    alone = hops(cluster, [send(cluster, ["get n"])])
+    assert hops(cluster, [send(cluster, ["get n"]) for _ in range(6)]) == alone
+
+
+def test_logged_and_unlogged_reads_in_turn_share_their_round_trips() -> None:
+    cluster = begun("epaxos")
+    alone = hops(cluster, [send(cluster, ["mget n other"])])
+    assert hops(cluster, [send(cluster, [text]) for text in ("get n", "mget n other") * 20]) <= 2 * alone
+
+
+def test_entangled_and_free_reads_in_turn_share_a_batch() -> None:
+    cluster = begun("epaxos")
+    cluster.submit(0, command("set other x"))
+    cluster.pass_on(target=READER)
+    run = send(cluster, ["mget n other", "get n"] * 20)
+    cluster.heal(1_000_000)
+    assert run.answered == 40 and cluster.sites[READER].protocol.status()["known"][READER] == 1
+
+
+@pytest.mark.parametrize("between", ["mget n other", "keys *"])
+def test_a_write_in_the_same_batch_overtakes_no_read_behind_an_expired_key(between: str) -> None:
+    cluster = begun("epaxos")
+    cluster.submit(0, command("set brief x px 1"))
+    cluster.settle()
+    cluster.wait(5_000)
+    run = send(cluster, ["mget n brief", between, "set other 1"])
+    cluster.settle()
+    assert run.answered == 3 and 1 not in run.counts() and b"other" not in b"".join(run.parts.values())
+    assert cluster.sites[READER].protocol.status()["known"][READER] == 1, "no read is proposed again"
+
+
+def test_a_deferred_read_is_asked_again_in_the_next_epoch() -> None:
+    cluster = begun("epaxos")
+    first = send(cluster, ["get n"])
+    cluster.drop()
+    second = send(cluster, ["get n"])
+    cluster.settle()
+    assert not second.answered
+    cluster.change(0, protocol="raft")
+    cluster.settle()
+    assert cluster.sites[READER].engine.epoch == 1
+    cluster.heal(3_000_000)
+    assert first.counts() == second.counts() == [0]

@@ -1,0 +1,68 @@
+"""Recoveries with many competitors: they end, and their work grows with the number of commands, not with its square."""
+
+from __future__ import annotations
+
+import pytest
+
+from epaxos.engine.submission import Version
+from epaxos.ids import InstanceId
+from epaxos.protocols.epaxos.messages import ValidatePart
+from epaxos.protocols.epaxos.state import Instance, State
+from epaxos.protocols.interface import PeerDown, Receive
+from epaxos.testing.byhand import ByHand, Waiter, set_
+from tests.unit.kv.test_kv import command
+
+A, B, C, D, E = range(5)
+SURVIVORS = (A, B, C)
+
+
+def orphaned(count: int, **limits: int) -> ByHand:
+    """D and E are dead. A and B know that many SETs of E, and C knows a FLUSHALL of D."""
+    cluster = ByHand(5, batch_inflight=1024, **limits)
+    for number in range(count):
+        cluster.submit(E, set_(f"key{number}", "v"), stream=number)
+    cluster.submit(D, command("flushall"))
+    for source, target in ((E, A), (E, B), (D, C)):
+        cluster.turn(
+            target, *(Receive(peer=source, message=each.message) for each in cluster.pick(None, source, target))
+        )
+    cluster.crash(D)
+    cluster.crash(E)
+    cluster.drop()
+    return cluster
+
+
+def write(cluster: ByHand, us: int) -> Waiter:
+    for site in SURVIVORS:
+        cluster.turn(site, PeerDown(peer=D), PeerDown(peer=E))
+    waiter = cluster.submit(A, set_("other", "v"))
+    cluster.heal(us)
+    return waiter
+
+
+def test_a_partial_list_waits_for_cluster_version_4() -> None:
+    cluster = orphaned(3, competitors=2)
+    for site in SURVIVORS:
+        cluster.turn(site, Version(ValidatePart.since - 1))
+    waiter = write(cluster, 1_000_000)
+    assert not waiter.replies
+    for site in SURVIVORS:
+        cluster.turn(site, Version(ValidatePart.since))
+    cluster.heal(10_000_000)
+    assert waiter.replies
+
+
+def test_the_work_of_waiting_recoveries_is_linear(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks, get = [0], State.get
+
+    def counted(state: State, id_: InstanceId) -> Instance | None:
+        looks[0] += 1
+        return get(state, id_)
+
+    monkeypatch.setattr(State, "get", counted)
+    found = []
+    for count in (20, 80):
+        looks[0] = 0
+        assert write(orphaned(count), 1_000_000).replies
+        found.append(looks[0])
+    assert found[1] < 5 * found[0]
