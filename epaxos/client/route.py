@@ -41,7 +41,7 @@ ITS_OWN: Final = frozenset({"closed", "deadline", "no_quorum", "no_room"})
 and tries the same one again, as long as it is ready.
 """
 FOLLOW_S: Final = 5.0
-"""The time between two questions for the members. Each costs the replica about as much as a few commands."""
+"""The time between two questions for the members. A shorter one would load a replica that has thousands of clients."""
 _LAST_S: Final = 60.0
 """How long a replica that failed is tried last. Several replicas can let a command wait for its deadline meanwhile."""
 _PROBE_S: Final = 1.0
