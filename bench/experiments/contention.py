@@ -44,7 +44,7 @@ SYSTEMS: Final = {
 
 def _skew(lab: Lab, victim: int) -> None:
     for node in lab.nodes:
-        node.jump((node.me - victim) * 2 * SECOND_US)
+        node.jump((node.me - victim) * 400_000)
 
 
 def _slow_disk(lab: Lab, victim: int) -> None:
@@ -86,7 +86,7 @@ LOADS: Final = {
         loses_site=True,
     ),
     "slow-disk": Load("50 %, a member's syncs take 1 s", 0.5, fault=_slow_disk, loses_site=True),
-    "skew": Load("100 %, clocks 2 s apart", fault=_skew, fault_us=0),
+    "skew": Load("100 %, clocks 0.4 s apart", fault=_skew, fault_us=0),
     "jump": Load("100 %, a clock jumps 1 h ahead", fault=lambda lab, at: lab.nodes[at].jump(3_600 * SECOND_US)),
     "jump-back": Load("100 %, a clock jumps 1 h back", fault=lambda lab, at: lab.nodes[at].jump(-3_600 * SECOND_US)),
 }
