@@ -98,7 +98,9 @@ class Preflight:
             self._unsynced = self._out.gate.oldest_unsynced, now_us
 
     def _most_executed(self) -> int:
-        return max([self._applier.commands, *(self._report(peer).executed or 0 for peer in self._peers.lanes)])
+        """Return the highest count of a linked voter. The last commands of a dead one may await their recovery."""
+        linked = self._peers.linked.intersection(self._peers.lanes)
+        return max([self._applier.commands, *(self._report(peer).executed or 0 for peer in linked)])
 
     def fitness(self, now_us: int) -> Fitness:
         """Return the condition of this replica."""
