@@ -41,7 +41,7 @@ def test_a_pod_is_ready_only_as_a_voter_with_a_quorum(tmp_path: Path) -> None:
         hosts.publish(*HOSTS)
         until(lambda: all(probe(host, "readiness")[0] == 200 for host in HOSTS))
         hosts.run(first, "epaxos", "status", "--wait", "600")
-        assert hosts.run(first, "epaxos", "health") == "healthy: 3 of 3 ready\n"
+        assert hosts.run(first, "epaxos", "health") == "healthy: 3 of 3 ready, 1 voter may fail\n"
         process.terminate()
         assert process.wait() == 0
 

@@ -38,13 +38,14 @@ async def test_both_notice_a_dead_replica(tmp_path: Path) -> None:
             command, env = [sys.executable, "-m", "epaxos", "top"], {**os.environ, "TERM": "xterm"}
             nursery.start_soon(partial(trio.run_process, command, cwd=tmp_path, env=env, stdin=slave, stdout=slave))
             await until(b"healthy")
-            assert await epaxos(tmp_path, "health") == Done(0, "healthy: 3 of 3 ready\n", "")
+            assert await epaxos(tmp_path, "health") == Done(0, "healthy: 3 of 3 ready, 1 voter may fail\n", "")
             await cluster.kill("IR")
             await until(b"degraded")
             await screen.send_all(b"q")
             await until(b"\x1b[?1049l")  # back to the normal screen
             assert termios.tcgetattr(slave) == before
             code, out, _ = await epaxos(tmp_path, "health")
-            assert (code, out.count("\n"), out.partition("; IR: ")[0]) == (1, 1, "degraded: 2 of 3 ready")
+            assert (code, out.count("\n")) == (1, 1)
+            assert out.startswith("degraded: 2 of 3 ready, no voter may fail; IR: ")
             rows = json.loads((await epaxos(tmp_path, "top", "--json")).out)
             assert [row["optimum_us"] is None for row in rows] == [False, False, True]

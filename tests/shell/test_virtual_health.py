@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import combinations
+from itertools import chain, combinations, count, repeat
 from typing import Any
 
 import pytest
@@ -11,12 +11,14 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
+from epaxos.cli.health import show_without
 from epaxos.config import Address, Config, LeaderConfig, ReplicaConfig
 from epaxos.observe.health import NO_MAJORITY, Health, Status, why_needed
 from epaxos.protocols.registry import BASELINES, PROTOCOLS
+from epaxos.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.shell.members import Cluster, named, put, running, until
+from tests.shell.members import Cluster, join, named, put, running, until
 from tests.shell.virtual import History
 
 pytestmark = pytest.mark.trio
@@ -222,3 +224,31 @@ async def test_a_voter_that_is_started_as_a_read_replica_says_that_it_votes(
         cluster.launch("IR", read_replica=True)
         await until(lambda: cluster.events("IR", "file_overridden"))
         assert "votes until `epaxos members remove IR`" in cluster.events("IR", "file_overridden")[0]["text"]
+
+
+async def test_a_learner_whose_file_names_only_itself_says_so(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(1)) as cluster:
+        join(cluster, "new", "CA")
+        await until(lambda: cluster.events("new", "learning"))
+        assert "members replace CA --with NAME" in cluster.events("new", "learning")[0]["text"]
+
+
+@pytest.mark.parametrize(("executed", "exit_code"), [((0, 5, 9), 0), ((0, 5, 5), 1)])
+async def test_a_voter_that_is_behind_is_waited_for(
+    autojump_clock: MockClock,
+    make_config: MakeConfig,
+    monkeypatch: pytest.MonkeyPatch,
+    executed: tuple[int, ...],
+    exit_code: int,
+) -> None:
+    async with running(config := make_config(3)) as cluster:
+        ca, va, ir = statuses(cluster)
+    ahead, behind = count(9), chain(executed, repeat(executed[-1]))
+
+    async def survey(_: Config) -> list[Status]:
+        return [{**ca, "executed": next(ahead)}, {**va, "executed": 9}, {**ir, "executed": next(behind)}]
+
+    monkeypatch.setattr("epaxos.cli.health.survey", survey)
+    assert await show_without(config, Console(True), ["VA"], within_s=0) == exit_code
