@@ -16,9 +16,11 @@ import trio
 import epaxos
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.load.resp import ErrorReply
+from epaxos.cli import health
 from epaxos.config import Config
 from epaxos.kv.machine import Kv
 from epaxos.storage.identity import NEWEST_VERSION
+from epaxos.terminal.console import Console
 from tests.compat.program import COMPACTING, TypesUsers, say_all
 from tests.compat.releases import RELEASES, ROOT, Release
 from tests.conftest import WITHIN_S
@@ -64,6 +66,12 @@ async def finish_upgrade(cluster: LocalCluster) -> tuple[int, str]:
     return done.returncode, (done.stdout + done.stderr).decode().strip()
 
 
+async def serves_without(cluster: LocalCluster, name: str, *, within_s: float) -> bool:
+    """The answer of this release's `epaxos health --without`."""
+    config = Config.load(cluster.spec.directory / "cluster.toml")
+    return not await health.show_without(config, Console(True), [name], within_s=within_s)
+
+
 async def versions(cluster: LocalCluster) -> set[int]:
     """The cluster versions that the replicas report."""
     return {(await cluster.status(name))["cluster_version"] for name in NAMES}
@@ -85,8 +93,10 @@ async def test_replicas_are_upgraded_one_by_one_under_load(
                 await crowd.answered(ANSWERS)
                 cluster.spec = replace(spec, program=ClusterSpec.program)
                 for name in NAMES:
+                    assert await serves_without(cluster, name, within_s=WITHIN_S)
                     await cluster.kill(name)
                     await crowd.answered(ANSWERS)
+                    assert not await serves_without(cluster, NAMES[NAMES.index(name) - 1], within_s=0)
                     await cluster.launch(name)
                     nursery.start_soon(crowd.client, name)
                     await cluster.wait_until(name, serves, within_s=WITHIN_S, what="serve clients")
