@@ -86,7 +86,7 @@ def why_needed(found: Sequence[Status], names: Collection[str]) -> str:
         left = f"only {' '.join(voters.sound)}" if voters.sound else "none"
         what = "a new leader" if voters.has_leader else "a commit"
         if len(voters.sound) < voters.election:
-            return f"{what} needs {voters.election} of the {voters.n} voters, and {left} would be ready and have room"
+            return f"{what} needs {voters.election} of the {voters.n} voters, and {left} would be ready to take writes"
         return f"{what} needs {voters.election} linked voters, and links between {' '.join(voters.sound)} are down"
     if full := [each["name"] for each in voters.found if _is_full(each, "memory")]:
         return f"the memory of {' '.join(full)} is full, so all replicas refuse writes"
@@ -95,7 +95,7 @@ def why_needed(found: Sequence[Status], names: Collection[str]) -> str:
 
 def newest(found: Sequence[Status]) -> Status:
     """Return the status that knows the voters best: that of the latest epoch, and of a voter if there is one."""
-    return max(found, key=lambda each: ("error" not in each, each.get("epoch", 0), _role(each) == "voter"))
+    return max(found, key=lambda each: ("error" not in each, each.get("epoch", -1), _role(each) == "voter"))
 
 
 def members(found: Sequence[Status]) -> list[Status]:
@@ -116,7 +116,7 @@ def why_not_ready(status: Status) -> str:
 
 
 def defects(status: Status) -> Iterator[str]:
-    """Yield what is wrong with the state or the settings of a replica, although it may be ready."""
+    """Yield what is wrong with the state, the settings or the certificates of a replica, although it may be ready."""
     checkpoints = status.get("checkpoints", {})
     if others := checkpoints.get("differs_from"):
         yield f"its state differs from that of {' '.join(others)}: see the event `states_differ` in its log"
@@ -124,12 +124,20 @@ def defects(status: Status) -> Iterator[str]:
         yield f"its last snapshot failed, so its log grows: {failure}"
     for peer, settings in status.get("settings_differ", {}).items():
         yield f"its settings differ from those of {peer}: {', '.join(settings)}"
+    tls = status.get("tls") or {}
+    if tls.get("has_expired"):
+        yield "its certificate or a CA has expired, so new connections fail: renew it"
+    if error := tls.get("reload_error"):
+        yield f"it cannot load its new certificates, and would not start again: {error}"
 
 
 def broken_links(status: Status, found: Sequence[Status]) -> Iterator[str]:
-    """Yield the links of a replica that are down. A peer that `found` shows as silent is a fault of its own."""
+    """Yield the links of a voter or read replica that are down. A voter that `found` shows as absent is left out."""
+    if _role(status) != "voter" and not _is_read_replica(status):
+        return  # it may have the name of the dead voter that it is to replace
     answers = {each["name"]: each for each in found}
-    links = {name: link for name, link in status.get("peers", {}).items() if "error" not in answers.get(name, ())}
+    absent = [name for name, each in answers.items() if "error" in each or _role(each) != "voter"]
+    links = {name: link for name, link in status.get("peers", {}).items() if name not in absent}
     if unreached := [name for name, link in links.items() if not link.get("outbound", link["up"])]:
         yield f"it cannot connect to {' '.join(unreached)}"
     # A peer that was asked reports its own end. It lists only the voters, so it does not report a read replica.
@@ -143,7 +151,7 @@ def _faults(status: Status, found: Sequence[Status]) -> Iterator[str]:
     if why:
         yield why
     if "error" in status:
-        if not status.keys() & {"denied", "running"} and any(_is_up(each, name) for each in found):
+        if not status.keys() & {"denied", "running", "foreign"} and any(_is_up(each, name) for each in found):
             yield "Its peers have links to it, so check its client address"
         return
     if (known := newest(found)).get("cluster_id") != status.get("cluster_id") and status.get("cluster_id"):
@@ -186,7 +194,7 @@ class _Voters:
         known = newest(found)
         self._lanes = [name for name, _ in known.get("voters", ())]
         self._lanes = self._lanes or [each["name"] for each in found if not _is_read_replica(each)]
-        self._epoch = (known.get("cluster_id"), known.get("epoch"))
+        self._known = known
         detail = known.get("detail", {})
         self.n = len(self._lanes)
         self.has_leader = "leader" in detail
@@ -209,7 +217,7 @@ class _Voters:
             (not why or why.startswith((NO_QUORUM, NO_MAJORITY)))
             and "error" not in status
             and _role(status) == "voter"
-            and (status.get("cluster_id"), status.get("epoch")) == self._epoch
+            and all(status[key] == self._known.get(key) for key in ("cluster_id", "epoch") if key in status)
             and not (_is_full(status, "disk") or _is_full(status, "memory"))
         )
 

@@ -48,6 +48,7 @@ class TlsStatus(TypedDict):
     peers: str
     clients: str
     expires_at_s: int
+    has_expired: bool
     renew_at_s: int
     reload_error: str
 
@@ -80,6 +81,7 @@ class Tls:
             peers=self._peers,
             clients=self._clients,
             expires_at_s=self._certificates.loaded.expires_at_s,
+            has_expired=self._certificates.loaded.expires_at_s <= time.time(),
             renew_at_s=self._certificates.loaded.renew_at_s,
             reload_error=self._reload_error,
         )

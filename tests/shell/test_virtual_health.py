@@ -18,7 +18,7 @@ from epaxos.protocols.registry import BASELINES, PROTOCOLS
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.shell.members import Cluster, join, named, put, running, until
+from tests.shell.members import Cluster, join, named, put, running, until, wipe
 from tests.shell.virtual import History
 
 pytestmark = pytest.mark.trio
@@ -174,6 +174,8 @@ async def test_a_flexible_quorum_spares_only_what_an_election_spares(
         ({"checkpoints": {"differs_from": ["CA", "VA"]}}, "its state differs from that of CA VA", []),
         ({"checkpoints": {"snapshot_failure": "no space"}}, "its last snapshot failed, so its log grows: no space", []),
         ({"settings_differ": {"CA": ["password"]}}, "its settings differ from those of CA: password", []),
+        ({"tls": {"has_expired": True}}, "its certificate or a CA has expired", []),
+        ({"tls": {"reload_error": "no key"}}, "it cannot load its new certificates", []),
         ({"read_replica": True}, "the file declares it a read replica, but it votes", []),
         ({"cluster_id": "other"}, "its cluster id is other, and that of CA is test", ["CA", "VA"]),
         ({"disk": {"shortage": 2}}, "it takes no writes: its disk is full", ["CA", "VA"]),
@@ -252,3 +254,22 @@ async def test_a_voter_that_is_behind_is_waited_for(
 
     monkeypatch.setattr("epaxos.cli.health.survey", survey)
     assert await show_without(config, Console(True), ["VA"], within_s=0) == exit_code
+
+
+async def test_voters_of_the_first_release_count_beside_a_later_one(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        *first, later = statuses(cluster)
+    found = [*({key: each[key] for key in ("name", "peers", "quorum", "detail")} for each in first), later]
+    assert Health.of(found).summary == "healthy: 3 of 3 ready, 1 voter may fail"
+
+
+async def test_a_lost_disk_is_one_fault(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    async with running(make_config(3)) as cluster:
+        await wipe(cluster, "VA")
+        await trio.sleep(SETTLE_S)
+        ca, _, ir = statuses(cluster)
+    learner = {**ir, "name": "VA", "role": "learner", "not_ready_reason": "it is a learner"}
+    health = Health.of([ca, learner, ir])
+    assert (health.faults, health.may_fail) == ({"VA": "it is a learner"}, 0)

@@ -24,6 +24,7 @@ from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import TOO_MANY_CLIENTS, Gateway
 from epaxos.net.encrypted import Cipher, TlsStream
 from epaxos.net.endpoint import Endpoint
+from epaxos.observe.health import Health
 from epaxos.observe.log import Log
 from epaxos.security import handshake
 from epaxos.security.authority import Authority
@@ -356,3 +357,14 @@ async def test_warnings(
     with trio.move_on_after(1):
         await tls.run(lambda names: True)
     assert out.getvalue().count("tls_off") == lines and "tls_expiring" not in out.getvalue()
+
+
+async def test_an_expired_certificate_is_a_fault(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.start()
+    await linked(cluster)
+    replica = cluster.replicas["CA"]
+    assert not Health.at(before := replica.status()).faults
+    monkeypatch.setattr("time.time", lambda: before["tls"]["expires_at_s"])
+    assert "has expired" in Health.at(replica.status()).faults["CA"]
