@@ -82,15 +82,13 @@ async def wait(config: Config, console: Console, within_s: float, *, at: str | N
 
 def _apart(found: list[Status]) -> Iterator[str]:
     """Yield a line for each replica that does not answer, lacks a link to one that does, or is not ready."""
-    silent = {status["name"] for status in found if "error" in status}
     for status in found:
-        if status["name"] in silent and "running" not in status:
+        if "error" in status and "running" not in status:
             has_answered = status.keys() & {"denied", "foreign"}
             yield status["name"] + (f": {status['error']}" if has_answered else " does not answer")
             continue
-        lost = [peer for peer, link in status.get("peers", {}).items() if not link["up"] and peer not in silent]
-        if lost:
-            yield f"{status['name']} has no link to {' '.join(lost)}"
+        if broken := list(broken_links(status, found)):
+            yield f"{status['name']} lacks a link: {', '.join(broken)}"
         elif why := why_not_ready(status):
             yield f"{status['name']} is not ready: {why}"
 

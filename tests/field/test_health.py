@@ -16,7 +16,7 @@ from tests.conftest import WITHIN_S
 from tests.field.pages import blocks
 from tests.field.test_members import PAGES, Operator
 
-pytestmark = pytest.mark.field
+pytestmark = [pytest.mark.field, pytest.mark.slow]
 
 ASK_THE_TEST = 'ssh() { echo "restart $1"; read -r; }\n'
 

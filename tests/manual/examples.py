@@ -41,6 +41,7 @@ NOT_RUN: Final = {
     "epaxos (members (add|remove|replace)|protocol|replica .*--(join|read-replica))": (
         "it changes the cluster; tests/field/test_members.py runs these pages in their order"
     ),
+    "for name in ": "it restarts the replicas; tests/field/test_health.py runs it",
     "epaxos reset-state": "it needs a replica that has diverged, which the tests of divergence set up",
     r"epaxos (recover|restore) |.*(restored\.toml|--from ca|(inspect|--from) shop\.backup)": (
         "it is a step of a runbook, which tests/field/test_disasters.py runs in order"

@@ -365,6 +365,7 @@ async def test_an_expired_certificate_is_a_fault(
     await cluster.start()
     await linked(cluster)
     replica = cluster.replicas["CA"]
-    assert not Health.at(before := replica.status()).faults
+    before = replica.status()
+    assert not Health.at(before).faults
     monkeypatch.setattr("time.time", lambda: before["tls"]["expires_at_s"])
     assert "has expired" in Health.at(replica.status()).faults["CA"]
