@@ -118,6 +118,10 @@ class MemoryDisk(Store):
         """The marks of the groups that a power cut could take, oldest first."""
         return tuple(self._unsynced)
 
+    def fit_log(self, *, has_room: bool) -> None:
+        """Say whether the disk has room for a log that grows beyond what its largest group needs."""
+        self._stages.log.has_room = has_room
+
     def sync(self, upto: int | None = None) -> int:
         """Make the groups up to and including mark `upto` durable, or all of them; returns `durable`.
 

@@ -82,7 +82,7 @@ class Stages:
 
     def __init__(self, log: GroupLog, applied: int) -> None:
         """The log is empty, and the table has everything up to sequence `applied`."""
-        self._log = log
+        self.log = log
         self.newest = applied
         """The sequence of the newest group."""
         self.durable = applied
@@ -98,14 +98,14 @@ class Stages:
 
     def open(self) -> Placed:
         """Return the first group of the life, an empty one. It has to be durable before `position` is in the table."""
-        placed = self._log.place(WriteGroup((), (), 0), self._applied, self._applied)
+        placed = self.log.place(WriteGroup((), (), 0), self._applied, self._applied)
         assert placed is not None, "the log has no page"
         return placed
 
     @property
     def position(self) -> Position:
         """What the table says of the log when it has everything that is durable."""
-        return Position(self._log.life, self.durable)
+        return Position(self.log.life, self.durable)
 
     @property
     def sealed(self) -> Position:
@@ -122,7 +122,7 @@ class Stages:
         """Yield the groups that are to be written to the log now, in order."""
         while self._held:
             sequence, group = self._held[0]
-            placed = self._log.place(group, sequence, self.durable)
+            placed = self.log.place(group, sequence, self.durable)
             if placed is None:
                 return
             self._placed.append(self._held.popleft())
@@ -153,12 +153,12 @@ class Stages:
         assert self._taking_upto is not None
         self._applied, self._taking_upto = self._taking_upto, None
         self._taking = Layer()
-        self._log.free(self._applied)
+        self.log.free(self._applied)
 
     @property
     def is_waiting(self) -> bool:
         """True if a group waits for its place, or the log for the table."""
-        return bool(self._held) or self._log.used_bytes >= TAKE_SHARE * self._log.size_bytes
+        return bool(self._held) or self.log.used_bytes >= TAKE_SHARE * self.log.size_bytes
 
     @property
     def is_taking(self) -> bool:
@@ -168,7 +168,7 @@ class Stages:
     def copy(self) -> Stages:
         """Return the same stages in the same state; neither changes the other."""
         twin = copy.copy(self)
-        twin._log = self._log.copy()
+        twin.log = self.log.copy()
         twin._held, twin._placed = self._held.copy(), self._placed.copy()
         twin._recent = Layer(self._recent.records.copy())
         return twin

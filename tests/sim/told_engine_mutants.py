@@ -8,6 +8,12 @@ from epaxos.testing.mutants import Mutant
 
 _ROWS: Final = (
     (
+        "one-of-a-pool-is-withdrawn",
+        "withdrawn-and-proposed",
+        "a command that was withdrawn from its pool is proposed with the others",
+        ("epaxos.engine.admission", "elif not all(stays):", "elif False:"),
+    ),
+    (
         "a-lost-announcement",
         "announced-once",
         "a lost announcement of a snapshot is not repeated",

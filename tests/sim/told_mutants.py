@@ -11,12 +11,13 @@ from epaxos.testing.mutants import MUTANTS, Mutant
 from tests.sim.told_classic_mutants import CLASSIC_KNOWN, CLASSIC_RARE
 from tests.sim.told_engine_mutants import ENGINE
 from tests.sim.told_epoch_mutants import EPOCHS
-from tests.sim.told_scheduled_mutants import SCHEDULED
+from tests.sim.told_scheduled_mutants import SCHEDULED, SCHEDULED_KNOWN
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
 _LEADER: Final = "epaxos.protocols.leader."
 
 _KNOWN: Final = (
+    ("epaxos/one-of-a-pool-is-withdrawn", "withdrawn-with-its-neighbours"),
     ("epaxos/s01-newest-vote", "own-record-first"),
     ("epaxos/s01-newest-vote", "oldest-vote"),
     ("epaxos/s01b-newest-vote-of-three", "joined-ballot-for-a-vote"),
@@ -477,7 +478,7 @@ _NEW: Final = (
 
 _REGISTRY: Final = {mutant.name: mutant for mutant in MUTANTS}
 TOLD: Final[tuple[tuple[str, Mutant], ...]] = (
-    *((name, _REGISTRY[mutant]) for name, mutant in (*_KNOWN, *CLASSIC_KNOWN)),
+    *((name, _REGISTRY[mutant]) for name, mutant in (*_KNOWN, *CLASSIC_KNOWN, *SCHEDULED_KNOWN)),
     *CLASSIC_RARE,
     *_NEW,
     *ENGINE,

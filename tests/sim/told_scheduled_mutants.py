@@ -74,11 +74,6 @@ _BUGS: Final = {
                 "0, batch, dep)\n    state.send(state.others, _vote_message(instance), 0)",
             ),
         ),
-        (
-            "votes-at-0-do-not-count",
-            "a recovery ignores votes of ballot 0 (R1)",
-            ("verdict", "if reply.phase == Phase.ACC]", "if reply.phase == Phase.ACC and reply.abal]"),
-        ),
     ],
     "h08-a-lost-answer": [
         (
@@ -108,11 +103,6 @@ _BUGS: Final = {
     ],
     "h11-only-votes-decide": [
         (
-            "any-quorum-is-unanimous",
-            "equal answers of any order quorum decide (K1)",
-            ("scheduled", "instance.kind == UNANIMOUS and len", "len"),
-        ),
-        (
             "voted-and-validated",
             "the recovery of a voted instance looks for a candidate (L5)",
             ("verdict", "if kind == VOTED:", "if False:"),
@@ -130,18 +120,6 @@ _BUGS: Final = {
             ("scheduled", "if instance.bal or instance.phase", "if instance.phase"),
         ),
     ],
-    "h13-all-answers-of-four": [
-        (
-            "one-answer-is-missing",
-            "a replica votes when half of the replicas have answered (L4)",
-            ("scheduled", "< state.quorums.slow", "< state.quorums.slow - 1"),
-        ),
-        (
-            "the-least-answer",
-            "a replica votes for one answer, not for the union (L4)",
-            ("scheduled", "reduce(join, answers)", "min(answers)"),
-        ),
-    ],
     "h14-a-floor-in-answers-only": [
         (
             "a-member-names-no-floor",
@@ -156,21 +134,9 @@ _BUGS: Final = {
     ],
     "h15-the-own-lane": [
         (
-            "held-and-unordered",
-            "initDep lacks an own batch that is held (L1)",
-            ("lead", "        state.unregistered.register(id_, batch)\n", ""),
-        ),
-        (
             "held-and-forgotten",
             "a restart forgets the own batches that were held (L1)",
             ("state", "elif id_.lane == self.me and", "elif False and"),
-        ),
-    ],
-    "h16-decided-by-a-third": [
-        (
-            "r2-for-the-core",
-            "R2 is applied to a unanimous instance (K2)",
-            ("verdict", "if kind == UNANIMOUS:  # K2", "if False:  # K2"),
         ),
     ],
     "h17-members-that-differ": [
@@ -272,11 +238,6 @@ _BUGS: Final = {
     ],
     "h25-one-value-at-ballot-0": [
         (
-            "outsiders-answer",
-            "the answers of any majority make a vote (L3)",
-            ("scheduled", "if state.me not in members(message.oq):", "if False:"),
-        ),
-        (
             "voted-and-slow",
             "the coordinator sends Accept at ballot 0 of a voted instance (L4)",
             (
@@ -307,6 +268,17 @@ _BUGS: Final = {
     ],
 }
 """File -> (name, story, (module, right text, wrong text))."""
+
+SCHEDULED_KNOWN: Final = (
+    ("epaxos/h07-a-lost-vote", "votes-at-0-do-not-count"),
+    ("epaxos/h11-only-votes-decide", "any-quorum-is-unanimous"),
+    ("epaxos/h13-all-answers-of-four", "one-answer-is-missing"),
+    ("epaxos/h13-all-answers-of-four", "the-least-answer"),
+    ("epaxos/h15-the-own-lane", "held-and-unordered"),
+    ("epaxos/h16-decided-by-a-third", "r2-for-the-core"),
+    ("epaxos/h25-one-value-at-ballot-0", "outsiders-answer"),
+)
+"""(file, mutant of the registry)"""
 
 SCHEDULED: Final = tuple(
     (f"epaxos/{file}", Mutant(name=name, story=story, edits=((f"epaxos.protocols.epaxos.{module}", right, wrong),)))

@@ -4,8 +4,8 @@
 durability, liveness, a replica that stops), not by an invariant of the protocol's inside, which may stand right beside
 the bug. A few show outside too rarely, and the registry names them.
 
-Each protocol has a module of its bugs. `recovery.py` holds those that die in the walks of the model,
-`engine.py` and `sessions.py` those in what all protocols run on.
+Each protocol has a module of its bugs. `recovery.py` holds those that die in the walks of the model, `scheduled.py`
+those of hot keys, `engine.py` and `sessions.py` those in what all protocols run on.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from epaxos.testing.mutants.hunt import HUNT_STRIDE, Hunt, hunt, hunts, retold, 
 from epaxos.testing.mutants.paxos import PAXOS
 from epaxos.testing.mutants.raft import RAFT
 from epaxos.testing.mutants.recovery import RECOVERY
+from epaxos.testing.mutants.scheduled import SCHEDULED
 from epaxos.testing.mutants.sessions import SESSIONS
 from epaxos.testing.mutants.vr import VR
 from epaxos.testing.mutants.zab import ZAB
 
 __all__ = ["MUTANTS", "Mutant", "Hunt", "HUNT_STRIDE", "hunt", "hunts", "retold", "row", "told_under"]
 
-MUTANTS: Final[tuple[Mutant, ...]] = (*EPAXOS, *RECOVERY, *ENGINE, *SESSIONS, *RAFT, *PAXOS, *VR, *ZAB)
+MUTANTS: Final[tuple[Mutant, ...]] = (*EPAXOS, *RECOVERY, *SCHEDULED, *ENGINE, *SESSIONS, *RAFT, *PAXOS, *VR, *ZAB)

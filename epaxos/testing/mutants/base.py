@@ -29,10 +29,18 @@ class Mutant:
     """True if every change is checked with it."""
     changes: bool = False
     """True if its seeds may change voters and protocols."""
+    needs: tuple[str, ...] = ()
+    """The kinds of faults without which it cannot show. Its hunt skips the seeds that lack one."""
 
 
 def of_leader(
-    name: str, story: str, *edits: tuple[str, str, str], n: int = 5, quick: bool = False, inside: bool = False
+    name: str,
+    story: str,
+    *edits: tuple[str, str, str],
+    n: int = 5,
+    quick: bool = False,
+    inside: bool = False,
+    needs: tuple[str, ...] = (),
 ) -> Mutant:
     """Return a mutant of the protocol that `name` begins with. Edits name a module of it, or `leader.MODULE`."""
     protocol = name.partition("-")[0]
@@ -40,4 +48,4 @@ def of_leader(
         ("epaxos.protocols." + (module if "." in module else f"{protocol}.{module}"), old, new)
         for module, old, new in edits
     )
-    return Mutant(name=name, story=story, edits=whole, protocol=protocol, n=n, quick=quick, inside=inside)
+    return Mutant(name=name, story=story, edits=whole, protocol=protocol, n=n, quick=quick, inside=inside, needs=needs)

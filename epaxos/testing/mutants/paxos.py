@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants.base import Mutant, of_leader
+from epaxos.testing.sim.faults import QUORUMS
 
 PAXOS: Final[tuple[Mutant, ...]] = (
     of_leader(
@@ -57,5 +58,24 @@ PAXOS: Final[tuple[Mutant, ...]] = (
         "a slot that was lost on its way is never sent again",
         ("protocol", "lead.resend(peer, m.upto)", "None"),
         n=3,
+    ),
+    of_leader(
+        "paxos-elected-by-a-majority",
+        "a majority elects a leader although fewer replicas commit, so the two quorums need not intersect",
+        ("state", "self.election_quorum = sizes.election", "self.election_quorum = config.n // 2 + 1"),
+        needs=(QUORUMS,),
+    ),
+    of_leader(
+        "paxos-elected-by-a-commit-quorum",
+        "phase 1 ends with the small quorum of phase 2",
+        ("elect", ">= state.election_quorum", ">= state.quorum"),
+        needs=(QUORUMS,),
+    ),
+    Mutant(
+        name="paxos-quorums-that-only-touch",
+        story="the sizes of the two flexible quorums add up to the number of voters, and not to one more",
+        edits=(("epaxos.quorums", "n - commit + 1", "n - commit"),),
+        protocol="paxos",
+        needs=(QUORUMS,),
     ),
 )

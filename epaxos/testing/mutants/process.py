@@ -95,11 +95,15 @@ def _play(task: dict[str, Any]) -> Play:
 
 
 def _seeds(task: dict[str, Any], first: int, last: int) -> Verdict:
+    from epaxos.testing.sim.faults import draw
+    from epaxos.testing.sim.forks import Forks
     from epaxos.testing.sim.seeds import run_seed, spare_collector
 
     spare_collector()
     play = _play(task)
     for seed in range(first, last + 1):
+        if task["needs"] and not set(task["needs"]) <= set(draw(Forks(seed), task["n"]).kinds):
+            continue
         result = run_seed(seed, protocol=task["protocol"], n=task["n"], play=play)
         if result.violations:
             return seed, result.violations[0]

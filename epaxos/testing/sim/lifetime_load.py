@@ -84,9 +84,12 @@ class GoneForGood(Invariant):
 
     def finished(self, final: Final) -> None:
         histories: dict[bytes, list[Operation]] = defaultdict(list)
+        replies = {call.reply for call in self.record.calls}
         for call in self.record.calls:
             (part,) = call.form.parts
-            if call.outcome is not Outcome.REJECTED:
+            # A command of unknown outcome explains no reply, unless its value was read. Each doubles the search.
+            is_seen = call.outcome is not Outcome.REJECTED and part.verb == "set" and bulk(part.argument) in replies
+            if call.outcome is Outcome.DONE or is_seen:
                 returned = call.returned if call.outcome is Outcome.DONE else None
                 reply = _first(call.reply) if call.reply and call.form.verb == "mget" else call.reply
                 pure = call.form.pure and reply != _GONE

@@ -132,6 +132,8 @@ class Node:
         self._unread: list[Receive] | None = None
         """The messages that have arrived while the engine takes none; None while it does."""
         self._backlog_percent = 0
+        self._lacks = 0
+        """The commands that may still arrive without a turn. See `Turn.lacks`."""
         self._turn_at: int | None = None
         self._calls: set[int] = set()
         """The times of calls of `_turn` that are scheduled. A superseded time may become valid again."""
@@ -253,7 +255,7 @@ class Node:
         self._paused_until = 0
         self._inbox.clear()
         self._unread = None
-        self._backlog_percent = 0
+        self._backlog_percent = self._lacks = 0
         self._full = ""
         self.linked.clear()
         self._trace.line(f"{self._world.now_us} {self.life} dies, {keep} of {unsynced}")
@@ -283,6 +285,10 @@ class Node:
         if self._tape is not None:
             self._tape.arrived(self.me, item)
         self._inbox.append(item)
+        if self._lacks > 0 and type(item) is Submit:  # as in the pools of the shell
+            self._lacks -= item.count
+            if self._lacks > 0:
+                return
         now_us = self._world.now_us
         if self._turn_at is None or self._turn_at > now_us + self._turn_us:
             self._schedule(now_us + between(self._clock_rng, 0, self._turn_us))
@@ -322,6 +328,7 @@ class Node:
             self._enter(turn.entered)
             self._world.announce(self)
         self.turns += 1
+        self._lacks = turn.lacks
         self._carry_out(turn)
         if not self.up:
             return
@@ -403,6 +410,7 @@ class Node:
         self._sync()
 
     def _has_room(self, megabytes: int) -> None:
+        self.disk.fit_log(has_room=megabytes > 0)
         room = DiskRoom(self.me, megabytes).measured()
         for hook in self._world.watch.measured:
             hook(self.life, room)

@@ -7,6 +7,7 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.errors import Rejected, StorageError
 from epaxos.ids import BatchNumber, InstanceId
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import SlotRange
 from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import (
@@ -20,7 +21,6 @@ from epaxos.protocols.epaxos.messages import (
     Recover,
     RecoverOK,
 )
-from epaxos.protocols.epaxos.query import ANSWERS_MAX
 from epaxos.protocols.interface import PeerUp, Receive
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.byhand import RETRY_US, SECRET, ByHand, append, set_
@@ -206,13 +206,13 @@ def test_blocked_execution_asks_the_coordinator_and_then_everybody() -> None:
 def test_a_replica_that_was_away_catches_up() -> None:
     cluster = ByHand(3)
     cluster.crash(2)
-    for i in range(ANSWERS_MAX + 20):
+    for i in range(INTERNAL_LIMITS.catch_up_ids + 20):
         cluster.submit(i % 2, set_(f"k{i}", "v"), stream=i)
         cluster.settle()
     cluster.restart(2)
     cluster.heal()
     assert converged(cluster)
-    assert cluster.sites[2].engine.executor.executed().watermark[:2] == ((ANSWERS_MAX + 20) // 2,) * 2
+    assert cluster.sites[2].engine.executor.executed().watermark[:2] == ((INTERNAL_LIMITS.catch_up_ids + 20) // 2,) * 2
 
 
 def test_a_replica_that_heard_nothing_at_all_finds_out() -> None:
@@ -238,11 +238,11 @@ def test_executed_instances_leave_memory_and_are_answered_from_the_log() -> None
 
 def test_a_query_is_answered_in_bounded_pieces_and_unknown_slots_with_silence() -> None:
     cluster = ByHand(3)
-    for i in range(ANSWERS_MAX + 5):
+    for i in range(INTERNAL_LIMITS.catch_up_ids + 5):
         cluster.submit(0, set_(f"k{i}", "v"), stream=i)
         cluster.settle()
     out = cluster.turn(0, Receive(peer=1, message=CommitQuery(epoch=0, ranges=(SlotRange(0, 1, 1 << 40),))))
-    assert len(out.sends) == ANSWERS_MAX
+    assert len(out.sends) == INTERNAL_LIMITS.catch_up_ids
     out = cluster.turn(0, Receive(peer=1, message=CommitQuery(epoch=0, ranges=(SlotRange(0, 5_000, 6_000),))))
     assert not out.sends
 

@@ -1,0 +1,54 @@
+"""Bugs in the rules of scheduled batches and of their recovery. Seeds with a hot key find them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.testing.mutants.base import Mutant
+from epaxos.testing.sim.faults import HOT_KEY
+
+
+def _hot(name: str, story: str, edit: tuple[str, str, str]) -> Mutant:
+    """Return a mutant whose edit names a module of `protocols/epaxos`."""
+    module, old, new = edit
+    edits = ((f"epaxos.protocols.epaxos.{module}", old, new),)
+    return Mutant(name=name, story=story, edits=edits, n=3, needs=(HOT_KEY,))
+
+
+SCHEDULED: Final[tuple[Mutant, ...]] = (
+    _hot(
+        "votes-at-0-do-not-count",
+        "a recovery ignores votes of ballot 0 (R1)",
+        ("verdict", "if reply.phase == Phase.ACC]", "if reply.phase == Phase.ACC and reply.abal]"),
+    ),
+    _hot(
+        "any-quorum-is-unanimous",
+        "equal answers of any order quorum decide (K1)",
+        ("scheduled", "instance.kind == UNANIMOUS and len", "len"),
+    ),
+    _hot(
+        "one-answer-is-missing",
+        "a replica votes when half of the replicas have answered (L4)",
+        ("scheduled", "< state.quorums.slow", "< state.quorums.slow - 1"),
+    ),
+    _hot(
+        "the-least-answer",
+        "a replica votes for one answer, not for the union (L4)",
+        ("scheduled", "reduce(join, answers)", "min(answers)"),
+    ),
+    _hot(
+        "held-and-unordered",
+        "initDep lacks an own batch that is held (L1)",
+        ("lead", "        state.unregistered.register(id_, batch)\n", ""),
+    ),
+    _hot(
+        "r2-for-the-core",
+        "R2 is applied to a unanimous instance (K2)",
+        ("verdict", "if kind == UNANIMOUS:  # K2", "if False:  # K2"),
+    ),
+    _hot(
+        "outsiders-answer",
+        "the answers of any majority make a vote (L3)",
+        ("scheduled", "if state.me not in members(message.oq):", "if False:"),
+    ),
+)
