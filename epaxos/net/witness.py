@@ -77,7 +77,8 @@ class Witness:
         self._acquaintances = acquaintances
         self._judging = trio.Lock()
         """A peer is written down before the next hello is judged."""
-        self._awaits_callers = len(names) == 1 and not has_records and bool(roster.file.replica(hello.name).peer.port)
+        self.awaits_callers = len(names) == 1 and not has_records and bool(roster.file.replica(hello.name).peer.port)
+        """True for a sole founder without records, until `await_callers` returns. Its engine must not start before."""
         self._may_found = trio.Event()
         peers = [peer.id for peer in roster.wanted()]
         self._heard = _Muster(peers, FOUNDING_US if self._is_empty else INTRODUCE_US)
@@ -112,18 +113,17 @@ class Witness:
             self.version.adopt(JOINING_VERSION)
 
     async def await_callers(self) -> None:
-        """Return when the engine may start. A sole founder would decide alone, so it first listens for calls."""
-        if self._awaits_callers:
-            pause_us = 1_000 * self.roster.file.limits.reconnect_max_ms
-            await trio.sleep(min(pause_us + CALL_US, FOUNDING_US) / 1e6)
-            if self._outdated:
-                await trio.sleep_forever()  # `run` ends the incarnation
-            self._awaits_callers = False
-            self._may_found.set()
+        """Return when the voters of an existing cluster would have called, and none has."""
+        pause_us = 1_000 * self.roster.file.limits.reconnect_max_ms
+        await trio.sleep(min(pause_us + CALL_US, FOUNDING_US) / 1e6)
+        if self._outdated:
+            await trio.sleep_forever()  # `run` ends the incarnation
+        self.awaits_callers = False
+        self._may_found.set()
 
     async def introduced(self) -> None:
         """Return when the replica may take part: all peers that are up know of its new life."""
-        if self._awaits_callers:
+        if self.awaits_callers:
             await self._may_found.wait()
         await self._heard.complete()
         for peer in self._heard.missing:
@@ -206,7 +206,7 @@ class Witness:
     @property
     def _is_empty(self) -> bool:
         """True for a founder that has neither sent a vote nor acknowledged a command."""
-        return self._awaits_callers or (len(self._names) > 1 and not self._acquaintances.met)
+        return self.awaits_callers or (len(self._names) > 1 and not self._acquaintances.met)
 
     def _objection(self, expected: str | None, theirs: Hello) -> str:
         """Return why not to talk to `theirs`. End this incarnation if the hello proves that it must not vote."""

@@ -176,12 +176,15 @@ class Driver:
         """Run for as long as the block lasts, which is entered when the replica can serve."""
         with closing(self.loop):
             await self._replay()
+            if not self.witness.awaits_callers:
+                self._turn()  # the protocol reads its log in the first turn, before the replica listens
             async with bare_nursery() as nursery:
                 nursery.start_soon(self._connect, await self._network.listen(), nursery)
                 nursery.start_soon(self.tls.run, self.witness.roster.has_quorum_without)
                 nursery.start_soon(self.witness.run)
-                await self.witness.await_callers()
-                self._turn()  # the protocol reads its log in the first turn, before the replica reports that it serves
+                if self.witness.awaits_callers:
+                    await self.witness.await_callers()
+                    self._turn()
                 nursery.start_soon(self._watch_disk)
                 nursery.start_soon(self._watch_room)
                 nursery.start_soon(self.readiness.run)
