@@ -48,6 +48,14 @@ class Agenda:
             with trio.move_on_at(calls[0][0] / 1e6 if calls else math.inf) as self._alarm:
                 await trio.sleep_forever()
 
+    async def sleep(self, seconds: float) -> None:
+        """As `trio.sleep`."""
+        if seconds in (0, math.inf):
+            return await trio.sleep_until(seconds)
+        lot = trio.lowlevel.ParkingLot()
+        self.add(now_us() + math.ceil(seconds * 1e6), lot.unpark_all)
+        return await lot.park()
+
     async def drive(self, loop: Loop, turn: Turn) -> None:
         """Make the turns of a replica: see `loop.DRIVER`."""
         context, failures, failed = copy_context(), list[Exception](), trio.Event()

@@ -19,6 +19,8 @@ from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import FILE, World
 
 VOTERS_MAX: Final = 5
+_DRY_RUNS: Final = 0.08
+"""The share of the changes that are only tried."""
 _WAIT: Final = ("--timeout", 6)
 _UNFIT: Final = ("full disk", "full memory", "wrong clock", "client port taken", "no password")
 """The faults with which no learner may be promoted."""
@@ -66,9 +68,11 @@ async def settle(world: World) -> None:
 
 
 async def add_read_replica(world: World) -> None:
-    """Start a read replica."""
+    """Start a read replica, which the operator's file may declare."""
     if not any("--read-replica" in host.flags for host in world.cluster.hosts):
         host = _set_up(world, "", "--read-replica")
+        host.is_declared = world.rng.random() < 0.5
+        world.list_hosts()
         world.start(host)
         await trio.sleep(1)
 
@@ -128,6 +132,9 @@ async def _change(
     await world.let_notice()
     served = await world.server() is not None and not has_accident
     is_due = served and world.is_sound and is_new
+    if plan != Plan() and world.rng.random() < _DRY_RUNS:
+        await world.run(*words, "--dry-run")  # the next table of the members shows whether it has changed anything
+        return
     commands: list[Process] = []
     with mishaps.accident(world, commands) if has_accident else nullcontext():
         command = await world.run(*words, on=commands.append)

@@ -33,6 +33,9 @@ async def _contradiction(world: World) -> str:
         running = [host for host in voters if host.is_running]
         if len(cluster.shapes) == 1 and len(running) < len(cluster.names):
             return "health is green with a dead voter"
+        declared = {each.name for each in Config.load(FILE).replicas if each.read_replica}
+        if any(host.name in declared and not host.is_running for host in cluster.hosts):
+            return "health is green without a declared read replica"
         if faults := [each for each in world.troubles if each.kind not in _HARMLESS and {*each.hosts} <= {*running}]:
             return f"health is green in spite of a fault: {faults[0]}"
         for host in running:

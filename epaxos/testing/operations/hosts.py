@@ -27,6 +27,8 @@ class Host:
     """The name of the replica that it is set up for."""
     flags: tuple[str, ...] = ()
     """The further arguments of its `epaxos replica`."""
+    is_declared: bool = False
+    """True if files declare it as a read replica."""
     ahead_s: float = 0.0
     """The error of its wall clock."""
     is_memory_full: bool = False

@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from itertools import takewhile
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
@@ -24,7 +25,9 @@ from epaxos.testing.operations.world import World
 from epaxos.testing.sim.seeds import spare_collector
 from epaxos.testing.sim.workers import workers
 
-STEPS_A_SEED: Final = 6
+STEPS_A_SEED: Final = 5
+LAST_STEP_S: Final = 8
+"""No step begins after this virtual time, which bounds the cost of a seed."""
 STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[None]]]]] = {
     "add": (4, changes.add),
     "remove": (4, changes.remove),
@@ -117,7 +120,7 @@ async def _play(world: World, result: Result) -> None:
     await world.found(rng.choice([1, 2, 3, 3, 3, 3, 3, 4, 5]))
     if rng.random() < 0.5:
         await mishaps.checkpoint(world)
-    for kind in drawn:
+    for kind in takewhile(lambda _: trio.current_time() < LAST_STEP_S, drawn):
         result.steps.append(kind)
         rng.seed(f"{result.seed} {result.steps}")
         world.tell(f"-- {kind}")
@@ -152,11 +155,10 @@ async def _has_all(world: World, host: Host) -> bool:
     """Check the data at a host. Return False if it does not answer."""
     ledger = world.cluster.ledger
     due = dict(ledger.acknowledged)
-    async with world.client(host) as client:
-        try:
-            items = await client.execute(*READ)
-        except EpaxosError:
-            return False
-        ledger.check(str(host), [item.decode() for item in items], due)
-        await ledger.try_lock(client, host)
+    try:
+        items = await (client := world.clients[host]).execute(*READ)
+    except (EpaxosError, KeyError):
+        return False
+    ledger.check(str(host), [item.decode() for item in items], due)
+    await ledger.try_lock(client, host)
     return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import random
 import socket
+import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, chdir, contextmanager, nullcontext
@@ -52,6 +53,7 @@ def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
         "trio.run": defer,
         "epaxos.net.host.run": defer,
         "epaxos.net.loop.carry": Socket.carry,
+        "trio.sleep": network.agenda.sleep,
         "trio.open_tcp_stream": network.dial,
         "socket.socket": lambda *kind: Port(network),
         "trio.socket.from_stdlib_socket": lambda port: port,
@@ -71,6 +73,7 @@ def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
         "sys.stdout": _Output(is_stderr=False),
         "sys.stderr": _Output(is_stderr=True),
         "epaxos.storage.staged.StagedStore.open": store,
+        "epaxos.security.equality._PRIME": 2**127 - 1,  # the real one would take a tenth of the time
         "epaxos.cli.replica.Kv": _machine,
         "epaxos.shell.heap.sizes": _sizes,
         "epaxos.shell.heap.allowed": lambda sizes: (MEMORY_BYTES, "the machine"),
@@ -122,9 +125,11 @@ class _Output(io.TextIOBase):
 
     def __init__(self, *, is_stderr: bool) -> None:
         self._is_stderr = is_stderr
+        self._real = sys.stderr if is_stderr else sys.stdout
 
     def write(self, text: str) -> int:
-        process = PROCESS.get()
+        if (process := PROCESS.get(None)) is None:  # a warning of trio or of the interpreter
+            return self._real.write(text)
         if self._is_stderr and process.on_stderr is not None and not process.is_killed:
             process.on_stderr(text)
         return (process.stderr if self._is_stderr else process.stdout).write(text)

@@ -61,6 +61,8 @@ class World:
         PROCESS.set(Process(self.desk))
         self.hosts: list[Host] = []
         self.cluster = Cluster(Ledger("a"), [])
+        self.clients: dict[Host, Client] = {}
+        """A client of each running replica."""
         self.troubles: list[Trouble] = []
         self.troubled_s = 0.0
         """The time of the last fault."""
@@ -73,8 +75,8 @@ class World:
         self.has_password = rng.random() < 0.4
         self._has_listen = rng.random() < 0.3
         self._limits = f"request_timeout_ms = {TIMEOUT_S * 1_000}\ncheckpoint_bytes = 65536\n"
+        self._limits += "retry_ms = 200\n"  # fewer heartbeats make a seed cheaper
         self._limits += rng.choice(["", "log_bytes = 0\naway_bytes = 0\n"])
-        self._clients: dict[str, Config] = {}
         self._paths = 0
 
     def tell(self, text: str) -> None:
@@ -102,12 +104,14 @@ class World:
         text += f"[limits]\n{self._limits}"
         for host in {host.name: host for host in hosts}.values():
             text += f'[[replica]]\nname = "{host.name}"\npeer = "{host.peer}"\nclient = "{host.client}"\n'
+            text += "read_replica = true\n" if host.is_declared else ""
             text += f'peer_listen = "{host.peer}"\n' if self._has_listen else ""
         return text
 
     def list_hosts(self, *learners: Host) -> None:
-        """Write the operator's file anew, with the voters and those learners that have names of their own."""
-        FILE.write_text(self.config([*learners, *self.cluster.voters], self.cluster.id))
+        """Write the operator's file anew, with the voters, the declared read replicas, and learners with new names."""
+        readers = [host for host in self.cluster.hosts if host.is_declared]
+        FILE.write_text(self.config([*learners, *self.cluster.voters, *readers], self.cluster.id))
 
     async def found(self, n: int) -> None:
         """Found a cluster on `n` new hosts, and return when each of them serves."""
@@ -121,8 +125,7 @@ class World:
         for host in hosts:
             await self.must(partial(self.writes, host), f"a new cluster does not serve: at {host}")
         self.cluster.begin(self.protocol)
-        async with self.client(hosts[0]) as client:
-            await self.cluster.ledger.try_lock(client, hosts[0])
+        await self.cluster.ledger.try_lock(self.clients[hosts[0]], hosts[0])
 
     def wipe(self, host: Host) -> None:
         """Delete the data directory of a stopped host."""
@@ -168,9 +171,11 @@ class World:
     async def _supervise(self, process: Process, words: Sequence[str], cluster: Cluster) -> None:
         host, identity, left = process.host, process.host.data / "identity", list[bytes]()
         process.at_exit.append(lambda: left.append(identity.read_bytes() if identity.exists() else b""))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_writing, host, cluster)
+        async with self._client(host, cluster) as client, trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_writing, client, host, cluster)
+            self.clients[host] = client
             await execute(process, words)
+            del self.clients[host]
             if process.is_killed and left[0]:
                 identity.write_bytes(left[0])  # undoes what the code has written while it unwound
             nursery.cancel_scope.cancel()
@@ -199,49 +204,50 @@ class World:
 
     # --------------------------------------------------------------------------------------------------------- clients
 
-    def client(self, host: Host, cluster: Cluster | None = None) -> Client:
+    def _client(self, host: Host, cluster: Cluster) -> Client:
         """Return a client of one host, which sends nothing twice."""
-        cluster_id = (cluster or self.cluster).id
-        if cluster_id not in self._clients:
-            self._clients[cluster_id] = Config.parse(self.config([host], cluster_id))
-        return Client(self._clients[cluster_id].only(host.name, host.client), retry_ms=0)
+        config = Config.parse(self.config([host], cluster.id))
+        return Client(config.only(host.name), retry_ms=0)
 
-    async def _keep_writing(self, host: Host, cluster: Cluster) -> None:
-        """Write at a host from the moment when its port opens."""
-        async with self.client(host, cluster) as client:
-            for _ in range(50):
-                if host.client not in self.network.ports:
-                    await trio.sleep(0.02)
-            while True:
-                if host.client in self.network.ports:
-                    await cluster.ledger.append(client, host)
-                    if self._noise.random() < 0.3:
-                        await cluster.ledger.try_lock(client, host)
-                await trio.sleep(self._noise.choice([0.02, 1, 2, 3]) * self._noise.random())
+    async def _keep_writing(self, client: Client, host: Host, cluster: Cluster) -> None:
+        """Write at a host, in bursts and with pauses."""
+        await trio.sleep(0.02)
+        while True:
+            await cluster.ledger.append(client, host)
+            if self._noise.random() < 0.3:
+                await cluster.ledger.try_lock(client, host)
+            await trio.sleep(self._noise.choice([0.02, 1, 2, 3]) * self._noise.random())
 
-    async def writes(self, host: Host, cluster: Cluster | None = None) -> bool:
+    async def writes(self, host: Host) -> bool:
         """True if a write at this host succeeds now."""
-        cluster = cluster or self.cluster
         with trio.move_on_after(TIMEOUT_S + 1):
-            async with self.client(host, cluster) as client:
-                if host.is_running and await cluster.ledger.append(client, host):
-                    cluster.stateless.discard(host.disk)
-                    return True
+            if host in self.clients and await self.cluster.ledger.append(self.clients[host], host):
+                self.cluster.stateless.discard(host.disk)
+                return True
         return False
 
     async def server(self) -> Host | None:
         """Return a host at which a write succeeds now, if there is one."""
-        for host in dict.fromkeys([*self.cluster.voters, *self.cluster.hosts]):
-            if host.is_running and await self.writes(host):
-                return host
-        return None
+        found = []
+
+        async def probe(host: Host) -> None:
+            if await self.writes(host):
+                found.append(host)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for host in self.cluster.hosts:
+                if host.is_running:
+                    nursery.start_soon(probe, host)
+                    await trio.sleep(0.2)
+        return found[0] if found else None
 
     async def fill_log(self, host: Host) -> None:
         """Write enough for a checkpoint."""
         with trio.move_on_after(TIMEOUT_S), suppress(EpaxosError):
-            async with self.client(host) as client:
-                for _ in range(2):
-                    await client.execute("SET", "ballast", self._noise.randbytes(40_000))
+            for _ in range(2):
+                if host in self.clients:
+                    await self.clients[host].execute("SET", "ballast", self._noise.randbytes(40_000))
 
     async def must(self, condition: Callable[[], Awaitable[object]], otherwise: str) -> None:
         """Return when the condition holds. Raises Violation if it does not within `PATIENCE_S`."""
@@ -278,5 +284,6 @@ class World:
         return not self.troubles and len(cluster.shapes) == 1 and len(running) == len(cluster.names)
 
     async def let_notice(self) -> None:
-        """Wait until the replicas can have noticed the last fault. A silent link takes them a few seconds."""
-        await trio.sleep_until(self.troubled_s + 4 if self.troubles else 0)
+        """Wait until the replicas can have noticed the last fault. Silence takes them a few seconds."""
+        is_silent = any(each.kind in ("silent link", "hung disk") for each in self.troubles)
+        await trio.sleep_until(self.troubled_s + (4 if is_silent else 1.2) if self.troubles else 0)
