@@ -111,7 +111,8 @@ class World:
     def list_hosts(self, *learners: Host) -> None:
         """Write the operator's file anew, with the voters, the declared read replicas, and learners with new names."""
         readers = [host for host in self.cluster.hosts if host.is_declared]
-        FILE.write_text(self.config([*learners, *self.cluster.voters, *readers], self.cluster.id))
+        if listed := [*learners, *self.cluster.voters]:
+            FILE.write_text(self.config([*listed, *readers], self.cluster.id))
 
     async def found(self, n: int) -> None:
         """Found a cluster on `n` new hosts, and return when each of them serves."""
@@ -206,8 +207,7 @@ class World:
 
     def _client(self, host: Host, cluster: Cluster) -> Client:
         """Return a client of one host, which sends nothing twice."""
-        config = Config.parse(self.config([host], cluster.id))
-        return Client(config.only(host.name), retry_ms=0)
+        return Client(Config.parse(self.config([Host(host.number, host.name)], cluster.id)).only(host.name), retry_ms=0)
 
     async def _keep_writing(self, client: Client, host: Host, cluster: Cluster) -> None:
         """Write at a host, in bursts and with pauses."""
