@@ -78,7 +78,9 @@ async def find(config: Config, plan: Plan | None = None, earlier: View | None = 
         is_busy = bool(view.said["change"])  # that replica shows its change, and refuses a second one at once
         stays = plan is None or view.own["name"] not in plan.remove
         is_fit = not view.said.get("obstacle")
-        return view.own["epoch"], view.own["role"] == "voter", 2 * up > len(view.voters), is_busy, is_fit, stays, up
+        has_preflight = "obstacle" in view.said  # 0.2.0 checks less, and has no dry run
+        has_quorum = 2 * up > len(view.voters)
+        return view.own["epoch"], view.own["role"] == "voter", has_quorum, is_busy, is_fit, stays, has_preflight, up
 
     return max(views, key=fitness)
 

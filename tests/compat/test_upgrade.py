@@ -285,3 +285,24 @@ async def test_a_cluster_with_a_dead_member_is_upgraded_and_gets_a_new_one(
         assert machine.get(b"last") == b"words"
     judgement = crowd.history.judge()
     assert judgement.sound, crowd.history.explain(judgement)
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if each.version == "0.2.0"], ids=["0.2.0"])
+async def test_a_dry_run_changes_nothing_in_a_cluster_that_knows_none(
+    released: tuple[str, ...], tmp_path: Path
+) -> None:
+    """One upgraded replica suffices for the preflight check, although its peers report less."""
+    spec = ClusterSpec(names=NAMES, directory=tmp_path, program=released)
+    with trio.fail_after(2 * WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            cluster.spec = replace(spec, program=ClusterSpec.program)
+            with pytest.raises(ClusterError, match="runs a release without --dry-run"):
+                await cluster.administer("protocol", "raft", "--dry-run")
+            await cluster.stop("IR")
+            await cluster.launch("IR")
+            await cluster.wait_ready(within_s=WITHIN_S)
+            await cluster.administer("protocol", "raft", "--dry-run")
+            assert (await cluster.status("CA"))["epoch"] == 0
+            await cluster.administer("members", "remove", "VA")
+            assert (await cluster.status("IR"))["epoch"] == 1
