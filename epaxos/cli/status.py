@@ -177,7 +177,7 @@ async def _why_closed(replica: ReplicaConfig) -> str:
 
 
 def _patience_s(config: Config) -> float:
-    """Return how long a first answer may take. It needs two round trips, and four with TLS."""
+    """Return how long a first answer may take. It needs three round trips, and four with TLS."""
     return ANSWER_WITHIN_S * (1 if config.tls is None else 2)
 
 

@@ -176,7 +176,7 @@ def test_bad_input_an_interrupt_and_a_replica_that_removes_itself(operator: Oper
     assert waiting.returncode == 130
     operator.type("epaxos replica VA --join --data VA")
     operator.configure("CA")
-    assert "1 of 1 voters up, 1 needed, as VA sees it" in operator.type("epaxos members replace CA --with VA")
+    assert re.search(r"(?s)VA +voter.*1 of 1 voters up", operator.type("epaxos members replace CA --with VA"))
     with epaxos.SyncClient(config) as client:
         assert client.get("k") == b"v"
 

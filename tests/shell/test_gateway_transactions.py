@@ -21,7 +21,6 @@ from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.transaction import MAX_WATCHED
 from epaxos.packing import decode_run, footprint, key_hash
-from tests.conftest import MakeConfig
 from tests.shell.fake_replica import SECRET, FakeReplica, request
 from tests.shell.test_gateway import connected, receive, receive_rest, settled
 
@@ -268,7 +267,7 @@ async def receive_rest_of(client: trio.abc.Stream, expected: bytes) -> bool:
     return await receive(client, len(expected)) == expected
 
 
-async def test_the_native_client_shows_the_password(make_config: MakeConfig) -> None:
+async def test_the_native_client_shows_the_password(monkeypatch: pytest.MonkeyPatch) -> None:
     async with trio.open_nursery() as nursery:
 
         async def connect(address: Address) -> trio.abc.Stream:
@@ -279,7 +278,7 @@ async def test_the_native_client_shows_the_password(make_config: MakeConfig) -> 
             return client
 
         def client(password: bytes | None) -> Client:
-            return Client(replace(make_config(1), password=password), connect=connect)
+            return Client(replace(FakeReplica.config, password=password), connect=connect)
 
         async with client(b"open sesame") as kv:
             assert await kv.set("k", "v")
@@ -294,6 +293,9 @@ async def test_the_native_client_shows_the_password(make_config: MakeConfig) -> 
         async with client(None) as kv:
             with pytest.raises(ResponseError, match="NOAUTH Authentication required"):
                 await kv.get("k")
+        monkeypatch.setenv("EPAXOS_PASSWORD", "open sesame")
+        async with client(b"open barley") as kv:
+            assert await kv.set("k", "v"), "the variable comes before the file"
 
 
 async def test_hello_takes_the_password() -> None:
