@@ -111,6 +111,10 @@ class Commands:
         """Return a command that reads everything."""
         return self._read("mget", self.keys)
 
+    def get(self, key: bytes) -> Form:
+        """Return a read of this key alone."""
+        return self._read("strlen" if key in self.fleeting else "get", (key,))
+
     def _tag(self) -> bytes:
         self._number += 1
         return b"%d" % self._number
@@ -339,11 +343,11 @@ class Clients:
         self.left -= count
         return [self.commands.next() for _ in range(count)]
 
-    def visit(self, node: Node) -> None:
-        """Submit one additional command to a replica that is up, from a new client."""
+    def visit(self, node: Node, stream: int = 0, form: Form | None = None) -> None:
+        """Submit one additional command to a replica that is up: by default any command, from a new client."""
         if node.up and self.total:
             self.total += 1
-            asker = self.ask(node, self.new_stream(), None, [self.commands.next()])
+            asker = self.ask(node, stream or self.new_stream(), None, [form or self.commands.next()])
             self._visitors.setdefault(node.life, []).append(asker)
 
     def survey(self, node: Node, deadline_us: int) -> None:

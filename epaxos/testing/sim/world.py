@@ -35,6 +35,7 @@ from epaxos.testing.sim.disks import HARMS, Directory, Harm
 from epaxos.testing.sim.faults import Betrayal, Strike
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import FULL, Node
+from epaxos.testing.sim.polling_load import Poller
 from epaxos.testing.sim.session_load import SessionClient
 from epaxos.testing.sim.silence import SILENCES, Silence
 from epaxos.testing.sim.stale_load import StaleReader
@@ -160,6 +161,8 @@ class World(Stage):
             self.record.replicas = lambda: self.epochs[0].voters
         self.record.disks = lambda: [node.disk for node in self.nodes]
         self.watch = Watch(self.record, play.invariants)
+        if isinstance(self.clients.commands, Commands) and chance(forks["workload.polls"], 0.3):
+            self.watch.asked.append(Poller(self.clients, self.clients.commands).asked)
         self._operator = Operator(self, self.clients) if changes else None
 
     def run(self) -> None:
