@@ -47,7 +47,7 @@ def test_quick_mutants_die(mutant: Mutant) -> None:
 
 def test_hardly_any_mutant_needs_an_invariant_of_the_inside() -> None:
     """A figure that must not grow unseen: one that shows outside is worth more."""
-    assert sum(mutant.inside for mutant in MUTANTS if mutant.protocol not in BASELINES) <= 12
+    assert sum(mutant.inside for mutant in MUTANTS if mutant.protocol not in BASELINES) <= 13
     assert sum(mutant.inside for mutant in MUTANTS if mutant.protocol in BASELINES) <= 9
 
 

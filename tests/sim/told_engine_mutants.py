@@ -219,24 +219,6 @@ _ROWS: Final = (
         ("epaxos.engine.exchange", " and not fetching.is_stalled(now_us):", ":"),
     ),
     (
-        "a-read-after-a-read",
-        "read-by-a-minority",
-        "a read is served with one answer less than a quorum",
-        ("epaxos.protocols.epaxos.reads", ">= self.state.quorums.slow:", ">= self.state.quorums.slow - 1:"),
-    ),
-    (
-        "a-read-after-a-read",
-        "read-ignores-answers",
-        "a read waits only for the conflicts that its own replica knows",
-        ("epaxos.protocols.epaxos.reads", "join(asked.dep, message.dep)", "asked.dep"),
-    ),
-    (
-        "a-read-after-a-read",
-        "read-before-execution",
-        "a read is answered before its dependencies have executed",
-        ("epaxos.engine.epochs.seat", "if self.executor.reached(serve.order, outstanding.batch):", "if True:"),
-    ),
-    (
         "a-read-recovers",
         "read-sent-once",
         "a lost read is not sent again",
@@ -262,16 +244,6 @@ _ROWS: Final = (
             "epaxos.protocols.epaxos.reads",
             "self._open.get((message.incarnation, message.number))",
             "next((v for k, v in self._open.items() if k[1] == message.number), None)",
-        ),
-    ),
-    (
-        "a-read-in-its-connection",
-        "write-overtakes-a-read",
-        "a write does not wait for an unlogged read of its connection",
-        (
-            "epaxos.engine.batching.streams",
-            "if conflicting(before.run, run)",
-            "if conflicting(before.run, run) and not outstanding.read",
         ),
     ),
     (

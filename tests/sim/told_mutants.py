@@ -11,6 +11,7 @@ from epaxos.testing.mutants import MUTANTS, Mutant
 from tests.sim.told_classic_mutants import CLASSIC_KNOWN, CLASSIC_RARE
 from tests.sim.told_engine_mutants import ENGINE
 from tests.sim.told_epoch_mutants import EPOCHS
+from tests.sim.told_order_mutants import ORDER, ORDER_KNOWN
 from tests.sim.told_scheduled_mutants import SCHEDULED, SCHEDULED_KNOWN
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
@@ -452,7 +453,7 @@ _NEW: Final = (
         Mutant(
             name="raft-transfer-to-one-far-behind",
             story="a leader stops taking proposals for one who lacks any number of entries",
-            edits=((_LEADER + "transfer", "if alive and progress.match >= self._ends[0]:", "if alive:"),),
+            edits=((_LEADER + "transfer", "(preferred, self._ends[0])", "(preferred, 0)"),),
             protocol="raft",
         ),
     ),
@@ -478,10 +479,11 @@ _NEW: Final = (
 
 _REGISTRY: Final = {mutant.name: mutant for mutant in MUTANTS}
 TOLD: Final[tuple[tuple[str, Mutant], ...]] = (
-    *((name, _REGISTRY[mutant]) for name, mutant in (*_KNOWN, *CLASSIC_KNOWN, *SCHEDULED_KNOWN)),
+    *((name, _REGISTRY[mutant]) for name, mutant in (*_KNOWN, *CLASSIC_KNOWN, *SCHEDULED_KNOWN, *ORDER_KNOWN)),
     *CLASSIC_RARE,
     *_NEW,
     *ENGINE,
     *EPOCHS,
+    *ORDER,
     *SCHEDULED,
 )

@@ -5,7 +5,7 @@ durability, liveness, a replica that stops), not by an invariant of the protocol
 the bug. A few show outside too rarely, and the registry names them.
 
 Each protocol has a module of its bugs. `recovery.py` holds those that die in the walks of the model, `scheduled.py`
-those of hot keys, `engine.py` and `sessions.py` those in what all protocols run on.
+those of hot keys, `engine.py`, `reads.py` and `sessions.py` those in what all protocols run on.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from epaxos.testing.mutants.epaxos import EPAXOS
 from epaxos.testing.mutants.hunt import HUNT_STRIDE, Hunt, hunt, hunts, retold, row, told_under
 from epaxos.testing.mutants.paxos import PAXOS
 from epaxos.testing.mutants.raft import RAFT
+from epaxos.testing.mutants.reads import READS
 from epaxos.testing.mutants.recovery import RECOVERY
 from epaxos.testing.mutants.scheduled import SCHEDULED
 from epaxos.testing.mutants.sessions import SESSIONS
@@ -26,4 +27,15 @@ from epaxos.testing.mutants.zab import ZAB
 
 __all__ = ["MUTANTS", "Mutant", "Hunt", "HUNT_STRIDE", "hunt", "hunts", "retold", "row", "told_under"]
 
-MUTANTS: Final[tuple[Mutant, ...]] = (*EPAXOS, *RECOVERY, *SCHEDULED, *ENGINE, *SESSIONS, *RAFT, *PAXOS, *VR, *ZAB)
+MUTANTS: Final[tuple[Mutant, ...]] = (
+    *EPAXOS,
+    *RECOVERY,
+    *SCHEDULED,
+    *ENGINE,
+    *READS,
+    *SESSIONS,
+    *RAFT,
+    *PAXOS,
+    *VR,
+    *ZAB,
+)

@@ -54,6 +54,12 @@ PAXOS: Final[tuple[Mutant, ...]] = (
         inside=True,
     ),
     of_leader(
+        "paxos-transfer-without-a-quorum",
+        "a leader hands over although too few replicas are up to elect its successor",
+        ("leader.transfer", " and 1 + len(ready) >= state.election_quorum", ""),
+        inside=True,
+    ),
+    of_leader(
         "paxos-missing-ignored",
         "a slot that was lost on its way is never sent again",
         ("protocol", "lead.resend(peer, m.upto)", "None"),

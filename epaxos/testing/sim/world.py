@@ -35,10 +35,9 @@ from epaxos.testing.sim.disks import HARMS, Directory, Harm
 from epaxos.testing.sim.faults import Betrayal, Strike
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import FULL, Node
-from epaxos.testing.sim.polling_load import Poller
+from epaxos.testing.sim.read_load import Poller, StaleReader
 from epaxos.testing.sim.session_load import SessionClient
 from epaxos.testing.sim.silence import SILENCES, Silence
-from epaxos.testing.sim.stale_load import StaleReader
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Trace
 from epaxos.testing.sim.workload import Clients, Commands, Source

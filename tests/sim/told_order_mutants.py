@@ -1,0 +1,86 @@
+"""Bugs in the order of a connection, in long lists of competitors and in hand-overs, each with its scenario file."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.testing.mutants.base import Mutant, of_leader
+
+_EPAXOS: Final = "epaxos.protocols.epaxos."
+_STREAMS: Final = "epaxos.engine.batching.streams"
+
+ORDER_KNOWN: Final = (
+    ("epaxos/a-read-after-a-read", "read-by-a-minority"),
+    ("epaxos/a-read-after-a-read", "read-ignores-answers"),
+    ("epaxos/a-read-after-a-read", "read-before-execution"),
+    ("epaxos/a-read-in-its-connection", "write-overtakes-a-read"),
+    ("epaxos/two-reads-of-a-connection", "reads-in-any-order"),
+    ("epaxos/logged-reads-of-a-connection", "logged-reads-in-any-order"),
+    ("epaxos/a-stale-read-in-its-connection", "stale-before-its-write"),
+    ("paxos/no-transfer-without-an-election-quorum", "paxos-transfer-without-a-quorum"),
+)
+"""(file, mutant of the registry)"""
+
+_ROWS: Final = (
+    (
+        "two-reads-of-a-connection",
+        "a-whole-batch-is-deferred",
+        "the reads of other connections wait with a deferred one",
+        ("epaxos.engine.batching.flight", "if not ready:", "if True:"),
+    ),
+    (
+        "reads-behind-an-expired-key",
+        "overtaken-in-its-batch",
+        "a read that is proposed again is passed by a later read in its batch",
+        ("epaxos.engine.answers", "if requeued is None:", "if True:"),
+    ),
+    (
+        "reads-behind-an-expired-key",
+        "overtaken-in-the-queue",
+        "a read that is proposed again is passed while it waits in the queue",
+        ("epaxos.engine.batching.flight", "Streams(queue.streams)", "Streams({})"),
+    ),
+    (
+        "a-stale-read-in-its-connection",
+        "write-overtakes-a-stale-read",
+        "a write does not wait for a deferred stale read of its connection",
+        (_STREAMS, "if pieces[0].precedes(piece) and (", "if outstanding.submitted and ("),
+    ),
+    (
+        "a-stale-read-in-its-connection",
+        "expired-and-served",
+        "a stale read returns an expired key",
+        ("epaxos.engine.answers", "time_ms=batch.time_ms, version", "version"),
+    ),
+    (
+        "a-probe-beside-a-hung-disk",
+        "probe-answered-from-memory",
+        "the answer to a freshness probe names a slot whose PreAccept waits for the disk",
+        (_EPAXOS + "freshness", "self.state.send((peer,), answer)", "self.state.send((peer,), answer, NOTHING)"),
+    ),
+    (
+        "s07c-too-many-competitors",
+        "silent-about-many",
+        "a member with too many competitors does not answer Validate (W6)",
+        (_EPAXOS + "messages", "@message(22, since=4)", "@message(22, since=99)"),
+    ),
+    (
+        "s11b-an-unnamed-competitor",
+        "a-part-for-the-whole",
+        "a candidate is kept once the named competitors have yielded (W6)",
+        (_EPAXOS + "recover", "isinstance(answer, ValidatePart)", "False"),
+    ),
+)
+"""(file, name, story, edit)"""
+
+ORDER: Final[tuple[tuple[str, Mutant], ...]] = (
+    *((f"epaxos/{file}", Mutant(name=name, story=story, edits=(edit,))) for file, name, story, edit in _ROWS),
+    (
+        "paxos/a-target-without-links",
+        of_leader(
+            "paxos-invited-without-links",
+            "the preferred replica campaigns although it reaches no election quorum",
+            ("leader.election", " and can_win:", ":"),
+        ),
+    ),
+)
