@@ -19,7 +19,7 @@ from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
 from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.linearizability import Operation, Verdict, check
-from epaxos.testing.checkers.record import Form, OnePart, Outcome, Part
+from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import Final, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
@@ -84,14 +84,15 @@ class GoneForGood(Invariant):
 
     def finished(self, final: Final) -> None:
         histories: dict[bytes, list[Operation]] = defaultdict(list)
-        replies = {call.reply for call in self.record.calls}
+        replies = {_value(call) for call in self.record.calls}
         for call in self.record.calls:
             (part,) = call.form.parts
             # A command of unknown outcome explains no reply, unless its value was read. Each doubles the search.
-            is_seen = call.outcome is not Outcome.REJECTED and part.verb == "set" and bulk(part.argument) in replies
+            is_taken = call.outcome is not Outcome.REJECTED
+            is_seen = is_taken and isinstance(part.argument, bytes) and bulk(part.argument) in replies
             if call.outcome is Outcome.DONE or is_seen:
                 returned = call.returned if call.outcome is Outcome.DONE else None
-                reply = _first(call.reply) if call.reply and call.form.verb == "mget" else call.reply
+                reply = _value(call)
                 pure = call.form.pure and reply != _GONE
                 histories[part.key].append(Operation(call.invoked, returned, part, reply, pure))
         for key, history in histories.items():
@@ -102,9 +103,11 @@ class GoneForGood(Invariant):
                 self.record.undecided.append(key)
 
 
-def _first(reply: bytes) -> bytes:
-    """Return the first value of an array."""
-    lines = reply.splitlines(keepends=True)
+def _value(call: Call) -> bytes | None:
+    """Return the reply to a call. Of an MGET only the first value counts."""
+    if call.reply is None or call.form.verb != "mget":
+        return call.reply
+    lines = call.reply.splitlines(keepends=True)
     return _GONE if lines[1] == _GONE else lines[1] + lines[2]
 
 
