@@ -280,7 +280,8 @@ class Changes:
             places = " and ".join(peer.report.peer for peer in found)
             return Obstacle(f"several learners are called {name}, at {places}: stop all but one", patience_s=START_S)
         if found[0].report.is_read_replica:
-            raise ConfigError(f"{name} is a read replica: restart it without --read-replica, and it can be promoted")
+            advice = "restart it without --read-replica and without `read_replica` in its table"
+            raise ConfigError(f"{name} is a read replica: {advice}, and it can be promoted")
         job.met.add(name)
         if not found[0].up:
             text = f"{name} cannot be reached at {found[0].report.peer}: check that address"
