@@ -318,6 +318,7 @@ async def test_a_removed_voter_may_go_when_the_change_returns(
 ) -> None:
     async with running(make_config(1)) as cluster:
         join(cluster, "VA")
+        cluster.network.delay("CA", "VA", us=20_000)
         await cluster.replicas["CA"].replace_member("CA", "VA")
         assert cluster.events("VA", "epoch_entered")[-1]["role"] == "voter", "only CA has the Stop"
         await cluster.stop("CA")

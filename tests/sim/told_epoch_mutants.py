@@ -265,7 +265,13 @@ _ROWS: Final = (
         "preflight-disks",
         "no-repair-under-pressure",
         "a cluster with full disks cannot replace them",
-        (_PREFLIGHT, "<= self._pressed_now(before)", "< 0"),
+        (_PREFLIGHT, "pressed.count(None) >= unpressed", "False"),
+    ),
+    (
+        "preflight-disks",
+        "any-repair-under-pressure",
+        "the last voter with disk space can be removed",
+        (_PREFLIGHT, "pressed.count(None) >= unpressed", "True"),
     ),
     (
         "preflight-hung-disk",

@@ -7,14 +7,13 @@ A Stop is always safe, but nothing can undo one whose next voters have no workin
 3. a quorum of the next voters is fit: they answer, reach one another, have the state, are caught up, can write to
    their disks, and have clocks close to the cluster's time. Then the median of their clocks is close to it too;
 4. that quorum is under no disk or memory pressure. All replicas fill up together, and replacing them one by one is a
-   remedy. So a change of members may leave the pressure as bad as it was.
+   remedy. So a change of members also passes if it leaves as many voters without pressure as there were.
 
 A Stop that changes nothing only settles an undecided one, so clocks and pressure do not hold it back.
 """
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -36,6 +35,8 @@ SKEW_MAX_US: Final = 1_000_000
 """The most that the clock of a fit voter may differ from the cluster's time."""
 PATIENCE_S: Final = 5.0
 """How long an operator's change waits for an obstacle that may be a passing one."""
+_UNTIL_DEADLINE: Final = float("inf")
+_MORE_SPACE: Final = "enlarge or clear its disk, or raise its limits.map_bytes"
 _UNREPORTED: Final = Fitness()
 
 
@@ -137,7 +138,7 @@ class Preflight:
             advice = "run `epaxos finish-upgrade`, with `--without NAME` for a member that is down"
             return Obstacle(f"changes need cluster version {EPOCHS_SINCE}: {advice}", "too_new")
         if self._peers.later(epoch.number):
-            return Obstacle(f"{name} is catching up with the last change", patience_s=math.inf)
+            return Obstacle(f"{name} is catching up with the last change", patience_s=_UNTIL_DEADLINE)
         if found := self._disk_obstacle(me, name) or self._lag_obstacle(me, name):
             return Obstacle(f"{found.text}. Another voter may be able to make the change")
         return None
@@ -171,7 +172,8 @@ class Preflight:
         if found := _without_quorum(unfit.values(), needed(following)):
             return found
         pressed = [unfit[peer] or self._pressure(peer, name) for peer, name in after.items()]
-        if settles or (not has_same_voters and _shortfall(pressed, needed(following)) <= self._pressed_now(before)):
+        unpressed = sum(self._is_linked(peer) and not self._pressure(peer, name) for peer, name in before.items())
+        if settles or (not has_same_voters and pressed.count(None) >= unpressed):
             return None
         return _without_quorum(pressed, needed(following))
 
@@ -192,11 +194,6 @@ class Preflight:
             return Obstacle(f"the cluster has no quorum: {remedy}", "no_quorum")
         return None
 
-    def _pressed_now(self, voters: dict[PeerId, str]) -> int:
-        """Return how many of the present voters would have to recover for a quorum without pressure."""
-        found = (self._link_obstacle(*each) or self._pressure(*each) for each in voters.items())
-        return _shortfall(found, needed(self._history.current.configuration))
-
     # -- one replica
 
     def _is_linked(self, peer: PeerId) -> bool:
@@ -209,7 +206,7 @@ class Preflight:
         if peer == self._peers.me or asked_us is None:
             return None
         lately_us = self._out.now.mono_us - 2 * (REPORT_US + self._peers.rtts_us.get(peer, 0))
-        is_heard = self._heard_us.get(peer, -math.inf) >= max(asked_us, lately_us, self._clock.jumped_us)
+        is_heard = peer in self._heard_us and self._heard_us[peer] >= max(asked_us, lately_us, self._clock.jumped_us)
         return None if is_heard else _no_answer(name)
 
     def _reach_obstacle(
@@ -229,7 +226,7 @@ class Preflight:
     def _disk_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
         report = self._report(peer)
         if report.oversized_bytes:
-            size = math.ceil(report.oversized_bytes / 1e6)
+            size = _megabytes(report.oversized_bytes)
             return Obstacle(f"{name} has no space for the snapshot of {size} MB: {_MORE_SPACE}", "no_room")
         if report.is_disk_stalled:
             stalled = Obstacle(f"the disk of {name} completes no write: see its log, or replace it")
@@ -245,9 +242,11 @@ class Preflight:
     def _lag_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
         """Return why a replica could not execute a Stop at once. A learner is expected to lag, and is waited for."""
         report, is_learner = self._report(peer), peer not in self._peers.voters
-        patience_s, remedy = (math.inf, "") if is_learner else (PATIENCE_S, ": repeat the change when it is done")
+        patience_s, remedy = (
+            (_UNTIL_DEADLINE, "") if is_learner else (PATIENCE_S, ": repeat the change when it is done")
+        )
         if report.fetch_bytes:
-            done, total = (math.ceil(size / 1e6) for size in (report.fetched_bytes, report.fetch_bytes))
+            done, total = _megabytes(report.fetched_bytes), _megabytes(report.fetch_bytes)
             work = f"{name} fetches", report.fetch_bytes - report.fetched_bytes
             return Obstacle(f"{name} fetches the snapshot: {done} of {total} MB{remedy}", "deadline", patience_s, work)
         if report.lacks_state:
@@ -289,7 +288,8 @@ class Preflight:
         return Obstacle(f"the settings of {name} and {own} differ in {', '.join(names)}: {remedy}")
 
 
-_MORE_SPACE: Final = "enlarge or clear its disk, or raise its limits.map_bytes"
+def _megabytes(size_bytes: int) -> int:
+    return -(-size_bytes // 10**6)
 
 
 def _disk_pressure(name: str) -> Obstacle:
@@ -305,14 +305,10 @@ def _first(obstacles: Iterable[Obstacle | None]) -> Obstacle | None:
     return min(filter(None, obstacles), key=lambda each: each.patience_s, default=None)
 
 
-def _shortfall(voters: Iterable[Obstacle | None], size: int) -> int:
-    """Return how many voters without an obstacle a quorum of that size lacks."""
-    return max(0, size - sum(each is None for each in voters))
-
-
 def _without_quorum(voters: Iterable[Obstacle | None], size: int) -> Obstacle | None:
+    """Return the obstacles of all voters as one, unless a quorum of that size has none."""
     found = list(voters)
-    if not _shortfall(found, size):
+    if found.count(None) >= size:
         return None
     causes = "; ".join(each.text for each in found if each is not None)
     return Obstacle(f"the change would lose the quorum, because {causes}", "no_quorum")
