@@ -281,7 +281,7 @@ class _Order:
         return self._latest
 
     async def _watch(self) -> View:
-        """Learn the outcome from the members. The replica has failed, or has closed its port to be removed."""
+        """Learn the outcome from the members. The replica has failed, or has drained its clients to be removed."""
         name = self._before.own["name"]
         self._console.progress(f"{name} has closed the connection: watching the members")
         with trio.move_on_after(WATCH_S):

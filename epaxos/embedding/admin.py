@@ -26,8 +26,8 @@ REQUEST_BYTES_MAX: Final = 1 << 14
 REQUEST_S: Final = 10.0
 """A connection is closed if it takes longer to send a command and read the reply."""
 
-_ARRAY: Final = re.compile(rb"\*([1-9]\d?)\r\n")
-_BULK: Final = re.compile(rb"\$(\d{1,5})\r\n")
+_ARRAY: Final = re.compile(rb"\*([1-9]\d{0,8})\r\n")
+_BULK: Final = re.compile(rb"\$(\d{1,9})\r\n")
 _UNKNOWN: Final = admin.error(
     f"this replica is embedded in a program: it answers PING and EPAXOS {b', '.join(admin.COMMANDS).decode().upper()}"
 )

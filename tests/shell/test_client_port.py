@@ -134,7 +134,8 @@ async def test_a_learner_reports_on_itself_and_refuses_the_rest(
         async with ports.client(file, "VA", retry_ms=0) as kv:
             assert await kv.incr("n") == 1, "the only copy of the command went to the voter"
 
-        for data, replies in ((request(b"GET", b"k") * 2, 2), (b"INFO replication\r\n", 1)):
+        wide = request(b"MGET", *[b"k"] * 200)
+        for data, replies in ((request(b"GET", b"k") * 2, 2), (wide, 1), (b"INFO replication\r\n", 1)):
             stream = await ports.connect(address)
             await stream.send_all(data)
             received = b"".join([piece async for piece in stream])  # it closes the connection
