@@ -136,8 +136,9 @@ _KEYS: Final = (
         "leader.preferred",
         "the name of a replica",
         "none",
-        "the preferred leader, if the protocol has one; another leader hands over to it once it has nearly all "
-        "entries; the best one has its nearest majority close to most clients (`epaxos topology bounds`)",
+        "the preferred leader, if the protocol has one; another leader hands over to it once it and enough "
+        "voters to elect it have all entries; "
+        "the best one has its nearest majority close to most clients (`epaxos topology bounds`)",
     ),
     KeyDoc("raft.preferred", "the name of a replica", "none", "an alias of `leader.preferred`, which takes precedence"),
     KeyDoc(

@@ -68,7 +68,7 @@ _ROWS: Final = (
         "s11b-an-unnamed-competitor",
         "a-part-for-the-whole",
         "a candidate is kept once the named competitors have yielded (W6)",
-        (_EPAXOS + "recover", "isinstance(answer, ValidatePart)", "False"),
+        (_EPAXOS + "recover", "|= isinstance(answer, ValidatePart)", "= False"),
     ),
 )
 """(file, name, story, edit)"""

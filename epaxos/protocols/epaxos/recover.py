@@ -205,7 +205,18 @@ class Recoverer:
                 del recovery.against[other]
             else:
                 self._waiters.setdefault(other, {})[instance.id] = None
+        self._tell_decided(recovery)
         self._tell_waiting(instance)
+
+    def _tell_decided(self, recovery: Recovery) -> None:
+        """Send each member with a partial list the decisions that it lacks. It would name those ids again (W6)."""
+        state = self.state
+        for peer, answer in recovery.validated.items():
+            if peer != state.me and isinstance(answer, ValidatePart):
+                for id_, _ in answer.invalid:
+                    other = state.get(id_)
+                    if other is not None and other.phase is Phase.COM:
+                        state.tell((peer,), other)
 
     def _judge(self, instance: Instance) -> bool:
         """Propose a value if the competitors allow a verdict. Return whether they did."""
