@@ -118,3 +118,19 @@ async def test_the_client_reads_without_a_quorum_and_learns_the_age(autojump_clo
         for word in ("READONLY", "readwrite"):
             with pytest.raises(ValueError, match="all users of this client"):
                 await kv.execute(word)
+
+
+async def test_the_client_finds_an_expired_key_absent_without_a_quorum(autojump_clock: MockClock, site: Site) -> None:
+    async with Client(site.cluster.config, "CA", connect=site.connect) as kv:
+        await kv.execute("SET", "k", "v", "EX", 60)
+        await site.cluster.stop("VA", "IR")
+        assert (await kv.get("k", stale=True)).value == b"v"
+        await trio.sleep(61)
+        began_s = trio.current_time()
+        assert (await kv.get("k", stale=True)).value is None and trio.current_time() == began_s
+
+
+async def test_a_readonly_pipeline_reads_its_own_writes(autojump_clock: MockClock, site: Site) -> None:
+    async with await site.connect(site.cluster.config.replicas[0].client) as client:
+        found = await say(client, "readonly", "set k 1", "get k", "set k 2", "get k", "del k")
+    assert found == b"+OK\r\n+OK\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n:1\r\n"
