@@ -14,6 +14,12 @@ _ROWS: Final = (
         ("epaxos.engine.admission", "elif not all(stays):", "elif False:"),
     ),
     (
+        "orphans-of-a-frozen-replica",
+        "asked-in-vain",
+        "each new attempt to catch up forgets how often a needed id was asked for, so it is not recovered",
+        ("epaxos.protocols.epaxos.query", "asked | kept", "asked"),
+    ),
+    (
         "a-lost-announcement",
         "announced-once",
         "a lost announcement of a snapshot is not repeated",

@@ -68,8 +68,11 @@ class Query:
         state, due = self.state, []
         patience_us = state.peers.round_trip_us
         asked: dict[InstanceId, tuple[int, int]] = {}
+        kept: dict[InstanceId, tuple[int, int]] = {}
         for id_ in ids:
             if self.catching_up.has_its_turn(id_):
+                if id_ in self._asked:  # catching up begins again and again while an id is undecided
+                    kept[id_] = self._asked[id_]
                 continue
             under_way_us = 0 if id_.lane in state.peers.gone else patience_us
             at_us, times = self._asked.get(id_, (state.now.mono_us + under_way_us, 0))
@@ -77,7 +80,7 @@ class Query:
                 due.append((id_, times))
                 at_us, times = state.now.mono_us + patience_us, times + 1
             asked[id_] = (at_us, times)
-        self._asked = asked
+        self._asked = asked | kept
         by_peer: dict[ReplicaId, list[InstanceId]] = {}
         for id_, times in due if state.others else ():
             by_peer.setdefault(self._whom(id_.lane, times), []).append(id_)

@@ -134,7 +134,7 @@ _SMALL: Final[dict[str, tuple[int, ...]]] = {
     "staged_bytes": (20, 200),
     "recover_slots": (1, 2),
     "competitors": (1, 1, 2),
-    "gap_ids": (1, 2),
+    "gap_ids": (2, 4),
     "needed_ids": (1, 2),
     "avoid_us": (1_000, 100_000),
     "repeated_bytes": (1, 60),
