@@ -18,6 +18,9 @@ LOWEST    := $(VENV)/lowest
 DEPENDENT := unit/storage/test_storage.py unit/net/test_handshake.py unit/cli/test_cli.py unit/storage/test_table.py \
              shell/test_link.py shell/test_loop.py shell/test_host.py shell/test_client.py shell/test_gateway.py
 
+# The command line, while it adds to the record of the lines that have run.
+COVERED   := $(BIN)/coverage run --append --source=epaxos/engine,epaxos/protocols,epaxos/shell,epaxos/backup -m epaxos
+
 # The Python of `make test-newest`, by name or path.
 NEWEST    ?= python3.14
 
@@ -25,7 +28,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
+.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -109,6 +112,12 @@ sim: $(STAMP)  ## 20 000 seeds of the simulator: about an hour on two cores
 
 sim-long: $(STAMP)  ## five times as many, in five times as long
 	@$(BIN)/epaxos sim --seeds 1..100000 $(ARGS)
+
+uncovered: $(STAMP)  ## the lines of engine, protocols, shell and backup that no seed runs (SEEDS=400: ten minutes)
+	@$(BIN)/coverage erase
+	@$(COVERED) sim --seeds 1..$(or $(SEEDS),400) --jobs 1
+	@$(COVERED) sim --operations --seeds 1..$$(( $(or $(SEEDS),400) / 4 + 1 )) --jobs 1
+	@$(BIN)/coverage report
 
 model: $(STAMP)  ## every state of small scopes, and a million walks: hours on two cores
 	@$(BIN)/epaxos model --scope commit --scope recovery --scope same-lane --scope restart --scope same-lane-restart --scope three --scope checkpoint

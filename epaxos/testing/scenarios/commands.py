@@ -544,7 +544,7 @@ def begin(words: Sequence[str]) -> Narrator:
     if protocol not in PROTOCOLS:
         raise ScenarioError(f"protocol={protocol} is unknown; there are {', '.join(PROTOCOLS)}")
     limits = {limit: _limit(limit, options[limit]) if limit in options else usual for limit, usual in _LIMITS.items()}
-    settings = {"n": int(numbers[0]), "eager": "eager" in words, **limits}
+    settings: dict[str, Any] = {"n": int(numbers[0]), "eager": "eager" in words, **limits}
     if "chance" in options:
         settings["chance"] = number("chance", options["chance"], 0, 1 << 62)
     if "options" in options:

@@ -97,7 +97,7 @@ KINDS: Final[dict[str, str]] = {
     HOT_KEY: "distant sites write the same keys, EPaxos has a core, and short faults strike its scheduled batches",
     QUORUMS: "the founders have a core, or a commit quorum below the majority, if their protocol allows that",
     UNCONFIRMED: "a replica, or all of them, crash right after a snapshot, before a majority is known to hold it",
-    SMALL_LIMITS: "internal limits are so small that a short run exceeds them",
+    SMALL_LIMITS: "the queue of commands and internal limits are so small that a short run exceeds them",
 }
 """Every kind of fault, and what it does."""
 
@@ -288,7 +288,8 @@ def draw(forks: Forks, n: int, without: frozenset[str] = frozenset()) -> Swarm:
     if UNCONFIRMED in drawn or (not CHANGES.isdisjoint(kinds) and chance(forks["faults.compacting"], 0.3)):
         limits = _compacting(limits)
     if SMALL_LIMITS in kinds:
-        limits = limits._replace(internal=_small_limits(forks))
+        pending = pick(forks["faults.pending"], (6, limits.pending_commands, limits.pending_commands))
+        limits = limits._replace(pending_commands=pending, internal=_small_limits(forks))
     if HOT_KEY in drawn:  # every command is a batch, and the core is tried again soon after a fault
         limits = limits._replace(window=64, batch_commands=1, internal=limits.internal._replace(avoid_us=base))
     if MEMBERS in kinds:  # learners keep the questions going for the whole run

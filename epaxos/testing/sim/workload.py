@@ -307,7 +307,7 @@ class Clients:
         self.deadlines_us = (50_000, 20_000_000)
         """The shortest and the longest deadline of a command."""
         self._deadline_rng = forks["workload.deadlines"]
-        self._cancels = pick(rng, (0.0, 0.0, 0.05))
+        self._cancels = pick(rng, (0.0, 0.0, 0.05, 0.2))
         self._streams: dict[Life, list[Stream]] = {}
         self._visitors: dict[Life, list[Asker]] = {}
         self._numbers = 0
@@ -373,7 +373,7 @@ class Clients:
         deadline = node.mono_us(self.world.now_us + (deadline_us or self.draw_deadline_us()))
         node.put(Submit(asker, stream, run, len(calls), deadline))
         if owner is not None and chance(self.rng, self._cancels):
-            self.world.after(between(self.rng, 0, 200_000), lambda: self._cancel(node, asker))
+            self.world.after(log_between(self.rng, 10, 200_000), lambda: self._cancel(node, asker))
         return asker
 
     def new_call(self, node: Node, stream: int, *, pure: bool) -> Call:
