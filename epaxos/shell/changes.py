@@ -271,6 +271,9 @@ class Changes:
         found = self._candidates(job.plan, name)
         if not found and name in job.met:
             return Obstacle(f"{name} has disconnected: it loads its snapshot, or has stopped", patience_s=RESTART_S)
+        if not found and self._current.names == (name,):  # the file of such a learner names no replica to call
+            advice = f"list both machines under different names, and run `epaxos members replace {name} --with NAME`"
+            return Obstacle(f"no learner {name} is connected. To move the only voter, {advice}", patience_s=START_S)
         if not found:
             start = f"`epaxos replica {name} --join --data DIR`"
             return Obstacle(

@@ -76,6 +76,8 @@ async def test_every_kind_of_change_under_load(
 async def test_a_single_replica_moves_and_grows(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     async with running(make_config(1)) as cluster:
         await put(cluster, "CA")
+        with pytest.raises(epaxos.Rejected, match="replace CA --with NAME"):
+            await cluster.replicas["CA"].replace_member("CA")
         join(cluster, "VA")
         await cluster.replicas["CA"].replace_member("CA", "VA")
         with pytest.raises(epaxos.Rejected, match="closed"):
