@@ -23,6 +23,9 @@ JUMP_US: Final = 1_000_000
 NOISE_US: Final = 2_000
 """A wall clock this close to the median is steadier than the readings, and is not corrected."""
 
+BEHIND_MAX_MS: Final = 60_000
+"""A clock that is further behind the time of an executed batch is wrong, however long ago that batch was."""
+
 
 class ClusterClock:
     """The offsets that one replica knows. What it has heard of a peer stays true while that one is away."""
@@ -97,14 +100,14 @@ class ClusterClock:
         """Return the time in milliseconds since 1970, or 0 while the clocks of a majority are unknown.
 
         `newest_ms` is the latest time of a batch that has executed. It decides between the two clocks in the middle of
-        an even number: the closer one counts. That is the slower one, unless it is behind what has been. Clocks always
-        differ a little, so being behind alone must not hand the time to a clock that is far ahead.
+        an even number: the closer one counts, unless it is far behind what has been. Clocks always differ a little, so
+        being slightly behind must not hand the time to a clock that is far ahead.
         """
         middle = self._middle(now)
         if middle is None:
             return 0
         slower_ms, faster_ms = (now.mono_us + middle[0]) // 1000, (now.mono_us + middle[1]) // 1000
-        time_ms = faster_ms if faster_ms - newest_ms < newest_ms - slower_ms else slower_ms
+        time_ms = faster_ms if newest_ms - slower_ms > min(faster_ms - newest_ms, BEHIND_MAX_MS) else slower_ms
         return min(max(time_ms, 1), TIME_MAX)
 
     def ahead_us(self, now: Now) -> int | None:

@@ -44,6 +44,12 @@ def test_a_clock_that_is_slightly_behind_the_log_does_not_yield_to_one_that_is_f
     assert time_s(3, 0, DAY_S, newest_s=T_S + 1) == time_s(3, DAY_S, 0, newest_s=T_S + 1) == 0
 
 
+@pytest.mark.parametrize("idle_s", [0, DAY_S // 2 + 1, DAY_S - 3_600])
+def test_a_clock_that_is_far_behind_the_log_never_counts(idle_s: int) -> None:
+    """A lock that got its time would expire as soon as the third voter is heard."""
+    assert time_s(3, 0, -DAY_S, newest_s=T_S - idle_s) == time_s(3, -DAY_S, 0, newest_s=T_S - idle_s) == 0
+
+
 def test_a_clock_outside_of_the_format_counts_as_its_end() -> None:
     assert ClusterClock(1).time_ms(Now(0, -DAY_S * 10**6), 0) == 1
     assert ClusterClock(1).time_ms(Now(0, 1 << 60), 0) == TIME_MAX
