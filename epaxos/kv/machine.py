@@ -13,6 +13,7 @@ from typing import Final
 
 from epaxos.accel import choose
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
+from epaxos.kv import replies
 from epaxos.kv.commands import (
     legacy,
     transactions,
@@ -133,7 +134,10 @@ class PyKv(BatchMachine):
         return any(not entry.flags & WHOLE and self.store.has_ended(entry.key) for entry in command)
 
     def read_unexpired(self, batch: Batch) -> bytes:
-        """Run the read on another machine, which shares the scripts and those of its values that have not ended."""
+        """Run the read on another machine, which shares the scripts and those of its values that have not ended.
+
+        A transaction may also have reads of the whole state. They run here, where they skip ended keys as always.
+        """
         (command,) = decode_run(batch.data, HEADER.size)
         other = PyKv()
         other.store.scripts = self.store.scripts
@@ -141,7 +145,15 @@ class PyKv(BatchMachine):
             value, end_ms = self.store.values.get(key), self.store.ends.get(key)
             if end_ms is None or end_ms >= batch.time_ms:
                 other.store.restore(key, value, end_ms, None)
-        return other.apply_batch(batch, (1,))[0]
+        if command[0].op != Op.EXEC:
+            return other.apply_batch(batch, (1,))[0]
+        other.store.budget, other.store.dice = self.store.budget, self.store.dice
+        self.begin(batch)
+        other.begin(batch)
+        self.store.dice.seed(self._header, 0)
+        self.store.budget.begin(command)
+        _, queued = transactions.split_exec(command)
+        return replies.array([(self if each[0].flags & WHOLE else other).apply(each) for each in queued])
 
     def since(self) -> Mapping[int, int]:
         return {op: operation.since for op, operation in OPERATIONS.items() if operation.since > FIRST_VERSION}

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import Final
 
 from epaxos.command import OPTIONS, READ, WHOLE, Command, Entry, writing
@@ -44,25 +45,27 @@ def exec_command(
     return (Entry(op, READ | first.flags & WHOLE, first.key, payload), *entries)
 
 
-@operation(Op.EXEC, raw=True, options=OPTIONS)
-def exec_(call: Call) -> bytes:
-    """EXEC: return the replies of its commands, or a null reply if a watched key has changed."""
-    store, command = call.store, call.command
+def split_exec(command: Command) -> tuple[Command, list[Command]]:
+    """Return the entries of the watched keys of an EXEC, and its queued commands. Raises Misfit."""
     payload = command[0].payload
     if len(payload) < WATCHER_BYTES + _COUNT.size or (len(payload) - WATCHER_BYTES) % _COUNT.size:
         raise Misfit
     counts = [int(count) for (count,) in _COUNT.iter_unpack(payload[WATCHER_BYTES:])]
     if sum(counts) != len(command) - 1 or not all(counts[1:]) or any(each.op == Op.EXEC for each in command[1:]):
         raise Misfit
-    watched, rest = command[1 : 1 + counts[0]], command[1 + counts[0] :]
-    kept = [store.unmark(key, payload[:WATCHER_BYTES]) for key in dict.fromkeys(entry.key for entry in watched)]
+    watched, *queued = (command[first:end] for first, end in pairwise(accumulate(counts, initial=1)))
+    return watched, queued
+
+
+@operation(Op.EXEC, raw=True, options=OPTIONS)
+def exec_(call: Call) -> bytes:
+    """EXEC: return the replies of its commands, or a null reply if a watched key has changed."""
+    store, watcher = call.store, call.command[0].payload[:WATCHER_BYTES]
+    watched, queued = split_exec(call.command)
+    kept = [store.unmark(key, watcher) for key in dict.fromkeys(entry.key for entry in watched)]
     if not all(kept):
         return replies.NIL_ARRAY
-    answers, at = [], 0
-    for count in counts[1:]:
-        answers.append(apply(store, rest[at : at + count]))
-        at += count
-    return replies.array(answers)
+    return replies.array([apply(store, command) for command in queued])
 
 
 @operation(Op.WATCH, 1, keys=ANY)

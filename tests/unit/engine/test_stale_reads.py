@@ -8,6 +8,8 @@ from epaxos.engine.freshness import LATELY_US, OPEN_MAX
 from epaxos.engine.submission import Clock, StaleRead, Version
 from epaxos.errors import Rejected
 from epaxos.ids import Vector
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
+from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
 from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
@@ -180,6 +182,23 @@ def test_an_expired_key_is_absent_at_once_without_a_quorum(protocol: str) -> Non
     cluster.read_here(1, encode_run(SECRET, map(command, texts)), waiter, count=len(texts))
     assert waiter.replies == [OLD + NIL + b"*2\r\n" + OLD + NIL + b":-2\r\n*0\r\n:2\r\n" + OLD]
     assert cluster.states()[1] == before, "only a write in the log removes a key"
+
+
+@pytest.mark.parametrize("first", ["get k", "keys *"])
+def test_a_transaction_that_meets_an_expired_key_still_sees_all_other_keys(first: str) -> None:
+    cluster, waiter = Cluster(), Waiter()
+    for i in range(3):
+        cluster.turn(i, *(Clock(peer, 0) for peer in range(3) if peer != i))
+    cluster.submit(0, command("pexpire k 5000"), set_("j", "old"))
+    cluster.heal(200_000)
+    cluster.crash(0)
+    cluster.crash(2)
+    cluster.wait(6_000_000)
+    expected = {"get k": NIL, "keys *": b"*1\r\n$1\r\nj\r\n", "exists k": b":0\r\n", "randomkey": b"$1\r\nj\r\n"}
+    texts = (first, *expected)
+    transaction = exec_command(Op.EXEC, Op.WATCH, bytes(WATCHER_BYTES), (), [command(text) for text in texts])
+    cluster.read_here(1, encode_run(SECRET, [transaction]), waiter)
+    assert waiter.replies == [b"*5\r\n" + b"".join(expected[text] for text in texts)]
 
 
 @PROTOCOLS
