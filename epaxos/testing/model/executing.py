@@ -22,6 +22,7 @@ from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.kv.machine import Kv
+from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.messages import Message
 from epaxos.protocols.interface import (
     NEVER,
@@ -60,12 +61,21 @@ class ExecutingSite(Site):
         "_moments",
     )
 
-    def __init__(self, me: ReplicaId, n: int, *, slow_disk: bool, moments: Moments, core: int = 0) -> None:
+    def __init__(
+        self,
+        me: ReplicaId,
+        n: int,
+        *,
+        slow_disk: bool,
+        moments: Moments,
+        core: int = 0,
+        limits: InternalLimits = INTERNAL_LIMITS,
+    ) -> None:
         """All replicas of a walk have the same `moments`."""
         self._moments = moments
         self.fetched = 0
         """The states that it has fetched from others."""
-        super().__init__(me, n, slow_disk=slow_disk, mortal=True, asked=False, core=core)
+        super().__init__(me, n, slow_disk=slow_disk, mortal=True, asked=False, core=core, limits=limits)
 
     def _start(self) -> Start:
         self.executor = GraphExecutor(self.n)

@@ -2,7 +2,7 @@
 
 A walk with a little of everything meets some bugs only once in millions of walks. So a walk has a temper. One in five
 is a mix. Three look for the situations in which recoveries have been got wrong most often, and one has checkpoints.
-Walks with scheduled instances have one more.
+Walks with scheduled instances have one more. `STANDOFF` is never drawn: the number of a walk selects it.
 """
 
 from __future__ import annotations
@@ -64,6 +64,10 @@ class Temper:
     eager: Rates = (0.6, 0.25, 0.05)
     """The chance that such an event is a submission, while there are any left. Late ones meet the recoveries of the
     first."""
+    is_cut_off: bool = False
+    """True if a coordinator takes no part in the recoveries of its own lane. Rule R2 then never ends them."""
+    competitors: tuple[int, ...] = ()
+    """The most competitors that an answer to Validate names, unless it is the limit that ships."""
 
 
 MEDLEY: Final = Temper(
@@ -193,10 +197,32 @@ DISORDER: Final = Temper(
 )
 """Most replicas register all commands, in differing orders, and few hear the answers."""
 
+STANDOFF: Final = Temper(
+    name="standoff",
+    losses={
+        PreAccept: (0.5,),
+        Accept: (0.0, 0.7),
+        AcceptOK: (0.0, 0.7),
+        Recover: (0.2,),
+    },
+    lates={PreAcceptOK: (0.9, 1.0), Commit: (0.0, 0.9)},
+    commands=(2, 2, 3),
+    recoveries=(4, 6),
+    one_victim=0.0,
+    silence=0.0,
+    alone=(0.2, 0.5),
+    eager=(1.0,),
+    is_cut_off=True,
+    competitors=(1, 2),
+)
+"""Recoveries wait for competitors, until a decision (W1, W2), more evidence (W3) or a new ballot (W6) ends the wait."""
+
 TEMPERS: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
 
 
 def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False) -> Temper:
     """Return the temper of a walk: the one of this name, or a random one."""
+    if name == STANDOFF.name:
+        return STANDOFF
     tempers = (*TEMPERS, DISORDER, DISORDER, DISORDER) if has_kinds else TEMPERS
     return rng.choice([temper for temper in tempers if name in (None, temper.name)])

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from epaxos.command import Batch, Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId, Vector
+from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.messages import Message, SlotRange
 from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.deps import PyConflictIndex
@@ -146,6 +147,7 @@ class Site:
         "me",
         "n",
         "core",
+        "limits",
         "slow_disk",
         "mortal",
         "asked",
@@ -158,10 +160,21 @@ class Site:
         "timers",
     )
 
-    def __init__(self, me: ReplicaId, n: int, *, slow_disk: bool, mortal: bool, asked: bool, core: int = 0) -> None:
+    def __init__(
+        self,
+        me: ReplicaId,
+        n: int,
+        *,
+        slow_disk: bool,
+        mortal: bool,
+        asked: bool,
+        core: int = 0,
+        limits: InternalLimits = INTERNAL_LIMITS,
+    ) -> None:
         self.me = me
         self.n = n
         self.core = core
+        self.limits = limits
         self.slow_disk = slow_disk
         self.mortal = mortal
         """True if it may still crash. Otherwise its disk is never read."""
@@ -171,7 +184,7 @@ class Site:
         self._begin()
 
     def _begin(self) -> list[Said]:
-        config = ProtocolConfig(me=self.me, n=self.n, window=WINDOW, retry_us=1)
+        config = ProtocolConfig(me=self.me, n=self.n, window=WINDOW, retry_us=1, limits=self.limits)
         self.protocol = EPaxos(config, _NoChance(), self.log)
         self.protocol.state.index = PyConflictIndex(self.n)  # this twin is smaller while it is nearly empty
         self.protocol.state.core = self.core

@@ -20,12 +20,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from epaxos.ids import InstanceId
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
+from epaxos.protocols.epaxos import messages
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bitmap
 from epaxos.protocols.epaxos.state import Phase
 from epaxos.testing.model.executing import ExecutingSite, Moments
 from epaxos.testing.model.laws import Broken, Facts, Judge, check_restart
-from epaxos.testing.model.rates import DISORDER, draw
+from epaxos.testing.model.rates import DISORDER, STANDOFF, draw
 from epaxos.testing.model.scope import CHECKPOINT, Scope
 from epaxos.testing.model.site import Crash, Deliver, Event, Fire, Move, Recover, Resend, Submit, Sync, What
 from epaxos.testing.sim.workers import workers
@@ -40,6 +42,8 @@ _MOVES_MAX: Final = 400
 _ROUNDS: Final = 12
 """The most rounds of recoveries in the second part."""
 _SETTLING_MAX: Final = 1_000
+_STANDOFFS: Final = 8
+"""One of this many walks is a standoff, unless a temper is given."""
 _CORES: Final = 0.85
 """The chance of a core, in a walk with scheduled instances."""
 _SLOW_DISKS: Final = 0.25
@@ -168,15 +172,20 @@ class Walk:
         moments: Moments = {}
         self.has_kinds = walker.temper == DISORDER.name or (bool(number % 2) and not walker.is_classic)
         self.core = self._majority() if self.has_kinds and rng.random() < _CORES else 0
+        is_standoff = walker.temper is None and number % _STANDOFFS == _STANDOFFS - 2  # an even one, without kinds
+        self.temper = temper = draw(rng, STANDOFF.name if is_standoff else walker.temper, has_kinds=self.has_kinds)
+        limits = INTERNAL_LIMITS
+        if temper.competitors:
+            limits = limits._replace(competitors=rng.choice(temper.competitors))
         self.sites = [
-            ExecutingSite(i, self.n, slow_disk=self.slow_disk, moments=moments, core=self.core) for i in range(self.n)
+            ExecutingSite(i, self.n, slow_disk=self.slow_disk, moments=moments, core=self.core, limits=limits)
+            for i in range(self.n)
         ]
         self.way: list[Move] = []
         self.under_way: list[tuple[int, int, Message]] = []
         """(source, target, message)"""
         self.said: list[list[What]] = [[] for _ in range(self.n)]
         self.silent: set[int] = set()
-        self.temper = temper = draw(rng, walker.temper, has_kinds=self.has_kinds)
         self.recoveries = rng.choice(temper.recoveries)
         self.recovered = self.restarted = 0
         self.crashing = rng.randrange(self.n) if rng.random() < temper.crash else None
@@ -195,7 +204,7 @@ class Walk:
         self.brisk = rng.random() < temper.brisk
         self.alone, self.eager = rng.choice(temper.alone), rng.choice(temper.eager)
         self.duplicate = rng.choice(temper.duplicate)
-        self.recoverers = rng.sample(range(self.n), rng.choice((1, 2, 3, self.n)))
+        self.recoverers = rng.sample(range(self.n), self.n if temper.is_cut_off else rng.choice((1, 2, 3, self.n)))
         self.fate: dict[tuple[type, object, int], tuple[float, float]] = {}
         """(kind, id, ballot) -> (rate of loss, chance of coming late)."""
         self.late: list[tuple[int, int, Message]] = []
@@ -293,6 +302,8 @@ class Walk:
         choices = self._recoverable.get(who)
         if choices is None:
             all_ids = self.sites[who].protocol.recoverable()
+            if self.temper.is_cut_off:
+                all_ids = [id_ for id_ in all_ids if id_.lane != who]
             choices = self._recoverable[who] = [i for i in all_ids if self.victim is None or i.lane == self.victim]
         self.recoveries -= who in self.silent or bool(choices)
         if choices and who not in self.silent:
@@ -335,6 +346,8 @@ class Walk:
         """Send a message: it is lost, late or in flight."""
         if self.reckoning:
             self.under_way.append((source, target, message))
+            return
+        if self.temper.is_cut_off and isinstance(message, messages.Recover) and message.lane == target:
             return
         rng, kind = self.rng, type(message)
         key = kind, getattr(message, "id", None), getattr(message, "ballot", 0)
