@@ -11,20 +11,25 @@ import pytest
 
 from epaxos import cbor
 from epaxos.cli import run
+from epaxos.command import NOP
 from epaxos.engine.checkpoints import Checkpoints
 from epaxos.errors import StorageError
+from epaxos.ids import InstanceId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import verdict
 from epaxos.protocols.epaxos.forget import Forgetting
-from epaxos.protocols.epaxos.messages import PreAccept
+from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
+from epaxos.protocols.epaxos.messages import Accept, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING
+from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.model import explore
 from epaxos.testing.model.executing import ExecutingSite
 from epaxos.testing.model.explore import Explorer
-from epaxos.testing.model.laws import Broken
+from epaxos.testing.model.keeping import KEPT
+from epaxos.testing.model.laws import Broken, Facts, Judge
 from epaxos.testing.model.scope import SCOPES, slots
-from epaxos.testing.model.site import Crash, Decided, Deliver, Recover, Said, Site, Submit, Sync
+from epaxos.testing.model.site import Crash, Decided, Deliver, FastCommit, Recover, Said, Site, Submit, Sync
 from epaxos.testing.model.walks import Summary, Walker, walk_many
 from epaxos.testing.scenarios.files import differences
 
@@ -78,6 +83,48 @@ def test_a_process_can_report_a_violation_to_another_one() -> None:
 def test_walks_may_have_one_temper() -> None:
     assert Walker(5, seed=1, temper="rivals").run(0, 40).restarts == 0, "nobody crashes in it"
     assert Walker(5, seed=1, temper="relapse").run(0, 40).restarts > 20, "most come to say what they die behind"
+
+
+def test_some_walks_end_a_wait_by_a_decision_and_some_by_more_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
+    beats, rules = verdict.beats, set()
+
+    def noted(state: State, id_: InstanceId, other: InstanceId) -> bool:
+        if is_beaten := beats(state, id_, other):
+            rules.add("W1" if other in state.decided else "W3")
+        return is_beaten
+
+    monkeypatch.setattr(verdict, "beats", noted)
+    walker = Walker(5, seed=1)
+    for number in range(6, 8_000, 8):
+        assert walker.run(number, 1).violation is None
+        if len(rules) == 2:
+            break
+    assert rules == {"W1", "W3"}
+
+
+def nop_against_a_decision(kind: int, *, has_snapshot: bool) -> list[Facts]:
+    """Return what three replicas have sent: x is decided without votes, a checkpoint follows, and C proposes NOP."""
+    (batch, checkpoint), x, c, zero = SCOPES["checkpoint"].batches, *slots(0, 1), *slots(1, 1), (0, 0, 0)
+    a = [PreAccept(id=x, payload=batch, init_dep=zero, kind=kind, oq=0b011), Decided(x, batch, zero)]
+    a.append(PreAcceptOK(id=x, dep=zero) if kind else FastCommit(x, zero))
+    b = [PreAcceptOK(id=x, dep=zero), PreAccept(id=c, payload=checkpoint, init_dep=(1, 0, 0))]
+    b += [Decided(c, checkpoint, (1, 0, 0)), *[KEPT] * has_snapshot]
+    return [Facts.of(said) for said in (a, b, [Accept(id=x, ballot=3, payload=NOP, dep=zero)])]
+
+
+@pytest.mark.parametrize("kind", [IMMEDIATE, UNANIMOUS], ids=["fast", "unanimous"])
+def test_a_nop_may_be_proposed_against_a_decision_only_after_garbage_collection(kind: int) -> None:
+    judge = Judge(SCOPES["checkpoint"])
+    judge.judge(nop_against_a_decision(kind, has_snapshot=True))
+    with pytest.raises(Broken, match="I8"):
+        judge.judge(nop_against_a_decision(kind, has_snapshot=False))
+
+
+def test_a_command_may_depend_on_another_through_several_checkpoints() -> None:
+    (x,), (first,), (second,) = (slots(lane, 1) for lane in range(3))
+    assert depends((0, 0, 1), x, {first: (1, 0, 1), second: (0, 1, 0)})
+    assert not depends((0, 0, 1), x, {first: (0, 0, 1), second: (0, 1, 0)})
+    assert not depends((0, 0, 1), x, {first: (1, 0, 0), second: (0, 0, 0)})
 
 
 def test_replicas_forget_and_fetch_states_in_walks_with_checkpoints() -> None:

@@ -236,6 +236,21 @@ _NEW: Final = (
         ),
     ),
     (
+        "epaxos/s59-a-nop-after-a-fast-decision",
+        Mutant(
+            name="a-holder-votes",
+            story="a replica votes on an instance that it has garbage-collected (S59)",
+            edits=(
+                (
+                    _EPAXOS + "vote",
+                    "    if instance.phase is Phase.COM:\n        state.tell(",
+                    "    if instance.phase is Phase.COM and instance.id.slot > state.forgotten[instance.id.lane]:\n"
+                    "        state.tell(",
+                ),
+            ),
+        ),
+    ),
+    (
         "epaxos/s36c-a-gap-is-as-old-as-it-was-seen",
         Mutant(
             name="a-gap-as-old-as-the-clock",

@@ -6,13 +6,14 @@ had sent. `Judge` looks at what all replicas together have sent: decisions, prop
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, permutations
 from typing import Any, Final
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import Ballot, InstanceId, Vector, covers
+from epaxos.messages import Kept
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import (
     Accept,
@@ -26,6 +27,7 @@ from epaxos.protocols.epaxos.messages import (
 )
 from epaxos.protocols.epaxos.state import Instance, Phase
 from epaxos.quorums import quorums
+from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.model.scope import Scope
 from epaxos.testing.model.site import Crash, Decided, Event, FastCommit, Said, Site, What
 
@@ -145,6 +147,8 @@ class Facts:
         self.waiting: set[tuple[InstanceId, int, Vector]] = set()
         self.unanimous: set[tuple[InstanceId, bytes, int]] = set()
         """(id, payload, core) of the own instances that equal answers decide."""
+        self.has_snapshot = False
+        """True if the replica has announced a snapshot."""
 
     @classmethod
     def of(cls, said: Iterable[What]) -> Facts:
@@ -159,7 +163,7 @@ class Facts:
         """Equal for equal facts."""
         kinds: tuple[Mapping[Any, set[Any]], ...] = (self.decided, self.proposed, self.registered, self.acks)
         found: set[object] = {(kind, key, one) for kind, of in enumerate(kinds) for key, s in of.items() for one in s}
-        return frozenset(found | set(self.fast.items()) | self.waiting | self.unanimous)
+        return frozenset(found | set(self.fast.items()) | self.waiting | self.unanimous | {self.has_snapshot})
 
     def _add(self, what: What) -> None:
         sort = _SORTED.get(type(what))
@@ -195,6 +199,9 @@ class Facts:
     def _wait(self, what: Waiting) -> None:
         self.waiting.add((what.id, what.k, what.dep))
 
+    def _snapshot(self, what: Kept) -> None:
+        self.has_snapshot = True
+
 
 _SORTED: Final[dict[type, Callable[[Facts, Any], None]]] = {
     Decided: Facts._decision,
@@ -206,11 +213,19 @@ _SORTED: Final[dict[type, Callable[[Facts, Any], None]]] = {
     RecoverOK: Facts._evidence,
     PreAcceptOK: Facts._ack,
     Waiting: Facts._wait,
+    Kept: Facts._snapshot,
 }
 
 
 def _data(payload: Payload | None) -> bytes | None:
     return payload.data if isinstance(payload, Batch) else None
+
+
+def _unanimous_values(replicas: list[Facts]) -> Iterator[tuple[InstanceId, bytes, Vector]]:
+    """Yield the id, payload and dependencies of each unanimous instance that the whole core has answered alike."""
+    for id_, payload, core in (one for facts in replicas for one in facts.unanimous):
+        for dep in set.intersection(*(replicas[member].acks.get(id_, set()) for member in members(core))):
+            yield id_, payload, dep
 
 
 class Judge:
@@ -228,7 +243,7 @@ class Judge:
         self._visibility(decided)
         if self.inside:
             registered = self._registration(replicas)
-            self._proposals(replicas)
+            self._proposals(replicas, decided)
             self._floor(replicas, decided, registered)
             self._waiting(replicas)
         if len(decided) > 1:
@@ -257,13 +272,9 @@ class Judge:
 
     def _unanimous(self, replicas: list[Facts], decided: Decisions) -> None:
         """Add the values that the whole core has answered: they are decided, even if no replica has heard that (K1)."""
-        for id_, payload, core in (one for facts in replicas for one in facts.unanimous):
-            for dep in set.intersection(*(replicas[member].acks.get(id_, set()) for member in members(core))):
-                if decided.setdefault(id_, (payload, dep)) != (payload, dep):
-                    raise Broken("I7 agreement", f"{id_} is decided as {_show(decided[id_])}; the core answered {dep}")
-                for (other, ballot), values in (one for facts in replicas for one in facts.proposed.items()):
-                    if self.inside and other == id_ and values != {(False, dep)}:
-                        raise Broken("I8", f"the core answered {dep} for {id_}, and {values} is proposed at {ballot}")
+        for id_, payload, dep in _unanimous_values(replicas):
+            if decided.setdefault(id_, (payload, dep)) != (payload, dep):
+                raise Broken("I7 agreement", f"{id_} is decided as {_show(decided[id_])}; the core answered {dep}")
 
     def _chosen(self, replicas: list[Facts], decided: Decisions) -> None:
         """Add the values with votes of a slow quorum: they are decided, whether or not a replica has
@@ -287,15 +298,14 @@ class Judge:
 
     def _visibility(self, decided: Decisions) -> None:
         commands = [(id_, payload, dep) for id_, (payload, dep) in decided.items() if payload is not None]
-        checkpoints = [(id_, dep) for id_, payload, dep in commands if payload in self.scope.checkpoints]
-
-        def is_behind(dep: Vector, id_: InstanceId) -> bool:
-            """True if this vector has the id, or a checkpoint that has it."""
-            return covers(dep, id_) or any(covers(dep, one) and covers(its, id_) for one, its in checkpoints)
-
+        checkpoints = self._checkpoints(decided)
         for (a, a_payload, a_dep), (b, b_payload, b_dep) in combinations(commands, 2):
-            if (a_payload, b_payload) in self.scope.conflicts and not is_behind(a_dep, b) and not is_behind(b_dep, a):
+            is_ordered = depends(a_dep, b, checkpoints) or depends(b_dep, a, checkpoints)
+            if (a_payload, b_payload) in self.scope.conflicts and not is_ordered:
                 raise Broken("I9 visibility", f"{a} with {a_dep} and {b} with {b_dep} conflict without an edge")
+
+    def _checkpoints(self, decided: Decisions) -> dict[InstanceId, Vector]:
+        return {id_: dep for id_, (payload, dep) in decided.items() if payload in self.scope.checkpoints}
 
     def _registration(self, replicas: list[Facts]) -> dict[InstanceId, Vector]:
         found: dict[InstanceId, tuple[bytes, Vector]] = {}
@@ -309,7 +319,8 @@ class Judge:
                     raise Broken("I2", f"one replica answered PreAccept of {id_} with {sorted(acks)}")
         return {id_: dep for id_, (_, dep) in found.items()}
 
-    def _proposals(self, replicas: list[Facts]) -> None:
+    def _proposals(self, replicas: list[Facts], decided: Decisions) -> None:
+        """Check I6 and I8. Once an instance may be garbage-collected, a recovery may propose NOP against it (S59)."""
         found: dict[tuple[InstanceId, Ballot], Value] = {}
         for facts in replicas:
             for key, values in facts.proposed.items():
@@ -317,10 +328,16 @@ class Judge:
                     if found.setdefault(key, value) != value:
                         raise Broken("I6", f"{key[0]} at ballot {key[1]}: {value} and {found[key]} are proposed")
         fast = {id_: dep for facts in replicas for id_, dep in facts.fast.items()}
+        unanimous = {id_: dep for id_, _, dep in _unanimous_values(replicas)}
+        watermarks = self._checkpoints(decided).values() if any(facts.has_snapshot for facts in replicas) else ()
         for (id_, ballot), (nop, dep) in found.items():
+            if nop and ballot and any(covers(watermark, id_) for watermark in watermarks):
+                continue
+            what = "Nop" if nop else str(dep)
             if id_ in fast and (ballot == 0 or nop or dep != fast[id_]):
-                what = "Nop" if nop else str(dep)
                 raise Broken("I8", f"{id_} is decided fast with {fast[id_]}, and {what} is proposed at {ballot}")
+            if id_ in unanimous and (nop or dep != unanimous[id_]):
+                raise Broken("I8", f"the core answered {unanimous[id_]} for {id_}, and {what} is proposed at {ballot}")
 
     def _floor(
         self,

@@ -7,12 +7,14 @@ from itertools import combinations
 from typing import TypeVar
 
 from epaxos.command import HEADER, NOP, Batch
-from epaxos.ids import InstanceId, ReplicaId, covers
+from epaxos.engine.marks import is_checkpoint
+from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.kv.keyspace.store import Value
 from epaxos.kv.saved import load_records
 from epaxos.packing import conflicting
 from epaxos.protocols.interface import Order
 from epaxos.testing.byhand import site_of
+from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.scenarios.narrator import Narrator
 
 _K = TypeVar("_K", bound=Hashable)
@@ -86,15 +88,27 @@ def _conflict(told: Narrator, a: InstanceId, b: InstanceId) -> bool:
     return conflicting(x.data, y.data, HEADER.size, HEADER.size)
 
 
+def _checkpoints(told: Narrator, epoch: int) -> dict[InstanceId, Vector]:
+    """Return the dependencies of the decided checkpoints of an epoch."""
+    return {
+        id_: order
+        for id_, values in told.cluster.decided.items()
+        for payload, order in values
+        if id_.epoch == epoch and isinstance(payload, Batch) and is_checkpoint(payload) and isinstance(order, tuple)
+    }
+
+
 def _unordered(told: Narrator) -> Iterator[str]:
-    """Yield pairs of decided ids that conflict without a dependency."""
+    """Yield pairs of decided ids that conflict without a dependency, also through checkpoints (I9)."""
     decided = sorted(told.cluster.decided.items())
+    checkpoints = {epoch: _checkpoints(told, epoch) for epoch in {id_.epoch for id_, _ in decided}}
     for (a, a_values), (b, b_values) in combinations(decided, 2):
         for x, x_order in a_values:
             for y, y_order in b_values:
                 if a.epoch != b.epoch or NOP in (x, y) or isinstance(x_order, int) or isinstance(y_order, int):
                     continue
-                if not covers(x_order, b) and not covers(y_order, a) and _conflict(told, a, b):
+                is_ordered = depends(x_order, b, checkpoints[a.epoch]) or depends(y_order, a, checkpoints[a.epoch])
+                if not is_ordered and _conflict(told, a, b):
                     yield f"WRONG: {told.id(a)} and {told.id(b)} conflict, and neither depends on the other"
 
 

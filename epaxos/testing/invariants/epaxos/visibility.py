@@ -6,8 +6,9 @@ from collections import defaultdict
 
 from epaxos.command import NOP, Payload
 from epaxos.engine.marks import is_checkpoint
-from epaxos.ids import InstanceId, Vector, covers
+from epaxos.ids import InstanceId, Vector
 from epaxos.protocols.interface import Order
+from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.checkers.record import Life, Record
 from epaxos.testing.invariants.base import Final, Invariant
 
@@ -21,7 +22,7 @@ class Visibility(Invariant):
     def __init__(self, record: Record) -> None:
         super().__init__(record)
         self._orders: dict[InstanceId, Vector] = {}
-        self._checkpoints: list[InstanceId] = []
+        self._checkpoints: dict[InstanceId, Vector] = {}
         self._touching: dict[bytes, dict[InstanceId, bool]] = defaultdict(dict)
 
     def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
@@ -29,16 +30,15 @@ class Visibility(Invariant):
             return
         self._orders[id_] = order
         if is_checkpoint(payload):
-            self._checkpoints.append(id_)
+            self._checkpoints[id_] = order
         for touches in self.record.unpack(payload).touches:
             for key, writes in touches:
                 touching = self._touching[key]
                 touching[id_] = writes or touching.get(id_, False)
 
     def _follows(self, a: InstanceId, b: InstanceId) -> bool:
-        """True if `a` depends on `b`, or on a decided checkpoint that does."""
-        dep = self._orders[a]
-        return covers(dep, b) or any(covers(dep, one) and covers(self._orders[one], b) for one in self._checkpoints)
+        """True if `a` depends on `b`, directly or through checkpoints."""
+        return depends(self._orders[a], b, self._checkpoints)
 
     def finished(self, final: Final) -> None:
         for key, touching in self._touching.items():
