@@ -1,0 +1,162 @@
+"""The engine's guards against inputs that no seed produces: foreign records and messages, and a machine that raises."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import cbor2
+import pytest
+
+from epaxos.command import NOP
+from epaxos.engine.epochs.keys import EPOCHS, epoch_key
+from epaxos.engine.epochs.staging import Staged, staged_records
+from epaxos.engine.epochs.stretch import Scc, Stretch
+from epaxos.engine.executed import CUT
+from epaxos.engine.parts import checksum
+from epaxos.engine.snapshots import HEADS
+from epaxos.engine.submission import Change
+from epaxos.engine.verdicts import VERDICTS
+from epaxos.errors import MachineError, Rejected, StorageError, Unknown
+from epaxos.ids import InstanceId
+from epaxos.machines.interface import BatchMachine
+from epaxos.messages import Part, Pull, Pulled
+from epaxos.packing import encode_run
+from epaxos.protocols.interface import Receive
+from epaxos.sessions.stamps import Stamp, open_run, stamped
+from epaxos.storage.memory import MemoryDisk
+from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, get, set_
+from epaxos.testing.conformance import group
+from tests.unit.engine.test_catching_up import SOUND, balance, half_fetched, run
+from tests.unit.engine.test_epochs import SECOND_US, A, B, D, checkpoint, cluster_of, write
+
+NEWER = 99
+
+
+@pytest.mark.parametrize(
+    ("key", "record"),
+    [
+        (HEADS, [NEWER]),
+        (VERDICTS, [NEWER]),
+        (CUT, [NEWER, 0, 0]),
+        (epoch_key(EPOCHS, 1), [NEWER, b""]),
+    ],
+    ids=["snapshots", "verdicts", "compaction", "epoch"],
+)
+def test_a_record_of_a_newer_release_is_not_read_as_one_of_this(key: bytes, record: list[object]) -> None:
+    cluster = ByHand(1)
+    write(cluster, A)
+    disk = cluster.sites[A].disk
+    disk.write(group(disk.newest + 1, [(key, cbor2.dumps(record))]))
+    disk.sync()
+    cluster.crash(A)
+    with pytest.raises(StorageError, match=str(NEWER)):
+        cluster.restart(A)
+
+
+@pytest.mark.parametrize(("epoch", "lane"), [(1, 0), (0, 3)], ids=["another epoch", "no voter's lane"])
+def test_a_learner_applies_no_scc_that_is_not_of_its_epoch(epoch: int, lane: int) -> None:
+    cluster = cluster_of(spare=1)
+    write(cluster, A)
+    cluster.heal(SECOND_US)
+    cluster.restart(D)
+    cluster.pass_on(Pull)
+    (flight,) = cluster.pick(Pulled)
+    assert isinstance(flight.message, Pulled)
+    *fields, _ = cbor2.loads(flight.message.data)
+    data = cbor2.dumps([*fields, Stretch(epoch, [Scc([InstanceId(0, 1, lane)], [NOP])]).encode()])
+    flight.message = replace(flight.message, data=data, size=len(data), checksum=checksum(0, data))
+    cluster.deliver(flight)
+    assert "fetch_failed" in cluster.events(D) and cluster.sites[D].engine.configuration is None
+
+
+def test_the_pieces_of_two_answers_to_one_pull_are_not_mixed() -> None:
+    cluster = ByHand(spare=1, batch_age_us=0, pull_part_bytes=100)
+    write(cluster, A, "x" * 100)
+    cluster.heal(SECOND_US)
+    cluster.restart(D)
+    cluster.pass_on(Pull)
+    first, second, *_ = cluster.pick(Pulled)
+    assert isinstance(second.message, Pulled)
+    cluster.deliver(first)
+    other = replace(second.message, data=bytes(len(second.message.data)), checksum=second.message.checksum ^ 1)
+    cluster.turn(D, Receive(peer=second.source, message=other))
+    cluster.settle()
+    assert "fetch_failed" not in cluster.events(D) and cluster.states()[D] == cluster.states()[A]
+
+
+def test_a_part_of_another_snapshot_is_not_taken() -> None:
+    cluster = half_fetched("epaxos")
+    fetching = cluster.sites[2].engine.checkpoints.fetching
+    assert fetching.transfer is not None and fetching.source is not None
+    head, before = fetching.transfer.head, fetching.transfer.size_bytes
+    for part in range(1, head.parts + 1):
+        other = Part(number=head.number + 1, part=part, parts=head.parts + 1, data=b"of another snapshot")
+        cluster.turn(2, Receive(peer=fetching.source, message=other))
+    assert fetching.transfer.size_bytes == before
+    run(cluster, 20)
+    assert balance(cluster, 2) == SOUND
+
+
+def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:
+    """Release 0.2.0 began a series in each incarnation, and only one series is applied."""
+    disk, ids = MemoryDisk(), [InstanceId(0, 1, lane) for lane in range(2)]
+    for series, id_ in enumerate(ids, 1):
+        disk.write(group(series, staged_records(Stretch(0, [Scc([id_], [NOP])]), 1, series).items()))
+    disk.sync()
+    pulled = Staged(disk, 0, 3).ids.executed()
+    assert [id_ in pulled for id_ in ids] == [False, True]
+
+
+@pytest.mark.parametrize(("site", "words"), [(B, "state"), (D, "not a voter")], ids=["reset", "learner"])
+def test_a_replica_that_cannot_execute_a_stop_proposes_none(site: int, words: str) -> None:
+    cluster = cluster_of(spare=1)
+    checkpoint(cluster, A)
+    cluster.restart(D)
+    cluster.heal(SECOND_US)
+    following = cluster.successor(A, None, "raft")
+    cluster.crash(B)
+    cluster.reset_state(B)
+    cluster.restart(B, alone=True)
+    cluster.turn(site, Change(waiter := Waiter(), following, cluster.clock_us(site) + FOREVER_US))
+    (error,) = waiter.errors
+    assert isinstance(error, Rejected) and words in str(error)
+
+
+class Breaking(ByHand):
+    """A single replica whose `machine` can be broken."""
+
+    def lend_machine(self, i: int, incarnation: int, machine: BatchMachine) -> BatchMachine:
+        self.machine = _Fragile(machine)
+        return self.machine
+
+
+class _Fragile:
+    """A machine that raises once it `is_broken`."""
+
+    is_broken = False
+
+    def __init__(self, inner: BatchMachine) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._inner, name)
+
+    def apply_batch(self, *arguments: object) -> list[bytes]:
+        if self.is_broken:
+            raise ValueError("broken")
+        return self._inner.apply_batch(*arguments)
+
+
+@pytest.mark.parametrize("path", ["write", "session", "stale"])
+def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path: str) -> None:
+    cluster, waiter = Breaking(1, batch_age_us=0), Waiter()
+    session = cluster.sites[A].engine.new_session()
+    cluster.submit_run(A, open_run(SECRET, session, fifo=False), Waiter())
+    cluster.machine.is_broken = True
+    with pytest.raises(MachineError, match="broken"):
+        if path == "stale":
+            cluster.read_here(A, encode_run(SECRET, [get("k")]), waiter)
+        else:
+            command = set_("k", "v") if path == "write" else stamped(set_("k", "v"), Stamp(session, 1, 0))
+            cluster.submit_run(A, encode_run(SECRET, [command]), waiter)
+    assert [type(error) for error in waiter.errors] == [Unknown]
