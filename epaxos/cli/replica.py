@@ -94,17 +94,16 @@ async def serve(
             return subject.showing(Replica(driver))
 
         async def live() -> None:
-            machine = Kv()
             async with (
                 open_incarnation(
                     config,
                     name,
-                    machine,
+                    Kv(),
                     data=data,
                     log=log,
                     joining=joining,
                     waiting=waiting,
-                    server=partial(serve_store, machine, clients_max),
+                    server=partial(serve_store, clients_max),
                     delays_us=delays_us,
                 ) as driver,
                 AsyncExitStack() as at_end,

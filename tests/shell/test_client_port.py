@@ -85,8 +85,7 @@ def ports(monkeypatch: pytest.MonkeyPatch) -> Ports:
     """Replicas that are started with `admin` serve the store as `epaxos replica` does."""
 
     async def serve(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
-        assert isinstance(driver.machine, Kv)
-        await serve_store(driver.machine, 100, driver, listeners)
+        await serve_store(100, driver, listeners)
 
     found = Ports()
     monkeypatch.setattr("epaxos.shell.incarnation.reserve", found.reserve)

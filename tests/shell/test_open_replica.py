@@ -232,6 +232,8 @@ async def test_the_key_value_store_may_be_embedded(
                         break
                     except epaxos.Rejected:  # it does not listen yet
                         await trio.lowlevel.checkpoint()
+            await kv.set("brief", "v", ttl=3600)
+            assert b"keys=2,expires=1" in await kv.execute("INFO", "keyspace")
         nursery.cancel_scope.cancel()
 
 

@@ -66,13 +66,32 @@ class ScriptKeeper(Interface):
         """Return how much of that space is used, from 0 to 1."""
 
 
+@runtime_checkable
+class KeyCounter(Interface):
+    """A state machine that counts its keys, for INFO."""
+
+    def __len__(self) -> int:
+        """Return the number of keys."""
+
+    def count_ends(self) -> tuple[int, int]:
+        """Return the number of keys with a TTL, and the number of keys that have expired."""
+
+
+def _no_keys() -> int:
+    return 0
+
+
+def _no_ends() -> tuple[int, int]:
+    return 0, 0
+
+
 class Gateway:
     """The clients of one replica.
 
-    With a `password`, clients must show it first. INFO shows `port`, which is the TCP port, the number of keys
-    (`count_keys`), and how many of them have an end and how many have ended (`count_ends`). `loaded_script` returns the
-    source of a script by its SHA1. `log` gets a line for each connection that is closed for a fault of the client.
-    Users and TLS are those of the replica.
+    With a `password`, clients must show it first. INFO shows `port`, which is the TCP port, and the machine's counts of
+    keys; `count_keys` and `count_ends` override those. `loaded_script` returns the source of a script by its SHA1.
+    `log` gets a line for each connection that is closed for a fault of the client. Users and TLS are those of the
+    replica.
     """
 
     def __init__(
@@ -81,8 +100,8 @@ class Gateway:
         limits: LimitsConfig,
         *,
         password: bytes | None = None,
-        count_keys: Callable[[], int] = lambda: 0,
-        count_ends: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        count_keys: Callable[[], int] = _no_keys,
+        count_ends: Callable[[], tuple[int, int]] = _no_ends,
         loaded_script: Callable[[bytes], bytes | None] = lambda name: None,
         port: int = 0,
         log: Log | None = None,
@@ -121,6 +140,9 @@ class Gateway:
         news = machine.news if isinstance(machine, Publisher) else News(lambda key: None)
         self.room = Room(replica, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element."""
+        if isinstance(machine, KeyCounter):
+            count_keys = machine.__len__ if count_keys is _no_keys else count_keys
+            count_ends = machine.count_ends if count_ends is _no_ends else count_ends
         users = Users(password, replica.config.users, log)
         connected: dict[int, context.Client] = {}
         self.shares = Shares(replica, limits, replica.config.users, connected.values())
@@ -262,8 +284,8 @@ async def serve_clients(
     *,
     limits: LimitsConfig,
     password: bytes | None = None,
-    count_keys: Callable[[], int] = lambda: 0,
-    count_ends: Callable[[], tuple[int, int]] = lambda: (0, 0),
+    count_keys: Callable[[], int] = _no_keys,
+    count_ends: Callable[[], tuple[int, int]] = _no_ends,
     loaded_script: Callable[[bytes], bytes | None] = lambda name: None,
     log: Log | None = None,
     until: Callable[[], Awaitable[None]] = trio.sleep_forever,

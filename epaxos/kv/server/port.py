@@ -12,16 +12,13 @@ from dataclasses import replace
 import trio
 
 from epaxos.embedding.admin import AdminPort
-from epaxos.kv.machine import PyKv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.nursery import bare_nursery
 from epaxos.replica import Replica
 from epaxos.shell.driver import Driver
 
 
-async def serve_store(
-    machine: PyKv, clients_max: int, driver: Driver, listeners: Sequence[trio.SocketListener]
-) -> None:
+async def serve_store(clients_max: int, driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
     """Answer on the client port of a replica of the key-value store until cancelled."""
     membership, replica = driver.membership, Replica(driver)
     addresses = [listener.socket.getsockname()[:2] for listener in listeners]
@@ -30,8 +27,6 @@ async def serve_store(
         replica,
         replace(driver.config.limits, connections=clients_max),
         password=driver.config.password,
-        count_keys=lambda: len(machine),
-        count_ends=machine.count_ends,
         port=addresses[0][1],
         log=driver.log,
         carry=replica.carry,
