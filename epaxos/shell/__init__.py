@@ -1,1 +1,1 @@
-"""The shell: it drives the pure engine with sockets, a disk and a clock, and holds no rule."""
+"""The shell: it drives the pure engine with sockets, a disk and a clock. It holds no rule of a protocol."""

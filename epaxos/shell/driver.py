@@ -1,4 +1,4 @@
-"""The trio shell around the engine: sockets, disk, clock. No rule of any kind lives here.
+"""The trio shell around the engine: sockets, disk, clock. No rule of a protocol lives here.
 
 One task drives the engine. `net/loop.py` hands it what arrived on every socket and from the disk; it makes one
 `Engine.turn` of all that, carries out what the turn says, and lets other tasks run before the next. Batches form while
