@@ -255,7 +255,7 @@ def _names(option: str, text: str, known: dict[str, Any]) -> tuple[str, ...]:
     multiple=True,
     default=("gryff5",),
     show_default=True,
-    help="A latency matrix by name or path; NAME:N takes its first N sites. May be repeated.",
+    help="A latency matrix by name or path; NAME:N takes its first N sites.",
 )
 @click.option(
     "--loads", default="cold,quarter,hot,flood,zipf", show_default=True, help=f"`all`, or some of {', '.join(LOADS)}."

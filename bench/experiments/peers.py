@@ -316,7 +316,7 @@ def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
     "--against",
     multiple=True,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Another checkout of this project to measure. May be repeated.",
+    help="Another checkout of this project to measure.",
 )
 @click.option("--tls", is_flag=True, help="Also measure this project with TLS: for peers, and for clients too.")
 def peers(replicas: str, systems: str, loads: str, **chosen: Any) -> PeersOptions:

@@ -7,13 +7,22 @@ import pkgutil
 import platform
 import sys
 from collections.abc import Sequence
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import click
 
 from epaxos._version import VERSION
 from epaxos.cli import commands
 from epaxos.terminal.console import run_line
+
+SECTIONS: Final = {
+    "Run a cluster": "demo config certs replica",
+    "Operate it": "status health top members protocol finish-upgrade backup restore recover inspect reset-state",
+    "Use its keys": "get set del exists incr decr incrby decrby append strlen mget mset do watch lock",
+    "Plan and measure": "plan topology bench",
+    "Test the protocols": "sim scenario model mutants",
+}
+"""The headings of `epaxos --help`, each with the names of its commands in the order shown."""
 
 
 def _print_version(context: click.Context, option: click.Parameter, wanted: bool) -> None:
@@ -33,7 +42,20 @@ def _version() -> str:
     return f"{text} (pure: {', '.join(pure)})" if summary() == "mixed" else text
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+class _Sectioned(click.Group):
+    """A group whose help lists its commands under the headings of `SECTIONS`."""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        column = max(map(len, self.commands))
+        room = formatter.width - column - 6  # click's own allowance for indentation and spacing
+        for heading, names in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(column), self.commands[name].get_short_help_str(room)) for name in names.split()]
+                )
+
+
+@click.group(cls=_Sectioned, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the version."
 )

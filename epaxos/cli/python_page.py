@@ -17,20 +17,19 @@ from epaxos.client.lock import Held
 from epaxos.observe.log import Log
 from epaxos.sessions.session import Session
 
-_FOR_FRONT_ENDS: Final = frozenset(
-    {
-        *("ask", "ask_run", "cancel", "carry", "new_session", "new_stream", "now_us", "read_here"),
-        *("changes", "incarnation", "machine", "secret", "session_table", "submit", "export", "token_base"),
-    }
-)
-"""Methods of `Replica` that front ends call, and programs do not."""
-
-_INTERNAL: Final[dict[type, frozenset[str]]] = {
-    epaxos.Replica: _FOR_FRONT_ENDS,
-    Held: frozenset({"lasts", "lose"}),
-    Log: frozenset({"follow", "note"}),
+_PUBLIC: Final[dict[type, frozenset[str]]] = {
+    epaxos.Replica: frozenset(
+        {
+            *("append", "barrier", "propose", "propose_many", "read", "session", "serve_forever"),
+            *("backup", "log", "log_id", "snapshot"),
+            *("add_members", "members", "remove_members", "replace_member", "settle", "switch_protocol"),
+            *("cluster_version", "finish_upgrade", "prometheus", "reset_stats", "status"),
+        }
+    ),
+    Held: frozenset({"check", "is_lost"}),
+    Log: frozenset({"close", "dropped", "event"}),
 }
-"""Methods that the page omits."""
+"""The methods for programs, of the classes that also have methods for other parts of the package."""
 
 _RETURNED: Final = (
     Held,
@@ -112,7 +111,7 @@ def _members(cls: type) -> Iterator[str]:
         value = inspect.getattr_static(cls, name)
         function = getattr(value, "fget", None) or getattr(value, "__func__", value)
         ours = isinstance(function, FunctionType) and function.__module__.startswith("epaxos.")
-        if name[0] != "_" and ours and name not in _INTERNAL.get(cls, ()):
+        if name[0] != "_" and ours and (cls not in _PUBLIC or name in _PUBLIC[cls]):
             head = name if isinstance(value, property) else _signature(getattr(cls, name), name)
             yield f"- `{head}`: {' '.join((function.__doc__ or '').split())}"
 

@@ -11,7 +11,8 @@ from typing import Final
 import click
 
 from epaxos.cli.app import cli
-from epaxos.cli.options import config_option, json_option, set_option
+from epaxos.cli.commands.words import STRING_COMMANDS
+from epaxos.cli.options import config_option, json_option, set_option, user_option
 from epaxos.config.keys import key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages
 
@@ -58,8 +59,21 @@ def cli_page() -> str:
     ]
     lines += ["Many commands share these options:\n", _OPTIONS_HEAD, *map(_option, _options(_shared)), ""]
     for path, command in commands(cli, ("epaxos",)):
-        lines += [f"## {' '.join(path)}\n", *_command(path, command)]
-    return "\n".join(lines)
+        if command not in STRING_COMMANDS:
+            lines += [f"## {' '.join(path)}\n", *_command(path, command)]
+    return "\n".join([*lines, *_string_commands()])
+
+
+def _string_commands() -> Iterator[str]:
+    """Yield one table for the commands on strings, which differ only in their arguments."""
+    yield "## Commands on strings\n"
+    yield "They take the options of [`epaxos do`](#epaxos-do). Only those that read take `--from`.\n"
+    yield "| command | does | example |\n|---|---|---|"
+    for command in STRING_COMMANDS:
+        words = str(command.params[0].metavar).replace("|", "\\|")
+        about = str(command.help).partition("\n")[0]
+        yield f"| `epaxos {command.name} {words}` | {about} | `{examples(command)[0]}` |"
+    yield ""
 
 
 _OPTIONS_HEAD: Final = "| option | default | |\n|---|---|---|"
@@ -68,6 +82,7 @@ _OPTIONS_HEAD: Final = "| option | default | |\n|---|---|---|"
 @click.command()
 @config_option
 @set_option
+@user_option
 @json_option
 def _shared() -> None:
     """Hold the options that the page explains once."""
@@ -117,11 +132,26 @@ def examples(command: click.Command) -> list[str]:
 def _option(option: click.Option) -> str:
     """Return one row of the table of options."""
     value = "" if option.is_flag else f" {option.metavar or option.type.name.upper()}"
-    default = f"`{option.default}`" if option.show_default else ""
+    about = [option.help or ""]
+    if isinstance(option.type, click.Choice):
+        value = f" {option.metavar or 'NAME'}"
+        about.append(f"One of {', '.join(f'`{choice}`' for choice in option.type.choices)}.")
+    if option.multiple:
+        about.append("May be given again.")
+    names = ", ".join([*option.opts, *option.secondary_opts])
+    return f"| `{names}{value}` | {_default(option)} | {' '.join(about)} |"
+
+
+def _default(option: click.Option) -> str:
+    """Return the default of an option as it would be typed, or nothing if the help shows none."""
     if isinstance(option.show_default, str):  # a text for a default that is found when the command runs
-        default = option.show_default
-    repeated = " May be given again." if option.multiple else ""
-    return f"| `{', '.join(option.opts)}{value}` | {default} | {option.help or ''}{repeated} |"
+        return option.show_default
+    if not option.show_default or option.default is None:
+        return ""
+    if option.secondary_opts:
+        return f"`{(option.opts if option.default else option.secondary_opts)[0]}`"
+    values = option.default if isinstance(option.default, tuple) else (option.default,)
+    return ", ".join(f"`{value}`" for value in values)
 
 
 def messages_page() -> str:

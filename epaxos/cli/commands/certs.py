@@ -37,7 +37,7 @@ _host_option = click.option(
     multiple=True,
     metavar="HOST",
     callback=_hosts,
-    help="A further name or address by which Redis clients connect, such as a load balancer's. May be repeated.",
+    help="A further name or address by which Redis clients connect, such as a load balancer's.",
 )
 
 

@@ -77,7 +77,8 @@ def _command(name: str, words: str, about: str, example: str, *, begin: tuple[st
     return command
 
 
+STRING_COMMANDS: Final = tuple(_command(*each, begin=each[:1]) for each in _WORDS)
 COMMANDS: Final = (
-    *(_command(*each, begin=each[:1]) for each in _WORDS),
+    *STRING_COMMANDS,
     _command("do", "WORD...", _ANY, "epaxos do HSET user:1 name Ann", begin=()),
 )

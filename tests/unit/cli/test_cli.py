@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,6 +51,19 @@ def test_every_help_has_an_example(path: tuple[str, ...], capsys: Capture) -> No
 )
 def test_every_command_has_json(path: tuple[str, ...]) -> None:
     assert "--json" in [name for parameter in ALL[path].params for name in parameter.opts]
+
+
+def test_the_help_lists_each_command_once_under_a_heading(capsys: Capture) -> None:
+    assert cli.run(["--help"]) == 0
+    listed = capsys.readouterr().out.partition("\nRun a cluster:\n")[2]
+    assert sorted(re.findall(r"(?m)^  (\S+)", listed)) == sorted(cli.cli.commands)
+
+
+def test_the_reference_shows_options_as_they_are_typed() -> None:
+    page = PAGES["cli.md"]()
+    assert "One of `auto`, `json`, `text`." in page
+    assert "| `--control, --no-control` | `--control` |" in page
+    assert re.findall(r"CHOICE|\| `(?:None|True|False|\(.*\))` \||repeated\. May", page) == []
 
 
 def test_version_says_release_python_and_build(capsys: Capture) -> None:
