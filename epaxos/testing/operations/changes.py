@@ -49,7 +49,8 @@ async def replace(world: World) -> None:
         name, learner = waiting[-1].name, waiting[-1]
     else:
         name = world.rng.choice(cluster.names)
-        learner = _start_learner(world, world.rng.choice([name, name, ""]))
+        is_renamed = world.rng.random() < 0.3 or len(cluster.names) == 1  # a file lists a name only once
+        learner = _start_learner(world, "" if is_renamed else name)
     words = ["members", "replace", name, *(() if learner.name == name else ("--with", learner.name)), *_WAIT]
     await _change(world, Plan(add=(learner.name,), remove=(name,)), words, [learner], is_new=not waiting)
 
