@@ -91,7 +91,7 @@ async def recover(world: World, hosts: Sequence[Host], wrong: Sequence[Path] = (
     has_old_copy = any(each in world.old_copies for each in wrong)  # it shows only if a survivor has seen more
     if report["complete"] and not has_old_copy:
         cluster.ledger.check("a recovery that is called complete", items, due, is_ordered=report["quorum"])
-    is_named = report["diverged"] or report.get("disputed") or not report["complete"]
+    is_named = report["diverged"] or report["disputed"] or not report["complete"]
     if is_damaged and not is_named and await _read(world, path, "EXISTS", DAMAGE):
         raise Violation("recover passes a damaged state on, and does not name the dispute")
     if len(paths) > 1:

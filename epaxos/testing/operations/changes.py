@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.shell.plan import Plan
@@ -16,7 +17,7 @@ from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from epaxos.testing.operations import mishaps
 from epaxos.testing.operations.hosts import Host, Process
 from epaxos.testing.operations.ledger import Violation
-from epaxos.testing.operations.world import FILE, World
+from epaxos.testing.operations.world import FILE, TIMEOUT_S, World
 
 VOTERS_MAX: Final = 5
 _DRY_RUNS: Final = 0.08
@@ -136,21 +137,32 @@ async def _change(
     if plan != Plan() and world.rng.random() < _DRY_RUNS:
         await world.run(*words, "--dry-run")  # the next table of the members shows whether it has changed anything
         return
+    async with Client(FILE, retry_ms=TIMEOUT_S * 1_000) as client:
+        follows = partial(cluster.ledger.append, client, "a client of the whole cluster")
+        has_client = is_due and await follows()
+        command = await _command(world, plan, words, has_accident=has_accident)
+        if is_due and command.code != EXIT_DONE:
+            raise Violation(f"a sound cluster does not make a sound change: {plan}: {command.last_words}")
+        if served:
+            await world.must(world.server, f"a change has stopped the cluster: {plan}, with exit code {command.code}")
+        if command.code == EXIT_DONE:
+            await _after(world, [host for host in learners if host in cluster.voters and is_new], plan.remove)
+        if has_client:
+            await world.must(follows, f"a client has lost its cluster: after {plan}")
+
+
+async def _command(world: World, plan: Plan, words: Sequence[object], *, has_accident: bool) -> Process:
+    """Run the command, and tell the model its outcome."""
     commands: list[Process] = []
     with mishaps.accident(world, commands) if has_accident else nullcontext():
         command = await world.run(*words, on=commands.append)
     if command.code == EXIT_DONE:
-        cluster.changed(plan, is_certain=True)
-        cluster.confirm(command.result)
+        world.cluster.changed(plan, is_certain=True)
+        world.cluster.confirm(command.result)
     elif command.code not in (EXIT_FAILED, EXIT_USAGE) and "Nothing was changed" not in command.last_words:
-        cluster.changed(plan, is_certain=False)
+        world.cluster.changed(plan, is_certain=False)
         await trio.sleep(1)
-    if is_due and command.code != EXIT_DONE:
-        raise Violation(f"a sound cluster does not make a sound change: {plan}: {command.last_words}")
-    if served:
-        await world.must(world.server, f"a change has stopped the cluster: {plan}, with exit code {command.code}")
-    if command.code == EXIT_DONE:
-        await _after(world, [host for host in learners if host in cluster.voters and is_new], plan.remove)
+    return command
 
 
 async def _after(world: World, promoted: Sequence[Host], removed: Sequence[str]) -> None:

@@ -27,8 +27,13 @@ async def ask(world: World) -> None:
 
 async def _contradiction(world: World) -> str:
     cluster, command = world.cluster, await world.run("health")
-    verdict, voters = command.result.get("health"), cluster.voters
-    world.tell(f"  {verdict}  {command.result.get('faults', '')}")
+    if "error" in command.result:
+        return f"health gives no verdict: {command.last_words}"
+    verdict, voters = command.result["health"], cluster.voters
+    world.tell(f"  {verdict}  {command.result['faults'] or ''}")
+    for host in voters:
+        if command.code != EXIT_DONE and host.name in command.result["writable"] and not await world.writes(host):
+            return f"health promises a write that fails: at {host}"
     if command.code == EXIT_DONE:
         running = [host for host in voters if host.is_running]
         if len(cluster.shapes) == 1 and len(running) < len(cluster.names):
