@@ -97,7 +97,7 @@ async def distribute_file(world: World) -> None:
 def _set_up(world: World, name: str, flag: str) -> Host:
     cluster, host = world.cluster, world.new_host(name)
     host.flags = (flag,)
-    host.file.write_text(world.config([*cluster.voters, host], cluster.id))
+    host.file.write_text(world.config([*cluster.listed, host], cluster.id))
     cluster.hosts.append(host)
     return host
 
@@ -119,7 +119,7 @@ def _take_client_port(world: World, host: Host) -> None:
 def _forget_password(world: World, host: Host) -> None:
     if world.has_password:
         right = host.file.read_text()
-        host.file.write_text(world.config([*world.cluster.voters, host], world.cluster.id, has_password=False))
+        host.file.write_text(world.config([*world.cluster.listed, host], world.cluster.id, has_password=False))
         world.trouble("no password", [host], partial(host.file.write_text, right))
 
 
@@ -156,7 +156,9 @@ async def _command(world: World, plan: Plan, words: Sequence[object], *, has_acc
     commands: list[Process] = []
     with mishaps.accident(world, commands) if has_accident else nullcontext():
         command = await world.run(*words, on=commands.append)
-    if command.code == EXIT_DONE:
+    if command.code == EXIT_DONE and plan.protocol and len(world.cluster.shapes) > 1:
+        world.cluster.changed(plan, is_certain=False)  # a switch to the present protocol decides no pending change
+    elif command.code == EXIT_DONE:
         world.cluster.changed(plan, is_certain=True)
         world.cluster.confirm(command.result)
     elif command.code not in (EXIT_FAILED, EXIT_USAGE) and "Nothing was changed" not in command.last_words:

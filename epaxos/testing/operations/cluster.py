@@ -73,6 +73,12 @@ class Cluster:
         return [host for host in self.hosts if all(host.disk in shape.disks for shape in self.shapes)]
 
     @property
+    def listed(self) -> list[Host]:
+        """The hosts that a new file lists: those that may vote or have a voter's name. The voters come last."""
+        names = {name for shape in self.shapes for name, _ in shape.voters}
+        return [*(host for host in self.hosts if host.name in names), *self.voters]
+
+    @property
     def names(self) -> list[str]:
         """The names of the voters, as the operator last knew them."""
         return [name for name, _ in self.shapes[0].voters]

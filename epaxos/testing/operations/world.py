@@ -111,8 +111,7 @@ class World:
     def list_hosts(self, *learners: Host) -> None:
         """Write the operator's file anew, with the voters, the declared read replicas, and learners with new names."""
         readers = [host for host in self.cluster.hosts if host.is_declared]
-        if listed := [*learners, *self.cluster.voters]:
-            FILE.write_text(self.config([*listed, *readers], self.cluster.id))
+        FILE.write_text(self.config([*learners, *self.cluster.listed, *readers], self.cluster.id))
 
     async def found(self, n: int) -> None:
         """Found a cluster on `n` new hosts, and return when each of them serves."""
