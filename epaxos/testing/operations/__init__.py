@@ -7,6 +7,6 @@ A seed draws a cluster and a few steps. Everything runs in one thread and in vir
 | `hosts`, `store`, `system`, `commands` | the virtual machines on which the command lines run |
 | `network`, `connection`, `agenda` | the virtual TCP between them |
 | `ledger`, `cluster`, `world` | the model: what was acknowledged, which disks vote, and what is broken |
-| `changes`, `backups`, `health`, `divergence`, `mishaps` | the steps, each with the check of what its commands report |
+| `changes`, `backups`, `health`, `divergence`, `mishaps`, `accidents` | the steps, with the checks of their reports |
 | `seeds` | the run of one seed |
 """

@@ -13,6 +13,7 @@ import trio
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations import mishaps
+from epaxos.testing.operations.accidents import accident
 from epaxos.testing.operations.cluster import Cluster
 from epaxos.testing.operations.hosts import Host, Process
 from epaxos.testing.operations.ledger import DAMAGE, READ, Ledger, Violation
@@ -25,7 +26,7 @@ async def back_up(world: World) -> None:
     is_due = world.is_sound and not has_accident and all([await world.writes(host) for host in world.cluster.voters])
     due = dict(ledger.acknowledged)
     commands: list[Process] = []
-    with mishaps.accident(world, commands) if has_accident else nullcontext():
+    with accident(world, commands) if has_accident else nullcontext():
         command = await world.run("backup", path, on=commands.append)
     if command.code and path.exists():
         raise Violation("a failed backup has left its file")
@@ -129,7 +130,7 @@ async def restore(world: World) -> None:
         world.wipe(host)
     world.tell(f"$ mv {data} {first.data}")
     data.rename(first.data)
-    with mishaps.accident(world, []) if world.rng.random() < 0.4 else nullcontext():
+    with accident(world) if world.rng.random() < 0.4 else nullcontext():
         for host in hosts:
             world.start(host)
         await trio.sleep(1)

@@ -15,6 +15,7 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.shell.plan import Plan
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from epaxos.testing.operations import mishaps
+from epaxos.testing.operations.accidents import accident
 from epaxos.testing.operations.hosts import Host, Process
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import FILE, TIMEOUT_S, World
@@ -127,7 +128,7 @@ async def _change(
     world: World, plan: Plan, words: Sequence[object], learners: Sequence[Host] = (), *, is_new: bool = True
 ) -> None:
     """Run the command of a plan, and check its outcome. The `learners` that are not new may be in any state."""
-    cluster, has_accident = world.cluster, world.rng.random() < 0.25
+    cluster, has_accident = world.cluster, world.rng.random() < 0.35
     if learners:
         world.list_hosts(*learners)
         await trio.sleep(world.rng.choice([0, 0.5]))
@@ -154,7 +155,7 @@ async def _change(
 async def _command(world: World, plan: Plan, words: Sequence[object], *, has_accident: bool) -> Process:
     """Run the command, and tell the model its outcome."""
     commands: list[Process] = []
-    with mishaps.accident(world, commands) if has_accident else nullcontext():
+    with accident(world, commands) if has_accident else nullcontext():
         command = await world.run(*words, on=commands.append)
     if command.code == EXIT_DONE and plan.protocol and len(world.cluster.shapes) > 1:
         world.cluster.changed(plan, is_certain=False)  # a switch to the present protocol decides no pending change
@@ -164,6 +165,8 @@ async def _command(world: World, plan: Plan, words: Sequence[object], *, has_acc
     elif command.code not in (EXIT_FAILED, EXIT_USAGE) and "Nothing was changed" not in command.last_words:
         world.cluster.changed(plan, is_certain=False)
         await trio.sleep(1)
+        if plan != Plan() and world.rng.random() < 0.5:  # the remedy that the message names
+            await _command(world, Plan(), ["members", "--settle"], has_accident=False)
     return command
 
 

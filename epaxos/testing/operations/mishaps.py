@@ -6,13 +6,12 @@ Each one stays within what the manual promises to survive or to detect.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 
 import trio
 
-from epaxos.testing.operations.hosts import Host, Process
+from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import World
 
@@ -77,37 +76,6 @@ async def fault(world: World, kind: Callable[[World, Host], None]) -> None:
     """Let a fault of this kind begin at some host."""
     if hosts := [host for host in world.cluster.hosts if not world.troubles_of(host)]:
         kind(world, world.rng.choice(hosts))
-
-
-class _AtStep(trio.abc.Instrument):
-    """Calls `strike` after a number of steps of any tasks."""
-
-    def __init__(self, steps: int, strike: Callable[[], object]) -> None:
-        self.steps = steps
-        self._strike = strike
-
-    def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.steps -= 1
-        if not self.steps:
-            self._strike()
-
-
-@contextmanager
-def accident(world: World, commands: list[Process]) -> Iterator[None]:
-    """At some step within the block, crash a host, break its links, or kill the `commands` of the operator."""
-    host = world.rng.choice(world.cluster.hosts)
-
-    def kill_commands() -> None:
-        for command in commands:
-            command.kill()
-
-    strikes = (partial(world.kill, host), partial(break_links, world, host), kill_commands)
-    instrument = _AtStep(round(2 ** world.rng.uniform(4, 9.5)), world.rng.choices(strikes, (3, 2, 1))[0])
-    trio.lowlevel.add_instrument(instrument)
-    try:
-        yield
-    finally:
-        trio.lowlevel.remove_instrument(instrument)
 
 
 # -------------------------------------------------------------------------------------------- replicas and directories

@@ -42,6 +42,12 @@ class DirectoryStore(VirtualStore):
         """As `LiveStore.reached`."""
         return self._earlier + self._disk.reached
 
+    def write(self, group: WriteGroup) -> None:
+        """As `Store.write`."""
+        super().write(group)
+        if self._process.host.on_write is not None:
+            self._process.host.on_write(group)
+
     def close(self) -> None:
         """As `Store.close`. A killed process loses the groups that were not durable."""
         if self._closed:
