@@ -29,10 +29,31 @@ def test_a_seed_has_the_same_story_in_another_process_and_restores_the_system() 
     done = subprocess.run(
         line, capture_output=True, timeout=WITHIN_S, check=False, env=os.environ | {"PYTHONHASHSEED": "7"}
     )
-    before, story = system(), run_seed(2, trace=True).story
+    before, story = system(), run_seed(run, 2, trace=True).story
     assert json.loads(done.stdout)["story"] == story
     assert any("R1 on host1: serving" in line for line in story)
     assert system() == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [1, 11])
+def test_seeds_are_clean(first: int, capsys: pytest.CaptureFixture[str]) -> None:
+    code = run(["sim", "--operations", "--seeds", f"{first}..{first + 9}", "--jobs", "1", "--json"])
+    summary = json.loads(capsys.readouterr().out)
+    assert (code, summary["seeds"], summary["violations"]) == (0, 10, {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "bug", "complaint"),
+    [
+        ("epaxos.cli.health.why_needed", lambda found, names: "", "health allowed a stop"),
+        ("epaxos.backup.recovering.belongs", lambda batch: False, "acknowledged writes are lost"),
+    ],
+)
+def test_a_planted_bug_is_found(name: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(name, bug)
+    assert any(complaint in run_seed(run, seed).violation for seed in range(1, 60))
 
 
 def test_options_of_the_simulator_are_refused(capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from epaxos.cli.app import run
 from epaxos.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.operations.seeds import run_seed, run_seeds
 
@@ -13,7 +14,7 @@ def many(seeds: Sequence[int], *, jobs: int, console: Console) -> int:
     """Run all seeds and print a summary. Violations are shown as they are found. An interrupt ends with a summary."""
     done, steps, violations = 0, Counter[str](), dict[int, str]()
     with console.until_interrupted():
-        for result in run_seeds(seeds, min(jobs, len(seeds))):
+        for result in run_seeds(run, seeds, min(jobs, len(seeds))):
             done += 1
             steps.update(result.steps)
             if result.violation:
@@ -29,6 +30,6 @@ def many(seeds: Sequence[int], *, jobs: int, console: Console) -> int:
 
 def one(seed: int, *, trace: bool, console: Console) -> int:
     """Run one seed and print its story. With `trace` the story has the event logs of the replicas."""
-    result = run_seed(seed, trace=trace)
+    result = run_seed(run, seed, trace=trace)
     console.result(result._asdict(), "\n".join([*result.story, result.violation or "no violation"]))
     return EXIT_FAILED if result.violation else console.exit_done

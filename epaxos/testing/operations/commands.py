@@ -15,8 +15,10 @@ from typing import Any, Final
 import outcome
 import trio
 
-from epaxos.cli import app
 from epaxos.testing.operations.hosts import PROCESS, Process
+
+Program = Callable[[Sequence[str]], int]
+"""The command `epaxos`: it takes the arguments, and returns the exit code."""
 
 _OUTCOMES: Final = ContextVar[Iterator[outcome.Outcome[Any]]]("outcomes")
 """The outcomes of the calls that the current command has deferred so far."""
@@ -39,7 +41,7 @@ def defer(function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
     raise _Deferred(partial(function, *arguments))
 
 
-async def execute(process: Process, words: Sequence[str]) -> None:
+async def execute(program: Program, process: Process, words: Sequence[str]) -> None:
     """Run `epaxos WORDS` in this task, until it exits or is killed. An unexpected error is raised."""
     PROCESS.set(process)
     outcomes: list[outcome.Outcome[Any]] = []
@@ -49,7 +51,7 @@ async def execute(process: Process, words: Sequence[str]) -> None:
                 await trio.lowlevel.checkpoint()
                 _OUTCOMES.set(iter(outcomes))
                 try:
-                    process.code = app.run(words)
+                    process.code = program(words)
                 except _Deferred as deferred:
                     function = deferred.function
                 else:

@@ -18,6 +18,7 @@ from trio.testing import MockClock
 from epaxos.errors import EpaxosError
 from epaxos.terminal.console import leaves
 from epaxos.testing.operations import backups, changes, divergence, health, mishaps
+from epaxos.testing.operations.commands import Program
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import READ, Violation
 from epaxos.testing.operations.system import virtual_system
@@ -69,13 +70,13 @@ class Result(NamedTuple):
     """Each command line with its exit code, and each fault, with the virtual time."""
 
 
-def run_seed(seed: int, *, trace: bool = False) -> Result:
+def run_seed(program: Program, seed: int, *, trace: bool = False) -> Result:
     """Run one seed. Nothing else may run in this process meanwhile: see `system.py`."""
     result = Result(seed, "", [], [])
     # Trio shuffles the tasks of one moment with a generator of its own, and has no public way to seed it.
     with patch.multiple("trio._core._run", _r=random.Random(seed), _ALLOW_DETERMINISTIC_SCHEDULING=True):
         try:
-            trio.run(_main, result, trace, clock=MockClock(autojump_threshold=0))
+            trio.run(_main, program, result, trace, clock=MockClock(autojump_threshold=0))
         except Exception as group:  # noqa: BLE001 (a traceback of any command is a finding)
             error = next(leaves(group))
             if not isinstance(error, Violation):
@@ -84,24 +85,24 @@ def run_seed(seed: int, *, trace: bool = False) -> Result:
     return result
 
 
-def run_seeds(seeds: Iterable[int], jobs: int = 1) -> Iterator[Result]:
+def run_seeds(program: Program, seeds: Iterable[int], jobs: int = 1) -> Iterator[Result]:
     """Run all seeds in `jobs` processes. With several, results come in the order in which they are ready."""
     if jobs == 1:
-        yield from map(run_seed, seeds)
+        yield from map(partial(run_seed, program), seeds)
         return
     with workers(jobs, spare_collector) as pool:
-        yield from pool.imap_unordered(_run_and_collect, seeds)
+        yield from pool.imap_unordered(partial(_run_and_collect, program), seeds)
 
 
-def _run_and_collect(seed: int) -> Result:
+def _run_and_collect(program: Program, seed: int) -> Result:
     gc.collect()
-    return run_seed(seed)
+    return run_seed(program, seed)
 
 
-async def _main(result: Result, trace: bool) -> None:
+async def _main(program: Program, result: Result, trace: bool) -> None:
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
-            world = World(result.seed, nursery, result.story, trace=trace)
+            world = World(program, result.seed, nursery, result.story, trace=trace)
             stack.enter_context(virtual_system(world.network, random.Random(f"system {result.seed}")))
             nursery.start_soon(world.network.agenda.run)
             try:

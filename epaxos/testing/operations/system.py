@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, chdir, contextmanager, nullcontext
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Final, NoReturn
 from unittest.mock import patch
 
@@ -81,6 +82,8 @@ def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
         "epaxos.shell.watchdog.Watchdog": _NoWatchdog,
         **dict.fromkeys(_OF_THE_PROCESS, lambda *arguments: None),
     }
+    for name in calls:
+        resolve_name(name)  # a module that is first imported later would keep a replacement
     DRIVER.set(network.agenda.drive)
     with ExitStack() as stack:
         folder = tempfile.TemporaryDirectory(prefix="epaxos-", dir=_IN_MEMORY if _IN_MEMORY.is_dir() else None)

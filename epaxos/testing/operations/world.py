@@ -19,7 +19,7 @@ from epaxos.config import Config
 from epaxos.errors import EpaxosError
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.operations.cluster import Cluster
-from epaxos.testing.operations.commands import execute
+from epaxos.testing.operations.commands import Program, execute
 from epaxos.testing.operations.hosts import PROCESS, Host, Process
 from epaxos.testing.operations.ledger import Ledger, Violation
 from epaxos.testing.operations.network import Network
@@ -29,7 +29,9 @@ FILE: Final = Path("cluster.toml")
 TIMEOUT_S: Final = 2
 """The deadline of a client's command."""
 PATIENCE_S: Final = 20
-"""How long the operator waits for a command before Ctrl-C, and for a cluster that has to serve."""
+"""How long a cluster may take to do what it must."""
+INTERRUPT_S: Final = 12
+"""How long the operator waits for a command before Ctrl-C."""
 HANG_S: Final = 120
 """A command that takes this long hangs."""
 
@@ -48,7 +50,7 @@ class Trouble(NamedTuple):
 class World:
     """Everything that the steps of one seed share. With `trace` the story has the events of the replicas."""
 
-    def __init__(self, seed: int, nursery: trio.Nursery, story: list[str], *, trace: bool) -> None:
+    def __init__(self, program: Program, seed: int, nursery: trio.Nursery, story: list[str], *, trace: bool) -> None:
         self.rng = rng = random.Random(seed)
         """The choices of the steps. Clients and the network draw apart, so that timing seldom changes these."""
         self._noise = noise = random.Random(f"noise {seed}")
@@ -56,6 +58,7 @@ class World:
         self.nursery = nursery
         self.story = story
         self._trace = trace
+        self._program = program
         self.desk = Host(0)
         """The host of the operator and of all clients. Its links never fail."""
         PROCESS.set(Process(self.desk))
@@ -138,10 +141,10 @@ class World:
         """Run a command line of the operator with `--json`, and return it when it has ended. `on` gets it first."""
         process, line = Process(self.desk), [*map(str, words), "--json"]
         self.tell(f"$ epaxos {' '.join(line[:-1])}")
-        self.nursery.start_soon(execute, process, line)
+        self.nursery.start_soon(execute, self._program, process, line)
         if on is not None:
             on(process)
-        with trio.move_on_after(PATIENCE_S):
+        with trio.move_on_after(INTERRUPT_S):
             await process.ended.wait()
         if not process.ended.is_set():
             self.tell("  Ctrl-C")
@@ -174,7 +177,7 @@ class World:
         async with self._client(host, cluster) as client, trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_writing, client, host, cluster)
             self.clients[host] = client
-            await execute(process, words)
+            await execute(self._program, process, words)
             del self.clients[host]
             if process.is_killed and left[0]:
                 identity.write_bytes(left[0])  # undoes what the code has written while it unwound
