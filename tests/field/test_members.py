@@ -111,7 +111,7 @@ def operator(tmp_path: Path) -> Iterator[Operator]:
 
 
 def test_the_page_about_replacing_a_machine(operator: Operator, tmp_path: Path) -> None:
-    page, moved = "replace-a-machine.md", operator.moved
+    page, moved = "change-members.md", operator.moved
     operator.found("CA", "VA", "IR")
     with epaxos.SyncClient(operator.file, near="IR") as client, client.lock("held", ttl=WITHIN_S):
         client.incr("n")
@@ -137,7 +137,7 @@ def test_the_page_about_replacing_a_machine(operator: Operator, tmp_path: Path) 
 
 
 def test_the_page_about_resizing(operator: Operator) -> None:
-    page = "resize-a-cluster.md"
+    page = "change-members.md"
     operator.found("CA", "VA", "IR")
     address = Config.load(operator.file).replica("CA").client
     with epaxos.SyncClient(operator.file) as client, socket.create_connection(address, WITHIN_S) as blocked:

@@ -106,7 +106,7 @@ def test_errors_survive_the_way_to_another_process() -> None:
 
 
 def test_the_page_says_of_every_reason_what_to_do(repository: Path) -> None:
-    page = (repository / "docs" / "how-to" / "embed.md").read_text(encoding="utf-8")
+    page = (repository / "docs" / "reference" / "errors.md").read_text(encoding="utf-8")
     table = page.partition("## Why a command was rejected")[2].partition("\n## ")[0]
     words = re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)
     assert sorted(words) == sorted(epaxos.Rejected.REASONS)
