@@ -14,14 +14,14 @@ from epaxos.observe.health import Health, Status, members, why_needed, why_not_r
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 
 CATCH_UP_S: Final = 2.0
-"""The least time that a ready voter gets to execute what another had executed at the first look."""
+"""The time that a ready replica gets to execute what another had executed at the first look."""
 
 
 async def show(config: Config, console: Console, *, at: str | None, within_s: float) -> int:
     """Ask every replica, or the one named `at`, until there is no fault or the time is over. Returns the exit code."""
     deadline_s = trio.current_time() + within_s
     while True:
-        health = Health.of(await survey(config)) if at is None else Health.at(*await gather(config, at))
+        health = Health.of(await _survey_with_lag(config)) if at is None else Health.at(*await gather(config, at))
         if not health.faults or trio.current_time() >= deadline_s:
             break
         console.progress(f"waiting: {health.summary}")
@@ -36,17 +36,11 @@ async def show_without(config: Config, console: Console, names: Sequence[str], *
 
     Returns the exit code. Raises ConfigError for a name that neither the file nor the cluster has.
     """
-    began_s, wanted = trio.current_time(), None
+    deadline_s = trio.current_time() + within_s
     while True:
-        found = await survey(config)
+        found = await _survey_with_lag(config)
         _check_names(names, found)
         why = why_needed(found, names)
-        deadline_s = began_s + (within_s if why else max(within_s, CATCH_UP_S))
-        if not why:
-            if wanted is None:  # under load there is always more to execute, so the goal is set once
-                wanted = max(each.get("executed", 0) for each in members(found))
-            found = [_unless_behind(each, wanted) for each in found]
-            why = why_needed(found, names)
         if not why or trio.current_time() >= deadline_s:
             break
         console.progress(f"waiting: {why}")
@@ -57,6 +51,20 @@ async def show_without(config: Config, console: Console, names: Sequence[str], *
     value = {**health._asdict(), "without": list(names), "serves_without": not why, "reason": why}
     console.result(value, f"{_line(health)}\n{answer}")
     return EXIT_FAILED if why else EXIT_DONE
+
+
+async def _survey_with_lag(config: Config) -> list[Status]:
+    """Return the statuses of `survey`, in which a replica is not ready unless it catches up within `CATCH_UP_S`.
+
+    Under load there is always more to execute, so the goal is the highest count of the first answers.
+    """
+    found = await survey(config)
+    wanted = max(each.get("executed", 0) for each in members(found))
+    deadline_s = trio.current_time() + CATCH_UP_S
+    while (judged := [_unless_behind(each, wanted) for each in found]) != found and trio.current_time() < deadline_s:
+        await trio.sleep(WAIT_EVERY_S)
+        found = await survey(config)
+    return judged
 
 
 def _check_names(names: Sequence[str], found: list[Status]) -> None:

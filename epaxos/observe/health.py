@@ -17,6 +17,9 @@ NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it con
 NO_MAJORITY: Final = "no majority: it serves commands only while its leader keeps a commit quorum"
 """In place of `NO_QUORUM`, if the commit quorum is below the majority."""
 
+_ANSWERED: Final = frozenset({"denied", "running", "foreign"})
+"""The fields of a status with an `error` which show that a server has answered."""
+
 Status = dict[str, Any]
 """What a replica reports of itself, or its `name` and the `error` if it does not answer.
 
@@ -151,8 +154,8 @@ def _faults(status: Status, found: Sequence[Status]) -> Iterator[str]:
     if why:
         yield why
     if "error" in status:
-        if not status.keys() & {"denied", "running", "foreign"} and any(_is_up(each, name) for each in found):
-            yield "Its peers have links to it, so check its client address"
+        if not status.keys() & _ANSWERED and any(_is_up(each, name) for each in found):
+            yield "Its peers have links to it, so it has only just frozen, or its client address is wrong"
         return
     if (known := newest(found)).get("cluster_id") != status.get("cluster_id") and status.get("cluster_id"):
         yield f"its cluster id is {status['cluster_id']}, and that of {known['name']} is {known.get('cluster_id')}"
@@ -166,7 +169,7 @@ def _faults(status: Status, found: Sequence[Status]) -> Iterator[str]:
 
 
 def _note(status: Status) -> str:
-    if "error" in status and "running" not in status:
+    if "error" in status and not status.keys() & _ANSWERED:
         return "it is no voter, and does not answer: delete its table from the file, or set `read_replica = true` there"
     return why_not_ready(status) or "it has not learned that it is no voter"
 

@@ -11,7 +11,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.cli.health import show_without
+from epaxos.cli.health import show, show_without
 from epaxos.config import Address, Config, LeaderConfig, ReplicaConfig
 from epaxos.observe.health import NO_MAJORITY, Health, Status, why_needed
 from epaxos.protocols.registry import BASELINES, PROTOCOLS
@@ -254,6 +254,8 @@ async def test_a_voter_that_is_behind_is_waited_for(
 
     monkeypatch.setattr("epaxos.cli.health.survey", survey)
     assert await show_without(config, Console(True), ["VA"], within_s=0) == exit_code
+    ahead, behind = count(9), chain(executed, repeat(executed[-1]))
+    assert await show(config, Console(True), at=None, within_s=0) == exit_code
 
 
 async def test_voters_of_the_first_release_count_beside_a_later_one(
@@ -263,6 +265,14 @@ async def test_voters_of_the_first_release_count_beside_a_later_one(
         *first, later = statuses(cluster)
     found = [*({key: each[key] for key in ("name", "peers", "quorum", "detail")} for each in first), later]
     assert Health.of(found).summary == "healthy: 3 of 3 ready, 1 voter may fail"
+
+
+async def test_a_learner_that_refuses_the_login_is_not_called_silent(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        found = [*statuses(cluster), {"name": "SG", "error": "WRONGPASS", "denied": True}]
+    assert Health.of(found).notes == {"SG": "WRONGPASS"}
 
 
 async def test_a_lost_disk_is_one_fault(autojump_clock: MockClock, make_config: MakeConfig) -> None:
