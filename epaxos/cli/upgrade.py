@@ -12,6 +12,7 @@ from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config
 from epaxos.errors import ConfigError, Unknown
 from epaxos.observe.health import Status
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.terminal.console import Console
 
 AGREE_WITHIN_S: Final = 10.0
@@ -39,6 +40,10 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
                 console.warn(IF_LOST)
             raise
     newest = newest_version(asked)
+    if newest < NEWEST_VERSION:
+        console.warn(
+            f"this release knows cluster version {NEWEST_VERSION}, but no replica runs it: restart them with it"
+        )
     with trio.move_on_after(AGREE_WITHIN_S):
         while True:
             if all(cluster_version(each) >= newest or each["name"] in without for each in await _statuses(config)):

@@ -190,6 +190,7 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
                 for near in (*NAMES, *NAMES):
                     nursery.start_soon(crowd.client, near)
                 await crowd.answered(ANSWERS)
+                assert release.schema == 1 or "no replica runs it" in (await finish_upgrade(cluster))[1]
                 await restart("CA", LATER)
                 await restart("VA", LATER)
                 for newer, since in (each for each in SINCE.items() if each[1] > release.schema):
