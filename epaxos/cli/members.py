@@ -221,7 +221,7 @@ async def check(config: Config, plan: Plan, timeout_s: float, console: Console) 
     protocol = plan.protocol or view.said["protocol"]
     console.result(
         {"dry_run": True, "change": str(plan), "protocol": protocol, "voters": voters},
-        f"The change would be made: {protocol} with the voters {' '.join(voters)}. Nothing was changed.",
+        f"The change would be made ({plan}): {protocol} with the voters {' '.join(voters)}. Nothing was changed.",
     )
 
 

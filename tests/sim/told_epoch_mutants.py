@@ -235,7 +235,7 @@ _ROWS: Final = (
         "preflight-silence",
         "counts-dead-voters",
         "the preflight check counts voters without a link",
-        (_PREFLIGHT, "return None if self._is_linked(peer) else _no_answer(name)", "return None"),
+        (_PREFLIGHT, "if self._is_linked(peer):\n            return None", "return None"),
     ),
     (
         "preflight-silence",

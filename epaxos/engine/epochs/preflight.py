@@ -196,11 +196,19 @@ class Preflight:
 
     # -- one replica
 
+    @property
+    def _own_name(self) -> str:
+        return self._peers.names_in(self._history.current.configuration)[self._peers.me]
+
     def _is_linked(self, peer: PeerId) -> bool:
         return peer == self._peers.me or peer in self._peers.linked
 
     def _link_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
-        return None if self._is_linked(peer) else _no_answer(name)
+        if self._is_linked(peer):
+            return None
+        if any(peer in (self._report(other).links or ()) for other in self._peers.linked):
+            return Obstacle(f"the link between {self._own_name} and {name} is down: check the network", "no_quorum")
+        return _no_answer(name)
 
     def _silence(self, peer: PeerId, name: str, asked_us: int | None) -> Obstacle | None:
         if peer == self._peers.me or asked_us is None:
@@ -283,9 +291,8 @@ class Preflight:
             return Obstacle(f"{name} has not compared its passwords yet: check the network")
         if not names:
             return None
-        own = self._peers.names_in(self._history.current.configuration)[self._peers.me]
         remedy = "give all replicas the same, and restart those that change"
-        return Obstacle(f"the settings of {name} and {own} differ in {', '.join(names)}: {remedy}")
+        return Obstacle(f"the settings of {name} and {self._own_name} differ in {', '.join(names)}: {remedy}")
 
 
 def _megabytes(size_bytes: int) -> int:
