@@ -21,11 +21,11 @@ from typing import Final
 
 from epaxos.command import MAX_ENTRIES, Batch, count_entries, is_barrier, operations
 from epaxos.engine.batching.flight import Flight
+from epaxos.engine.batching.hot_keys import NO_KEYS, keys_of
 from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
 from epaxos.engine.batching.streams import firm, overlaps
-from epaxos.engine.key_window import NO_KEYS, keys_of
 from epaxos.engine.submission import Cancel, Limits
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import count_engine_entries, keys_read, may_overtake, merge_runs

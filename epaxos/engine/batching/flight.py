@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.command import HEADER, Batch
+from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, BusyKeys
 from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.streams import Streams
-from epaxos.engine.key_window import NO_KEYS, WEIGHT, BusyKeys
 from epaxos.engine.submission import Limits
 from epaxos.ids import BatchNumber
 from epaxos.packing import cut_run, merge_runs

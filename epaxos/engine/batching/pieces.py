@@ -10,7 +10,7 @@ from typing import Final
 
 from epaxos.accel import quick
 from epaxos.command import Batch
-from epaxos.engine.key_window import Keys
+from epaxos.engine.batching.hot_keys import Keys
 from epaxos.engine.submission import Submit, Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import cut_run, select_run
