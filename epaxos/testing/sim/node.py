@@ -17,6 +17,7 @@ from epaxos.engine.turn import Input, Turn
 from epaxos.errors import LogTruncated, Rejected, StorageError
 from epaxos.execution.interface import Executor
 from epaxos.ids import Lane, ReplicaId
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Durable, LogView, Now, PeerDown, Protocol, Receive
@@ -380,8 +381,13 @@ class Node:
             self._cursor = entry.cursor
 
     def state(self) -> tuple[bytes, ...]:
-        """Return everything that is replicated: the session table and the machine."""
-        return (self.engine.applier.sessions.save(), *self.machine.save())
+        """Return everything that is replicated: the session table and the machine.
+
+        A start with a database lacks the results beyond `results_bytes`. So results do not count if that is shrunk.
+        """
+        sessions, limits = self.engine.applier.sessions, self.engine.limits.internal
+        may_lack_results = self.database is not None and limits.results_bytes < INTERNAL_LIMITS.results_bytes
+        return (sessions.digest() if may_lack_results else sessions.save(), *self.machine.save())
 
     # -- the disk
 
