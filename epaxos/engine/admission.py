@@ -6,7 +6,7 @@ This is pure and the same for every protocol. These rules shape a batch:
   `batch_age_us`. So a lone command never waits. Near replicas under load go in rounds instead (`batching/rounds`).
 - A command is *entangled* if one of its keys has an unexecuted predecessor. It never shares a batch with other
   commands. Otherwise 1 % of commands on one blocked key would hold up nearly all others. It waits while the window of
-  one of its keys is full (`key_window`).
+  one of its keys is full (`batching/hot_keys.py`).
 - Reads that the protocol can answer without the log get batches of their own. If other commands of their stream wait
   too, they are logged with those: apart, they might take a second round trip.
 - The commands of a stream keep their order (`batching/streams`).

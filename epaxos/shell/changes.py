@@ -275,7 +275,7 @@ class Changes:
             advice = f"list both machines under different names, and run `epaxos members replace {name} --with NAME`"
             return Obstacle(f"no learner {name} is connected. To move the only voter, {advice}", patience_s=START_S)
         if not found:
-            start = f"`epaxos replica {name} --join --data DIR`"
+            start = f"`epaxos replica {name} --join --data DIR` and a file that lists a running voter"
             return Obstacle(
                 f"no learner {name} is connected: start it on an empty directory, with {start}", patience_s=START_S
             )

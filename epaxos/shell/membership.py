@@ -150,6 +150,8 @@ class Membership:
                 f": its file names no other replica to call. To move the only voter {name}, list both machines under "
                 f"different names, and run `epaxos members replace {name} --with NAME`"
             )
+        else:
+            text += ": its file must list a running voter, at its present address"
         return f"{text}. A new cluster starts without `cluster_id`" if self.roster.file.cluster_id else text
 
     def _removal(self) -> str:
