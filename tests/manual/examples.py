@@ -33,7 +33,7 @@ SMALLER: Final = {
 """Examples that take from ten seconds to an hour -> options that are appended, and override the printed ones."""
 
 NOT_RUN: Final = {
-    r"make |cp bench\.html|\. \.venv|\S*python -m pytest": "it builds, tests or changes the checkout itself",
+    r"make |cp bench\.html|\S*python -m pytest": "it builds, tests or changes the checkout itself",
     "apt-get |pip ": "it installs packages",
     r"python \w+\.py": "the program needs its peers; tests/field/test_examples.py runs them together",
     "docker |kubectl |cd deploy/": "it needs Docker or Kubernetes; tests/deploy runs the command lines of their files",
