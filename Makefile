@@ -28,7 +28,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
+.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered proof model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -118,6 +118,9 @@ uncovered: $(STAMP)  ## the lines of engine, protocols, shell and backup that no
 	@$(COVERED) sim --seeds 1..$(or $(SEEDS),400) --jobs 1
 	@$(COVERED) sim --operations --seeds 1..$$(( $(or $(SEEDS),400) / 4 + 1 )) --jobs 1
 	@$(BIN)/coverage report
+
+proof: $(STAMP)  ## the machine-checked proof of the commit and recovery rules: about a minute
+	@$(BIN)/python -m tests.proof $(ARGS)
 
 model: $(STAMP)  ## every state of small scopes, and a million walks: hours on two cores
 	@$(BIN)/epaxos model --scope commit --scope recovery --scope same-lane --scope restart --scope same-lane-restart --scope three --scope checkpoint

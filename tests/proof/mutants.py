@@ -1,0 +1,115 @@
+"""The mutants of the commit and recovery rules. The replay must notice each, unless `UNSEEN` says why it cannot."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from epaxos.testing.mutants import MUTANTS, Mutant
+from tests.proof.runs import TWO_CORES
+from tests.sim.told_mutants import TOLD
+
+_OTHER_SUBJECTS: Final = ("catchup", "freshness", "query", "reads", "salvage", "trigger")
+"""The modules of EPaxos without a rule of commit or recovery. They read, ask for decisions, or choose a time."""
+
+
+def _has_rules(module: str) -> bool:
+    package, _, name = module.rpartition(".")
+    return module == "epaxos.quorums" or (package == "epaxos.protocols.epaxos" and name not in _OTHER_SUBJECTS)
+
+
+_COLLECTION: Final = ("forgetting-for-others", "a-checkpoint-forgets-itself", "a-floor-that-falls")
+"""The mutants of rules D7 and D8, which the engine enforces."""
+
+RULE_MUTANTS: Final[Mapping[str, Mutant]] = {
+    mutant.name: mutant
+    for mutant in (*MUTANTS, *(mutant for _, mutant in TOLD))
+    if mutant.name in _COLLECTION
+    or (mutant.protocol == "epaxos" and any(_has_rules(module) for module, _, _ in mutant.edits))
+}
+
+WALKS_MAX: Final = 500
+"""The most walks of each size that are tried for one mutant."""
+
+SHOWN_BY: Final[Mapping[str, str]] = {"one-ballot-a-record": "a-crash-loop", "reuse-a-slot": "h15-the-own-lane"}
+"""The scenario that shows a mutant to the replay, if it is none of those that were written about the mutant."""
+
+PROFILES: Final[Mapping[str, str]] = {"a-state-without-its-decisions": "aged"}
+"""The profile of the walks that show a mutant, if it is not the mutant's own `temper`."""
+
+_REASONS: Final = {
+    "It omits a step or a message. That harms progress only, and the specification demands no step.": (
+        "a-thrifty-read-for-ever",
+        "answered-in-vain",
+        "answers-once",
+        "commit-of-another-ballot",
+        "deaf-to-late-members",
+        "defers-for-ever",
+        "given-up-for-good",
+        "named-in-vain",
+        "never-asks",
+        "no-w4",
+        "restart-forgets-other-lanes",
+        "silent-about-many",
+        "thrifty-for-ever",
+        "waits-for-ever",
+        "waits-for-the-silent",
+        "waits-for-what-is-decided",
+    ),
+    "It changes when a step happens. The specification has no time, and allows each step at any moment.": (
+        "an-empty-disk-was-never-away",
+        "every-round-doubles",
+        "held-without-a-bound",
+        "in-the-order-of-timers",
+        "never-held",
+    ),
+    "It changes what is submitted. The specification allows any batch, with any kind and any order quorum.": (
+        "asks-the-silent-again",
+        "cold-keys-are-held",
+        "no-window",
+        "resubmission-after-deadline",
+    ),
+    "It drops a part of K5 that only makes recoveries end. The proof holds without that part.": (
+        "recovered-without-the-core",
+        "the-core-is-not-named",
+    ),
+    "It changes which messages carry the batch. The specification has no payloads.": (
+        "decided-without-a-batch",
+        "every-batch-twice",
+        "every-voter-holds-it",
+        "voted-without-a-batch",
+    ),
+    "It adds to an answer. The specification lets an answer cover more than it must, and has no execution (I16).": (
+        "no-lane-rule",
+    ),
+    "It changes a low watermark. The theorems hold for any, and say nothing of the state that a snapshot has.": (
+        "a-floor-that-falls",
+    ),
+    "It changes when the records of executed instances are deleted. The specification has no log.": (
+        "deleted-before-it-is-said",
+        "remembering-what-is-deleted",
+    ),
+    "It shows only with two cores. The proof assumes one (K0).": ("every-core-is-the-same",),
+}
+UNSEEN: Final[Mapping[str, str]] = {name: reason for reason, names in _REASONS.items() for name in names}
+"""The reason why the replay cannot notice a mutant. Scenarios or seeds notice each of these."""
+
+
+def refusal(mutant: Mutant) -> str:
+    """Return why the specification refuses a run with the mutant, or an empty string if it allows all that are tried.
+
+    The scenarios about the mutant are tried first, and then random walks.
+    """
+    scenarios = [SHOWN_BY[mutant.name]] if mutant.name in SHOWN_BY else []
+    scenarios += [Path(file).name for file, its in TOLD if its.name == mutant.name and file.startswith("epaxos/")]
+    scenarios = [name for name in scenarios if name != TWO_CORES]  # it is refused without a mutant too
+    profile = PROFILES.get(mutant.name, mutant.temper)
+    task = {"edits": mutant.edits, "scenarios": scenarios, "walks": [sorted({3, mutant.n}), profile, WALKS_MAX]}
+    command = [sys.executable, str(Path(__file__).with_name("sabotage.py")), json.dumps(task)]
+    environment = {**os.environ, "EPAXOS_PURE": "1"} if mutant.pure else None
+    return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
