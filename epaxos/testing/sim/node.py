@@ -22,7 +22,6 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Durable, LogView, Now, PeerDown, Protocol, Receive
 from epaxos.protocols.registry import PROTOCOLS, Factory
-from epaxos.sessions.stamps import RESULT_BYTES
 from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
 from epaxos.storage.interface import WriteGroup
 from epaxos.storage.memory import MemoryDisk
