@@ -76,8 +76,12 @@ def run_seed(program: Program, seed: int, *, trace: bool = False) -> Result:
     # Trio shuffles the tasks of one moment with a generator of its own, and has no public way to seed it.
     with patch.multiple("trio._core._run", _r=random.Random(seed), _ALLOW_DETERMINISTIC_SCHEDULING=True):
         try:
-            trio.run(_main, program, result, trace, clock=MockClock(autojump_threshold=0))
-        except Exception as group:  # noqa: BLE001 (a traceback of any command is a finding)
+            # An interrupt goes to the main task only: a virtual process would take it for its own.
+            main, clock = partial(_main, program, result, trace), MockClock(autojump_threshold=0)
+            trio.run(main, clock=clock, restrict_keyboard_interrupt_to_checkpoints=True)
+        except BaseExceptionGroup as group:
+            if group.subgroup(KeyboardInterrupt):
+                raise KeyboardInterrupt from None
             error = next(leaves(group))
             if not isinstance(error, Violation):
                 result.story.extend("".join(traceback.format_exception(error)).splitlines())

@@ -209,7 +209,8 @@ class World:
 
     def _client(self, host: Host, cluster: Cluster) -> Client:
         """Return a client of one host, which sends nothing twice."""
-        return Client(Config.parse(self.config([Host(host.number, host.name)], cluster.id)).only(host.name), retry_ms=0)
+        text = self.config([Host(host.number, host.name)], cluster.id)  # no file may list only a declared read replica
+        return Client(Config.parse(text).only(host.name), retry_ms=0)
 
     async def _keep_writing(self, client: Client, host: Host, cluster: Cluster) -> None:
         """Write at a host, in bursts and with pauses."""
