@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from difflib import get_close_matches
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -29,8 +31,24 @@ _WORDS: Final = (
 """(name, arguments, what it does, example) of the commands on strings."""
 _ANY: Final = """Send any command of docs/reference/redis.md, with its arguments.
 
-Put `--` before arguments that are options of `epaxos do` itself, as in `epaxos do -- SET key --json`.
+Put `--` before arguments that are or resemble options of `epaxos do` itself, as in `epaxos do -- SET key --json`.
 For transactions, use a Redis client."""
+
+_LIKELY_OPTIONS: Final = ("--dry-run", "--stale", "--from")
+"""Options that users may expect here. As a key, `--dry-run` would let `epaxos del` delete the other keys."""
+
+
+class _WordsCommand(click.Command):
+    """A command whose arguments may begin with a dash, unless they look like a mistaken option."""
+
+    ignore_unknown_options = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        own = [name for param in self.get_params(ctx) for name in param.opts]
+        for name in (word.partition("=")[0] for word in takewhile("--".__ne__, args) if word.startswith("--")):
+            if name not in own and get_close_matches(name, [*own, *_LIKELY_OPTIONS], cutoff=0.85):
+                ctx.fail(f"no such option: {name}. If it is a key or a value, put `--` before the arguments")
+        return super().parse_args(ctx, args)
 
 
 def _from_option(name: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -44,7 +62,7 @@ def _from_option(name: str) -> Callable[[Callable[..., None]], Callable[..., Non
 def _command(name: str, words: str, about: str, example: str, *, begin: tuple[str, ...]) -> click.Command:
     """Return a command that sends `begin` and its arguments to a replica and prints the reply."""
 
-    @click.command(name, help=f"{about}\n\nExample: {example}", context_settings={"ignore_unknown_options": True})
+    @click.command(name, cls=_WordsCommand, help=f"{about}\n\nExample: {example}")
     @click.argument("arguments", nargs=-1, required=True, metavar=words)
     @click.option("--at", metavar="NAME", help="Ask this replica. Without it, the first that is ready.")
     @click.option(

@@ -161,6 +161,11 @@ def test_the_words_of_a_command_are_sent_as_they_are(
     assert cli.run(["set", "k", "\udcff", *config]) == 0
     assert sent == [(b"LRANGE", b"list", b"0", b"-1"), (b"SET", b"k", b"--json"), (b"set", b"k", b"\xff")]
     assert cli.run(["do", *config]) == 2
+    sent.clear()
+    for mistake in ("--dry-run", "--confg", "--confg=other.toml", "--att", "--from"):
+        assert cli.run(["del", "k", mistake, *config]) == 2
+    assert cli.run(["set", "flags", "--verbose", *config]) == cli.run(["del", *config, "--", "--dry-run"]) == 0
+    assert sent == [(b"set", b"flags", b"--verbose"), (b"del", b"--dry-run")]
 
 
 async def _note(sent: list[tuple[object, ...]], words: tuple[object, ...]) -> None:
