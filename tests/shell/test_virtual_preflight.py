@@ -145,6 +145,18 @@ async def test_a_difference_in_settings_blocks_only_promotions(
             await cluster.replicas["CA"].replace_member("VA", "OR")
 
 
+async def test_a_voter_that_dies_during_a_change_of_settings_is_replaced(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    await cluster.stop("VA")
+    cluster.files["VA"] = replace(cluster.config, password=b"the next one")
+    await cluster.start("VA")
+    await cluster.stop("IR")
+    join(cluster, "OR")
+    await cluster.replicas["CA"].replace_member("IR", "OR")
+    assert [name for name, _ in cluster.replicas["CA"].status()["voters"]] == ["CA", "VA", "OR"]
+
+
 async def test_a_dry_run_gives_the_answer_and_changes_nothing(autojump_clock: MockClock, cluster: Cluster) -> None:
     ca = cluster.replicas["CA"]
     with pytest.raises(epaxos.Rejected, match=r"no learner OR is connected.*The change would wait"):

@@ -3,7 +3,7 @@
 A Stop is always safe, but nothing can undo one whose next voters have no working quorum. So it is proposed only if:
 
 1. a quorum of the present voters can commit it;
-2. every new voter is fit, and the next voters share their settings if there is a new one;
+2. every new voter is fit and has this replica's shared settings. Unless a voter is absent, so have all that stay;
 3. a quorum of the next voters is fit: they answer, reach one another, have the state, are caught up, can write to
    their disks, and have clocks close to the cluster's time. Then the median of their clocks is close to it too;
 4. that quorum is under no disk or memory pressure. All replicas fill up together, and replacing them one by one is a
@@ -167,7 +167,9 @@ class Preflight:
         }
         if found := _first(unfit[peer] for peer in new):
             return found
-        if new and (found := _first(self._settings_obstacle(*each) for each in after.items() if not unfit[each[0]])):
+        # Beside an absent voter, the restart that would end a difference could stop the cluster.
+        compared = after.items() if new and all(map(self._is_linked, before)) else ()
+        if found := _first(self._settings_obstacle(*each) for each in compared if not unfit[each[0]]):
             return found
         if found := _without_quorum(unfit.values(), needed(following)):
             return found
