@@ -21,7 +21,7 @@ import trio
 from epaxos import cli
 from epaxos.errors import StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
-from epaxos.storage.identity import LIVES_KEPT, Acquaintance, Life, Owner, Past, records_objection
+from epaxos.storage.identity import LIVES_KEPT, NEWEST_VERSION, Acquaintance, Life, Owner, Past, records_objection
 from epaxos.storage.interface import Mounted
 from epaxos.storage.lmdb import Table
 from epaxos.storage.recovery import LOG_FILE
@@ -288,7 +288,7 @@ def test_0_1_0_reads_its_directory_again_only_when_the_replica_was_stopped(stopp
 
 
 def test_0_1_0_never_reads_a_directory_that_agreed_to_a_later_cluster_version(stopped: Path) -> None:
-    assert schema(stopped) == 3, "as a new directory does"
+    assert schema(stopped) == NEWEST_VERSION, "as a new directory does"
     as_written_by_0_1_0(stopped, schema=1)
     with used(stopped) as mounted:
         assert mounted.acquaintances.agreed == 1
