@@ -49,6 +49,8 @@ def open_survivors(paths: Sequence[Path]) -> Iterator[tuple[Identity, list[Survi
     """Read directories while the block lasts, and keep replicas off them. Raises ConfigError and StorageError."""
     if not paths:
         raise ConfigError("name the data directory of at least one stopped replica")
+    if twice := [one for one, other in combinations(paths, 2) if one.resolve() == other.resolve()]:
+        raise ConfigError(f"{twice[0]} is named twice: name each directory once")
     with ExitStack() as stack:
         found = sorted((_Directory.open(path, stack) for path in paths), key=lambda each: each.rank)
         for one, other in combinations(found, 2):

@@ -76,7 +76,10 @@ async def identify(stream: trio.abc.Stream, greeting: bytes, name: str) -> Ident
         reply = await _ask(stream, greeting + MEMBERS, commands=2 if greeting else 1)
         if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("NOAUTH"):
             if greeting:
-                raise ResponseError(f"WRONGPASS the user or the password of the configuration is not that of {name}")
+                raise ResponseError(
+                    f"WRONGPASS the user or the password of the configuration is not that of {name}. "
+                    "EPAXOS_USER and EPAXOS_PASSWORD count too, if they are set"
+                )
             raise ResponseError(f"{reply} Name a user with --user, EPAXOS_USER or user=, or set the password")
         if isinstance(reply, hiredis.ReplyError):
             reply = await _ask(stream, _STATUS, commands=1)

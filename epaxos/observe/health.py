@@ -17,6 +17,8 @@ NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it con
 NO_MAJORITY: Final = "no majority: it serves commands only while its leader keeps a commit quorum"
 """In place of `NO_QUORUM`, if the commit quorum is below the majority."""
 
+RESTORING: Final = "is restoring the cluster"
+"""A part of the reason for which the replicas of a cluster are not ready during its restore."""
 _ANSWERED: Final = frozenset({"denied", "running", "foreign"})
 """The fields of a status with an `error` which show that a server has answered."""
 
@@ -50,7 +52,7 @@ class Health(NamedTuple):
         """Judge a cluster by the answers of its replicas. A voter that has no entry counts as down."""
         counted = members(found)
         voters = _Voters(counted)
-        notes = {each["name"]: _note(each) for each in found if each not in counted}
+        notes = {each["name"]: _note(each, newest(found)) for each in found if each not in counted}
         return cls._judge(counted, voters.found, voters.writable(), voters.may_fail(), notes)
 
     @classmethod
@@ -79,6 +81,8 @@ class Health(NamedTuple):
         text = f"{self.health}: {self.ready} of {self.replicas} ready"
         if self.health == "down" or self.may_fail is None:
             return text
+        if self.faults and not self.writable:
+            return f"{text}, but no voter takes writes"
         return f"{text}, {self.may_fail or 'no'} {'voters' if self.may_fail > 1 else 'voter'} may fail"
 
 
@@ -168,7 +172,10 @@ def _faults(status: Status, found: Sequence[Status]) -> Iterator[str]:
     yield from defects(status)
 
 
-def _note(status: Status) -> str:
+def _note(status: Status, known: Status) -> str:
+    """Return why a replica does not count. `known` is the status that knows the voters best."""
+    if RESTORING in why_not_ready(known):
+        return f"it must run for the restore ({status['error']})" if "error" in status else "it waits for the restore"
     if "error" in status and not status.keys() & _ANSWERED:
         return "it is no voter, and does not answer: delete its table from the file, or set `read_replica = true` there"
     return why_not_ready(status) or "it has not learned that it is no voter"

@@ -16,6 +16,7 @@ from epaxos.net.report import Report
 from epaxos.net.roster import Peer
 from epaxos.net.signal import now_us
 from epaxos.net.witness import Witness
+from epaxos.observe.health import RESTORING
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
 from epaxos.shell.settings import SharedSettings
@@ -129,9 +130,9 @@ class Membership:
         """Return why a learner or a restoring replica serves no clients. Return an empty text if it does."""
         name, newest = self.roster.me.name, self.roster.newest
         if self.is_restoring:
-            return f"it is restoring the cluster: {self.restore_step}"
+            return f"it {RESTORING}: {self.restore_step}"
         if newest is not None and newest.restored:
-            return f"{newest.names[0]} is restoring the cluster, which serves once all members have joined"
+            return f"{newest.names[0]} {RESTORING}, which serves once all members have joined"
         if newest is None:
             return self._why_alone()
         if self.role == READ_REPLICA:
@@ -152,7 +153,8 @@ class Membership:
             )
         else:
             text += ": its file must list a running voter, at its present address"
-        return f"{text}. A new cluster starts without `cluster_id`" if self.roster.file.cluster_id else text
+        advice = "Only to found a new, empty cluster, leave out `cluster_id`"
+        return f"{text}. {advice}" if self.roster.file.cluster_id else text
 
     def _removal(self) -> str:
         name, newest = self.roster.me.name, self.roster.newest

@@ -64,3 +64,5 @@ async def test_directories_of_clusters_with_other_names_are_not_recovered_togeth
             await replica.propose(name.encode())
     with pytest.raises(epaxos.ConfigError, match="belong to different clusters: leave"):
         epaxos.recover(["one/CA", "other/CA"], "backup")
+    with pytest.raises(epaxos.ConfigError, match="one/CA is named twice"):
+        epaxos.recover(["one/CA", "other/../one/CA"], "backup")

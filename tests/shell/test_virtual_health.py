@@ -200,6 +200,7 @@ async def test_one_full_memory_stops_the_writes_of_a_whole_quorum(
         *others, last = statuses(cluster)
     found = [*others, {**last, "memory": {"shortage": 2}}]
     assert (Health.of(found).writable, why_needed(found, ["JP"])) == ([], "")
+    assert Health.of(found).summary.endswith("ready, but no voter takes writes")
     assert why_needed(found, ["CA"]) == "the memory of JP is full, so all replicas refuse writes"
 
 
@@ -273,6 +274,15 @@ async def test_a_learner_that_refuses_the_login_is_not_called_silent(
     async with running(make_config(3)) as cluster:
         found = [*statuses(cluster), {"name": "SG", "error": "WRONGPASS", "denied": True}]
     assert Health.of(found).notes == {"SG": "WRONGPASS"}
+
+
+async def test_the_absent_replicas_of_a_restore_are_to_be_started(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(1)) as cluster:
+        (ca,) = statuses(cluster)
+    found = [{**ca, "not_ready_reason": "it is restoring the cluster: waiting"}, {"name": "VA", "error": "no answer"}]
+    assert Health.of(found).notes == {"VA": "it must run for the restore (no answer)"}
 
 
 async def test_a_lost_disk_is_one_fault(autojump_clock: MockClock, make_config: MakeConfig) -> None:

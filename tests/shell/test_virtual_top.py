@@ -11,6 +11,7 @@ from rich.console import Console
 from trio.testing import MockClock
 
 from epaxos.cli.top import View, optimum_us
+from epaxos.config import LeaderConfig
 from epaxos.observe.health import Health, Status
 from epaxos.observe.recent import RECENT_S
 from epaxos.protocols.registry import PROTOCOLS
@@ -50,7 +51,8 @@ async def test_only_the_last_seconds_count(autojump_clock: MockClock, make_confi
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_verdicts_and_widths(autojump_clock: MockClock, make_config: MakeConfig, protocol: str) -> None:
-    async with open_cluster(replace(make_config(3), protocol=protocol), History) as cluster:
+    config = replace(make_config(3), protocol=protocol, leader=LeaderConfig(preferred="CA"))
+    async with open_cluster(config, History) as cluster:
         set_world(cluster)
         await cluster.start()
         await trio.sleep(5)
