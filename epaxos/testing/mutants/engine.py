@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants.base import Mutant
+from epaxos.testing.sim.faults import MEMBERS, SMALL_LIMITS
 
 ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
@@ -31,6 +32,15 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         name="withdrawn-with-its-neighbours",
         story="a client that leaves takes the other commands of its pool with it, and their clients never hear",
         edits=(("epaxos.engine.admission", "if None in numbers:", "if numbers:"),),
+    ),
+    Mutant(
+        name="any-anchor-will-do",
+        story="a source begins its answer to a Pull at an anchor, although the requester lacks earlier SCCs",
+        edits=(("epaxos.engine.epochs.supply", " and executed.includes(ids)", ""),),
+        n=3,
+        changes=True,
+        needs=(MEMBERS, SMALL_LIMITS),
+        quick=True,
     ),
     Mutant(
         name="applied-again",

@@ -12,6 +12,8 @@ from epaxos.engine.epochs.keys import EPOCHS, epoch_key
 from epaxos.engine.epochs.staging import Staged, staged_records
 from epaxos.engine.epochs.stretch import Scc, Stretch
 from epaxos.engine.executed import CUT
+from epaxos.engine.gate import Gate
+from epaxos.engine.keepers import Keepers
 from epaxos.engine.parts import checksum
 from epaxos.engine.snapshots import HEADS
 from epaxos.engine.submission import Change
@@ -19,9 +21,9 @@ from epaxos.engine.verdicts import VERDICTS
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.ids import InstanceId
 from epaxos.machines.interface import BatchMachine
-from epaxos.messages import Part, Pull, Pulled
+from epaxos.messages import Kept, Part, Pull, Pulled
 from epaxos.packing import encode_run
-from epaxos.protocols.interface import Receive
+from epaxos.protocols.interface import Receive, Save
 from epaxos.sessions.stamps import Stamp, open_run, stamped
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, get, set_
@@ -160,3 +162,26 @@ def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path:
             command = set_("k", "v") if path == "write" else stamped(set_("k", "v"), Stamp(session, 1, 0))
             cluster.submit_run(A, encode_run(SECRET, [command]), waiter)
     assert [type(error) for error in waiter.errors] == [Unknown]
+
+
+@pytest.mark.parametrize("n", range(2, 8))
+@pytest.mark.parametrize("me", [0, None], ids=["voter", "learner"])
+def test_a_state_is_agreed_or_outvoted_by_exactly_a_majority_of_the_voters(n: int, me: int | None) -> None:
+    same, other = Keepers(me, n), Keepers(me, n)
+    for keepers in (same, other):
+        keepers.take(me, Kept(number=1, digest=1, deleted=0))
+    for count, lane in enumerate(range(me is not None, n), 1):
+        same.take(lane, Kept(number=1, digest=1, deleted=0))
+        other.take(lane, Kept(number=1, digest=2, deleted=0))
+        assert same.is_agreed(1) == (count + (me is not None) > n // 2)
+        assert other.is_outvoted(1) == (count > n // 2)
+
+
+def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:
+    gate = Gate(lazy_us=0)
+    gate.save(Save(puts=((b"old", b"vote"),), drops=(), mark=5, urgent=True))
+    old = gate.flush(0, 0)
+    gate.enter(b"next")
+    gate.save(Save(puts=((b"new", b"vote"),), drops=(), mark=1, urgent=True))
+    assert old is not None and gate.flush(0, 0) is not None
+    assert gate.durable(old.mark) is None and gate.durable(old.mark + 1) == 1
