@@ -185,3 +185,17 @@ def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:
     gate.save(Save(puts=((b"new", b"vote"),), drops=(), mark=1, urgent=True))
     assert old is not None and gate.flush(0, 0) is not None
     assert gate.durable(old.mark) is None and gate.durable(old.mark + 1) == 1
+
+
+def test_a_source_vouches_for_no_scc_that_is_not_on_its_disk() -> None:
+    """After a crash it may execute them in another order, and the requester would skip the wrong ones."""
+    cluster = ByHand(spare=1, batch_age_us=0, anchor_sccs=1)
+    cluster.hold_disk.add(B)
+    write(cluster, A)
+    cluster.heal(SECOND_US)
+    source = cluster.sites[B].engine
+    assert source.applier.groups == 1
+    executed = cbor2.dumps([source.executor.executed().watermark, []])
+    pull = Pull(incarnation=1, request=1, epoch=0, checkpoint=0, executed=executed, after=0, offset=0, window=1 << 16)
+    cluster.turn(B, Receive(peer=D, message=pull))
+    assert source.supply.held[D].after == 0
