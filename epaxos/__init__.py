@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from epaxos.embedding.opening import open_replica
     from epaxos.embedding.proxy import replica_of, replicate
     from epaxos.embedding.replicated import Replicated, reads, writes
-    from epaxos.engine.executed import LogEntry
+    from epaxos.engine.apply.applied_log import LogEntry
     from epaxos.errors import (
         ConfigError,
         EpaxosError,
@@ -97,7 +97,7 @@ _HOMES: Final = {
     "DurableStateMachine": "epaxos.machines.interface",
     "EpaxosError": "epaxos.errors",
     "LockLost": "epaxos.errors",
-    "LogEntry": "epaxos.engine.executed",
+    "LogEntry": "epaxos.engine.apply.applied_log",
     "LogTruncated": "epaxos.errors",
     "MachineError": "epaxos.errors",
     "ProtocolError": "epaxos.errors",

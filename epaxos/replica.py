@@ -12,7 +12,7 @@ import trio
 
 from epaxos.backup.saving import save
 from epaxos.command import Command
-from epaxos.engine.executed import LogEntry
+from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.engine.submission import StaleRead, Submit, SubmitSingly, Waiter
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.machines.interface import BatchMachine, StateMachine

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from epaxos.backup.survivors import Survivor, blaming
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.snapshots import Condition, Head, Snapshots
-from epaxos.engine.verdicts import Comparison
+from epaxos.engine.snapshot.store import Condition, Head, Snapshots
+from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.quorums import quorums
 
 

@@ -11,12 +11,12 @@ from epaxos.backup.file import Manifest, Standing, belongs, encode
 from epaxos.backup.saving import OFFSETS
 from epaxos.command import Batch
 from epaxos.config import Config
+from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.engine.core import Engine
-from epaxos.engine.executed import ExecutedLog
-from epaxos.engine.leases import LEASE_US
-from epaxos.engine.snapshots import Head
+from epaxos.engine.snapshot.leases import LEASE_US
+from epaxos.engine.snapshot.store import Head
+from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.engine.submission import Submit
-from epaxos.engine.verdicts import Comparison
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import InstanceId, PeerId
 from epaxos.net.handshake import fingerprint

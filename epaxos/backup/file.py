@@ -28,8 +28,8 @@ from typing import Any, BinaryIO, Final, NamedTuple
 from epaxos._version import VERSION
 from epaxos.command import HEADER, Batch
 from epaxos.engine.epochs.configuration import Configuration, is_stop
-from epaxos.engine.marks import Mark, is_checkpoint
-from epaxos.engine.snapshots import Head
+from epaxos.engine.epochs.position import Mark, is_checkpoint
+from epaxos.engine.snapshot.store import Head
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import Frontier
 from epaxos.packing import check_batch, count_commands

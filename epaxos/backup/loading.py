@@ -10,8 +10,8 @@ from epaxos.backup.file import Backup, Progress, open_backup, quiet
 from epaxos.backup.recovering import recovered
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.replicated import Replicated
-from epaxos.engine.applier import Applier
-from epaxos.engine.parts import chunks_of
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.snapshot.parts import chunks_of
 from epaxos.errors import ConfigError
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import OpaqueMachine

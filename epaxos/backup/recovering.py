@@ -23,7 +23,7 @@ from epaxos.backup.survivors import Survivor, blaming, open_survivors
 from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import stop_of
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.snapshots import Head
+from epaxos.engine.snapshot.store import Head
 from epaxos.errors import StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.protocols.interface import Evidence

@@ -24,11 +24,11 @@ from epaxos.backup.skipping import Skipping
 from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration, Member, stop_run
-from epaxos.engine.epochs.install import seed_records
 from epaxos.engine.epochs.keys import Records
-from epaxos.engine.epochs.staging import staged_records
 from epaxos.engine.epochs.stretch import Base, Scc, Stretch
-from epaxos.engine.snapshots import part_key
+from epaxos.engine.learner.staging import staged_records
+from epaxos.engine.snapshot.install import seed_records
+from epaxos.engine.snapshot.store import part_key
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, InstanceId
 from epaxos.net.handshake import fingerprint

@@ -14,7 +14,7 @@ from typing import Any, Protocol as Interface, Self, TypeVar, cast
 
 import trio
 
-from epaxos.engine.executed import LogEntry
+from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.net.bridge import Bridge
 from epaxos.replica import Replica

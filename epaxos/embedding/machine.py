@@ -18,7 +18,7 @@ from epaxos import cbor
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import SIMPLE, Method, Schema, schema_of
 from epaxos.embedding.values import SCALARS, Codec
-from epaxos.engine.executed import LogEntry
+from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.errors import MachineError, Refused, Rejected, Unknown
 from epaxos.machines.interface import StateMachine
 

@@ -5,7 +5,7 @@
 Admission, batching, the protocol, the durability gate, the executor, the state machine and the replies are all behind
 `turn`. The shell and the simulator drive the same object, so what ships is what is simulated.
 
-The engine owns the parts that outlast an epoch. `epochs/seat.py` has those of one epoch.
+The engine owns the parts that outlast an epoch. `engine/runner.py` has those of one epoch.
 """
 
 from __future__ import annotations
@@ -15,27 +15,28 @@ from itertools import count
 from typing import Any, Final
 
 from epaxos.command import TIME_MAX, TIMED_SINCE, is_opening
-from epaxos.engine.admission import Admission
-from epaxos.engine.applier import Applier
-from epaxos.engine.batching.stale import StaleReads
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.apply.applied_log import LogEntry
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.apply.key_expiry import Sweeper
+from epaxos.engine.apply.session_expiry import SessionExpiry
+from epaxos.engine.apply.stale_reads import StaleReads
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Shortage, refusal, shortage
 from epaxos.engine.clock import ClusterClock
-from epaxos.engine.epochs.cleaner import Cleaner
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, History
-from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
-from epaxos.engine.epochs.succession import Succession, no_voter
-from epaxos.engine.epochs.supply import Supply
-from epaxos.engine.exchange import ITS_MESSAGES, Exchange
-from epaxos.engine.executed import LogEntry
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Gate
-from epaxos.engine.marks import CHECKPOINT_RUN
-from epaxos.engine.room import MemoryFull, MemoryPressure, Shortage, refusal, shortage
-from epaxos.engine.session_expiry import SessionExpiry
-from epaxos.engine.snapshots import Condition, Snapshots, no_state
+from epaxos.engine.learner.cleaner import Cleaner
+from epaxos.engine.learner.serve import Supply
+from epaxos.engine.output import Output
+from epaxos.engine.reconfiguration import Succession, no_voter
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import Condition, Snapshots, no_state
+from epaxos.engine.snapshot.transfer import ITS_MESSAGES, Exchange
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
     NO_CLIENT,
@@ -50,7 +51,6 @@ from epaxos.engine.submission import (
     SubmitSingly,
     Version,
 )
-from epaxos.engine.sweeper import Sweeper
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StorageError
 from epaxos.execution.interface import Executor

@@ -68,7 +68,7 @@ class SubmitSingly(Submit):
 class StaleRead(Submit):
     """Commands that only read. They are answered at once from the state here, which may lack the newest writes.
 
-    A key whose end has passed counts as absent. `batching/stale.py` keeps their order within a stream.
+    A key whose end has passed counts as absent. `apply/stale_reads.py` keeps their order within a stream.
     """
 
     aged: Callable[[int | None], None]
@@ -89,7 +89,7 @@ class Change:
     """Propose the Stop that leads to `configuration`, a `successor` of the present one.
 
     The waiter gets an empty reply once this replica has entered that epoch, or `Rejected("busy")` if another Stop won.
-    After `Unknown` the Stop may still commit. A change that fails the check of `epochs/preflight.py` is rejected.
+    After `Unknown` the Stop may still commit. A change that fails the check of `engine/preflight.py` is rejected.
     """
 
     waiter: Waiter

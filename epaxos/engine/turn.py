@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from epaxos.accel import quick
+from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.fitness import PeerFitness
-from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import (
     Backlog,
     Cancel,

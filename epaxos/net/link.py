@@ -16,8 +16,8 @@ from typing import Final, NamedTuple, TypedDict
 import trio
 
 from epaxos.config import Address
+from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.room import MemoryFull
 from epaxos.engine.submission import PeerEpoch
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message

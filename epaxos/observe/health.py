@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-from epaxos.engine.room import Shortage
+from epaxos.engine.batching.pressure import Shortage
 from epaxos.quorums import quorums
 
 NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"

@@ -1,6 +1,6 @@
 """Carry out a `Plan` at a voter: wait until it cannot cost the quorum, propose its Stop, and wait for the new epoch.
 
-The engine decides whether a Stop may be proposed (`engine/epochs/preflight.py`). This module finds the learners that a
+The engine decides whether a Stop may be proposed (`engine/preflight.py`). This module finds the learners that a
 plan names, waits, drains the voters that leave, and reports progress.
 """
 
@@ -13,7 +13,7 @@ from typing import Any, Final
 import trio
 
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member
-from epaxos.engine.epochs.preflight import PATIENCE_S, Obstacle, needed
+from epaxos.engine.preflight import PATIENCE_S, Obstacle, needed
 from epaxos.engine.submission import Change
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.net.roster import Peer

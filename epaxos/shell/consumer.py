@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from epaxos.engine.executed import LogEntry
+from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.errors import LogTruncated, Rejected
 from epaxos.shell.driver import Driver
 

@@ -17,10 +17,10 @@ import trio
 from epaxos import accel
 from epaxos.backup.export import Exports
 from epaxos.config import Config
+from epaxos.engine.batching.pressure import MemoryFull, Shortage, advice, shortage
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder
-from epaxos.engine.room import MemoryFull, Shortage, advice, shortage
 from epaxos.engine.submission import Backlog, Cancel, Change, Submit, Version, Waiter
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StateFetched, StorageError

@@ -1,11 +1,13 @@
-"""The memory limit of a replica: the process is measured against it. `engine/room.py` has what follows from that."""
+"""The memory limit of a replica: the process is measured against it.
+
+`engine/batching/pressure.py` has what follows from that."""
 
 from __future__ import annotations
 
 import time
 from typing import Final
 
-from epaxos.engine.room import Shortage
+from epaxos.engine.batching.pressure import Shortage
 from epaxos.observe.log import Log
 from epaxos.shell import heap
 

@@ -8,7 +8,7 @@ import trio
 
 from epaxos.config import Config
 from epaxos.engine.core import Engine
-from epaxos.engine.snapshots import UNDO
+from epaxos.engine.snapshot.store import UNDO
 from epaxos.observe.health import NO_MAJORITY, NO_QUORUM
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of

@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.submission import NO_CLIENT, Submit
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.net.signal import now_us

@@ -7,7 +7,7 @@ from typing import Any
 import trio
 
 from epaxos import accel
-from epaxos.engine.room import advice
+from epaxos.engine.batching.pressure import advice
 from epaxos.net.signal import wall_us
 from epaxos.protocols.interface import Now
 from epaxos.shell.driver import Driver

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from epaxos import command
 from epaxos.command import Batch, Payload
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import accept, recover, scheduled, validate, vote

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from epaxos.command import HEADER
-from epaxos.engine.marks import is_checkpoint
+from epaxos.engine.epochs.position import is_checkpoint
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.packing import conflicting
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, members

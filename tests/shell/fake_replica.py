@@ -10,7 +10,7 @@ import trio
 
 from epaxos.command import Batch
 from epaxos.config import Config
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applier import Applier
 from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import BatchNumber

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config import Config
-from epaxos.engine.room import Shortage
+from epaxos.engine.batching.pressure import Shortage
 from epaxos.observe.log import Log
 from epaxos.shell import heap, memory
 from epaxos.testing.virtual.cluster import open_cluster

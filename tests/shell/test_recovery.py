@@ -18,9 +18,9 @@ from epaxos.backup.recovering import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import Epoch
-from epaxos.engine.marks import CHECKPOINT_RUN
-from epaxos.engine.snapshots import CONDITION, part_key
-from epaxos.engine.verdicts import VERDICTS
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.snapshot.store import CONDITION, part_key
+from epaxos.engine.snapshot.verdicts import VERDICTS
 from epaxos.kv.machine import Kv
 from epaxos.messages import Kept
 from epaxos.protocols.epaxos.messages import PreAccept

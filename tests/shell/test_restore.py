@@ -20,7 +20,7 @@ from epaxos.cli import inspect, reset_state, status
 from epaxos.cli.backup import take
 from epaxos.command import Batch
 from epaxos.config import Address, Config
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applier import Applier
 from epaxos.ids import BatchNumber
 from epaxos.kv.fencing import TAKE
 from epaxos.kv.machine import Kv

@@ -21,7 +21,7 @@ sys.exit(pytest.main(["-xq", "--tb=short", "-p", "no:cacheprovider", *sys.argv[3
 MUTANTS = {
     "a-change-without-a-quorum": (
         "virtual_members would_lose_the_quorum",
-        "engine.epochs.preflight",
+        "engine.preflight",
         "None if is_heard else _no_answer(name)",
         "None",
     ),
@@ -99,7 +99,12 @@ MUTANTS = {
         "",
     ),
     "a-stored-majority-is-ignored": ("recovery decides_a_dispute", "backup.candidates", "stored or {", "{"),
-    "a-dispute-is-forgotten": ("recovery one_side", "engine.checkpoints", "found = Comparison.DISPUTED", "continue"),
+    "a-dispute-is-forgotten": (
+        "recovery one_side",
+        "engine.snapshot.checkpoints",
+        "found = Comparison.DISPUTED",
+        "continue",
+    ),
     "damage-heals": ("recovery damage_lasts", "backup.candidates", "max(doubt, _without", "max(Doubt.NONE, _without"),
     "a-coin-decides": ("recovery equal_claim", "backup.candidates", "return Doubt.CONTESTED", "return Doubt.DISPUTED"),
     "complete-despite-a-dispute": ("recovery one_side", "backup.recovering", " and not is_disputed", ""),

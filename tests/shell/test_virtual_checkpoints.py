@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config import Config
-from epaxos.engine.snapshots import reset_records
+from epaxos.engine.snapshot.store import reset_records
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.shell.virtual import History, linked, set_world

@@ -14,7 +14,7 @@ from epaxos.client import Client
 from epaxos.client.places import Places
 from epaxos.client.route import Route
 from epaxos.config import Address
-from epaxos.engine.snapshots import reset_records
+from epaxos.engine.snapshot.store import reset_records
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net import handshake, witness

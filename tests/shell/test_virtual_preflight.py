@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.room import Shortage
+from epaxos.engine.batching.pressure import Shortage
 from epaxos.net.report import Report
 from epaxos.net.signal import WALL, now_us
 from epaxos.shell import admin

@@ -12,7 +12,7 @@ import pytest
 from epaxos import cbor
 from epaxos.cli import run
 from epaxos.command import NOP
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.errors import StorageError
 from epaxos.ids import InstanceId
 from epaxos.messages import Message

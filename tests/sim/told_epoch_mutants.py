@@ -6,13 +6,13 @@ from typing import Final
 
 from epaxos.testing.mutants import MUTANTS, Mutant
 
-_PREFLIGHT: Final = "epaxos.engine.epochs.preflight"
+_PREFLIGHT: Final = "epaxos.engine.preflight"
 _ROWS: Final = (
     (
         "m01-after-the-stop",
         "executed-after-the-stop",
         "SCCs after the Stop execute",
-        ("epaxos.engine.epochs.seat", "                groups = groups[:at]\n                break\n", ""),
+        ("epaxos.engine.runner", "                groups = groups[:at]\n                break\n", ""),
     ),
     (
         "m01-after-the-stop",
@@ -24,19 +24,19 @@ _ROWS: Final = (
         "m01b-beside-the-stop",
         "the-last-stop-wins",
         "of two Stops in one SCC the last counts",
-        ("epaxos.engine.applier", " and self.stop is None:", ":"),
+        ("epaxos.engine.apply.applier", " and self.stop is None:", ":"),
     ),
     (
         "m02-two-changes",
         "the-loser-again",
         "a Stop that lost is proposed in the next epoch",
-        ("epaxos.engine.epochs.succession", "        self._admission.queue.reject(_lost(), is_stop)\n", ""),
+        ("epaxos.engine.reconfiguration", "        self._admission.queue.reject(_lost(), is_stop)\n", ""),
     ),
     (
         "m03-entered-early",
         "entered-unsynced",
         "a replica enters before the Stop is durable",
-        ("epaxos.engine.epochs.succession", "self._out.durable >= following.after", "True"),
+        ("epaxos.engine.reconfiguration", "self._out.durable >= following.after", "True"),
     ),
     (
         "m03b-old-marks",
@@ -49,7 +49,7 @@ _ROWS: Final = (
         "retired-on-hearsay",
         "a voter stops when a peer announces a later epoch",
         (
-            "epaxos.engine.epochs.succession",
+            "epaxos.engine.reconfiguration",
             "            self.is_behind = True\n",
             "            self.is_behind = True\n            self._retire()\n",
         ),
@@ -58,32 +58,32 @@ _ROWS: Final = (
         "m05-late-frame",
         "any-epoch",
         "a protocol gets the messages of other epochs",
-        ("epaxos.engine.epochs.seat", " and item.epoch == self._epoch", ""),
+        ("epaxos.engine.runner", " and item.epoch == self._epoch", ""),
     ),
     (
         "m06-decisions-are-not-enough",
         "pulled-in-any-order",
         "a learner applies SCCs in another order than its source",
-        ("epaxos.engine.epochs.seat", "in stretch.sccs:", "in stretch.sccs[::-1]:"),
+        ("epaxos.engine.runner", "in stretch.sccs:", "in stretch.sccs[::-1]:"),
     ),
     (
         "m07-old-response",
         "any-incarnation",
         "a learner takes the answer to an earlier incarnation",
-        ("epaxos.engine.epochs.pulling", "message.incarnation != self._incarnation", "False"),
+        ("epaxos.engine.learner.pull", "message.incarnation != self._incarnation", "False"),
     ),
     (
         "m08-lagging-voter",
         "never-pulled",
         "a voter does not pull",
-        ("epaxos.engine.epochs.succession", "            self.is_behind = True\n", "            pass\n"),
+        ("epaxos.engine.reconfiguration", "            self.is_behind = True\n", "            pass\n"),
     ),
     (
         "m08b-retired-for-good",
         "retirement-forgotten",
         "a retired voter starts its protocol again",
         (
-            "epaxos.engine.epochs.succession",
+            "epaxos.engine.reconfiguration",
             "resume(executed)\n        self._out.save(history.current.record())\n",
             "resume(executed)\n",
         ),
@@ -99,7 +99,7 @@ _ROWS: Final = (
         "confirmed-by-new-voters",
         "voters of a later epoch confirm a snapshot",
         (
-            "epaxos.engine.checkpoints",
+            "epaxos.engine.snapshot.checkpoints",
             "if self._is_present(head.marks[-1]):\n            return",
             "if True:\n            return",
         ),
@@ -108,32 +108,32 @@ _ROWS: Final = (
         "a-snapshot-across-a-stop",
         "never-confirmed-later",
         "a snapshot is not confirmed once its epoch has ended",
-        ("epaxos.engine.checkpoints", "return holders >= ", "return 0 >= "),
+        ("epaxos.engine.snapshot.checkpoints", "return holders >= ", "return 0 >= "),
     ),
     (
         "a-dispute-across-a-stop",
         "dispute-forgotten",
         "a disputed snapshot is confirmed once its epoch has ended",
-        ("epaxos.engine.checkpoints", "len(voters) if is_disputed else ", ""),
+        ("epaxos.engine.snapshot.checkpoints", "len(voters) if is_disputed else ", ""),
     ),
     (
         "a-verdict-outlives-a-restart",
         "verdicts-in-memory",
         "a restart forgets that a snapshot was confirmed",
-        ("epaxos.engine.snapshots", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
+        ("epaxos.engine.snapshot.store", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
     ),
     (
         "reset-everywhere",
         "a-divergence-undone",
         "a reset forgets that the state had diverged",
-        ("epaxos.engine.snapshots", ", (VERDICTS, verdicts)),", ",),"),
+        ("epaxos.engine.snapshot.store", ", (VERDICTS, verdicts)),", ",),"),
     ),
     (
         "m18-late-stop",
         "every-stop-wins",
         "the proposer of a losing Stop is told that it won",
         (
-            "epaxos.engine.epochs.succession",
+            "epaxos.engine.reconfiguration",
             "self._applier.stop[0]",
             "next((o.batch.name for o in self._admission.flight.batches.values()), self._applier.stop[0])",
         ),
@@ -142,19 +142,23 @@ _ROWS: Final = (
         "m21-cloned-damage",
         "any-hash",
         "a learner gets a snapshot that was never compared",
-        ("epaxos.engine.checkpoints", " if self.snapshots.verdict(head).comparison is Comparison.AGREED else None", ""),
+        (
+            "epaxos.engine.snapshot.checkpoints",
+            " if self.snapshots.verdict(head).comparison is Comparison.AGREED else None",
+            "",
+        ),
     ),
     (
         "m22-unaware-voter",
         "voting-without-memory",
         "a promoted learner installs only the state",
-        ("epaxos.engine.checkpoints", "records | voter_records(history, epoch, event)", "records"),
+        ("epaxos.engine.snapshot.checkpoints", "records | voter_records(history, epoch, event)", "records"),
     ),
     (
         "m22b-a-learner-as-the-source",
         "no-base-stored",
         "a learner does not store the base of a checkpoint",
-        ("epaxos.engine.epochs.seat", "{pulled_key(number): base.encode()}", "{}"),
+        ("epaxos.engine.runner", "{pulled_key(number): base.encode()}", "{}"),
     ),
     (
         "m23-frozen-time",
@@ -170,25 +174,25 @@ _ROWS: Final = (
         "m24-reload",
         "the-whole-log-for-a-joiner",
         "a joiner replays the log although a snapshot exists",
-        ("epaxos.engine.epochs.supply", "not pull.executed and self._checkpoints.agreed() is not None", "False"),
+        ("epaxos.engine.learner.serve", "not pull.executed and self._checkpoints.agreed() is not None", "False"),
     ),
     (
         "s50-a-read-after-the-stop",
         "served-after-the-stop",
         "a read is served from the state at the Stop",
-        ("epaxos.engine.epochs.seat", "self._serving and history.following is None", "self._serving"),
+        ("epaxos.engine.runner", "self._serving and history.following is None", "self._serving"),
     ),
     (
         "the-age-of-a-read-replica",
         "the-age-of-the-source",
         "a learner takes the age of a state that it does not have",
-        ("epaxos.engine.epochs.supply", " if self._freshness.sccs <= through else None", ""),
+        ("epaxos.engine.learner.serve", " if self._freshness.sccs <= through else None", ""),
     ),
     (
         "a-closed-epoch-is-deleted",
         "deleted-too-early",
         "a closed epoch is deleted at any compaction",
-        ("epaxos.engine.epochs.cleaner", "self._history.at(gone).number", "self._history.current.number"),
+        ("epaxos.engine.learner.cleaner", "self._history.at(gone).number", "self._history.current.number"),
     ),
     (
         "a-closed-epoch-is-deleted",
@@ -200,25 +204,25 @@ _ROWS: Final = (
         "m08c-half-a-pull",
         "retired-halfway",
         "a voter stops voting with the first answer to a Pull",
-        ("epaxos.engine.epochs.succession", "if stretch.is_last:", "if stretch.sccs:"),
+        ("epaxos.engine.reconfiguration", "if stretch.is_last:", "if stretch.sccs:"),
     ),
     (
         "m08d-a-pull-resumes",
         "staged-again",
         "a restarted voter pulls what it has staged",
-        ("epaxos.engine.epochs.staging", 'self._count(Stretch.decode(b"".join(pieces.values())))', "pass"),
+        ("epaxos.engine.learner.staging", 'self._count(Stretch.decode(b"".join(pieces.values())))', "pass"),
     ),
     (
         "m08d-a-pull-resumes",
         "staged-over",
         "a restarted voter overwrites what it has staged",
-        ("epaxos.engine.epochs.staging", "series, self._sequence, _ =", "series, _, _ ="),
+        ("epaxos.engine.learner.staging", "series, self._sequence, _ =", "series, _, _ ="),
     ),
     (
         "reset-while-retired",
         "retired-without-a-state",
         "a retired voter never fetches",
-        ("epaxos.engine.checkpoints", "self.has_state and self.history.is_leaving", "self.history.is_leaving"),
+        ("epaxos.engine.snapshot.checkpoints", "self.has_state and self.history.is_leaving", "self.history.is_leaving"),
     ),
     (
         "unknown-is-not-requeued",

@@ -121,7 +121,7 @@ _NEW: Final = (
             story="a snapshot counts as complete while parts of it are still to be written",
             edits=(
                 (
-                    "epaxos.engine.snapshots",
+                    "epaxos.engine.snapshot.store",
                     "            if read_bytes >= size_bytes:\n",
                     "            if read_bytes >= size_bytes:\n"
                     "                self._records[HEADS] = heads_record([*self.heads, writing.head])\n",
@@ -136,7 +136,7 @@ _NEW: Final = (
             story="a replica takes the state that it has fetched, though it has executed as much by itself meanwhile",
             edits=(
                 (
-                    "epaxos.engine.exchange",
+                    "epaxos.engine.snapshot.transfer",
                     "memory is None or not checkpoints.can_use(transfer.head)",
                     "memory is None",
                 ),
@@ -148,7 +148,7 @@ _NEW: Final = (
         Mutant(
             name="kept-in-memory",
             story="a replica says that it keeps a snapshot before its disk has it",
-            edits=(("epaxos.engine.snapshots", " or group < self._last_group:", ":"),),
+            edits=(("epaxos.engine.snapshot.store", " or group < self._last_group:", ":"),),
         ),
     ),
     (
@@ -156,7 +156,7 @@ _NEW: Final = (
         Mutant(
             name="its-own-state-again",
             story="a replica fetches a state that is as old as its own, and deletes its own when it gives up",
-            edits=(("epaxos.engine.exchange", " and checkpoints.can_use(head)", ""),),
+            edits=(("epaxos.engine.snapshot.transfer", " and checkpoints.can_use(head)", ""),),
         ),
     ),
     (
@@ -173,8 +173,8 @@ _NEW: Final = (
             name="a-majority-to-lend",
             story="a replica lends its snapshot only while it hears of a majority that keeps it",
             edits=(
-                ("epaxos.engine.checkpoints", "self._confirm(heads[0])", "pass"),
-                ("epaxos.engine.snapshots", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
+                ("epaxos.engine.snapshot.checkpoints", "self._confirm(heads[0])", "pass"),
+                ("epaxos.engine.snapshot.store", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
             ),
         ),
     ),
@@ -196,7 +196,7 @@ _NEW: Final = (
             story="what one replica keeps in a snapshot is forgotten, though most still need it (D8)",
             edits=(
                 (
-                    "epaxos.engine.checkpoints",
+                    "epaxos.engine.snapshot.checkpoints",
                     "        common = self._keepers.common()\n",
                     "        common = max(self._keepers.numbers)\n",
                 ),
@@ -210,7 +210,7 @@ _NEW: Final = (
             story="a checkpoint is at its own floor, so nothing stands in for what it replaces (S54)",
             edits=(
                 (
-                    "epaxos.engine.checkpoints",
+                    "epaxos.engine.snapshot.checkpoints",
                     "floor_of(recalled[1], self._floor_in(epoch))",
                     "floor_of(recalled[1] + 1 if isinstance(recalled[1], int) else tuple("
                     "id_.slot if lane == id_.lane else slot for lane, slot in enumerate(recalled[1])), "
@@ -224,7 +224,13 @@ _NEW: Final = (
         Mutant(
             name="a-floor-that-falls",
             story="the floor of a checkpoint is what it depends on, and that of the one before is forgotten (S55)",
-            edits=(("epaxos.engine.marks", "join(order, before) if isinstance(before, tuple) else order", "order"),),
+            edits=(
+                (
+                    "epaxos.engine.epochs.position",
+                    "join(order, before) if isinstance(before, tuple) else order",
+                    "order",
+                ),
+            ),
         ),
     ),
     (
@@ -232,7 +238,7 @@ _NEW: Final = (
         Mutant(
             name="a-snapshot-that-few-keep",
             story="a replica fetches a snapshot that no majority keeps, and loses votes before decisions are safe",
-            edits=(("epaxos.engine.source", "checkpoints.confirmed()", "checkpoints.snapshots.head"),),
+            edits=(("epaxos.engine.snapshot.send", "checkpoints.confirmed()", "checkpoints.snapshots.head"),),
         ),
     ),
     (
@@ -335,7 +341,7 @@ _NEW: Final = (
             story="writes that return nothing are answered when they are committed, not when they have run (S24)",
             edits=(
                 (
-                    "epaxos.engine.epochs.seat",
+                    "epaxos.engine.runner",
                     "                self._measure(self._out.turn.commits, outstanding)\n",
                     "                self._measure(self._out.turn.commits, outstanding)\n"
                     "                from epaxos.kv.keyspace.codes import SET_GET, Op\n"
@@ -456,7 +462,7 @@ _NEW: Final = (
             story="the apply mark of a component ends behind its first member",
             edits=(
                 (
-                    "epaxos.engine.applier",
+                    "epaxos.engine.apply.applier",
                     "        groups, self._unrecorded = self._unrecorded, []\n",
                     "        groups, self._unrecorded = [each[:1] for each in self._unrecorded], []\n",
                 ),

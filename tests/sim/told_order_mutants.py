@@ -32,7 +32,7 @@ _ROWS: Final = (
         "reads-behind-an-expired-key",
         "overtaken-in-its-batch",
         "a read that is proposed again is passed by a later read in its batch",
-        ("epaxos.engine.answers", "if requeued is None:", "if True:"),
+        ("epaxos.engine.apply.replies", "if requeued is None:", "if True:"),
     ),
     (
         "reads-behind-an-expired-key",
@@ -50,7 +50,7 @@ _ROWS: Final = (
         "a-stale-read-in-its-connection",
         "expired-and-served",
         "a stale read returns an expired key",
-        ("epaxos.engine.answers", "time_ms=batch.time_ms, version", "version"),
+        ("epaxos.engine.apply.replies", "time_ms=batch.time_ms, version", "version"),
     ),
     (
         "a-probe-beside-a-hung-disk",

@@ -29,8 +29,12 @@ HARMLESS: Final = {
 }
 """What pure code may import: nothing here waits, reads a clock, opens a file or draws random numbers."""
 
+ENGINE_ORDER: Final = ("epochs", "batching", "apply", "snapshot", "learner")
+"""The folders of the engine. Each imports only those before it, and `ENGINE_SHARED`."""
+ENGINE_SHARED: Final = {"clock", "freshness", "gate", "output", "submission", "turn"}
+
 SHARED_ROOMS: Final = ("engine", "shell", "sessions", "storage", "net", "kv/server", "client")
-SHARED: Final = (ROOT / "replica.py", *(path for room in SHARED_ROOMS for path in sorted((ROOT / room).glob("*.py"))))
+SHARED: Final = (ROOT / "replica.py", *(path for room in SHARED_ROOMS for path in sorted((ROOT / room).rglob("*.py"))))
 NAME: Final = rf"""(?<!b)["'](?:{"|".join(PROTOCOLS)})["']"""
 COMPARED: Final = r" (?:==|!=|in|not in) [([{]?"
 BRANCH: Final = re.compile(rf"""\bprotocol{COMPARED}["']|(?:{COMPARED}|startswith\(|case ){NAME}|{NAME}{COMPARED}""")
@@ -70,6 +74,19 @@ def imports() -> dict[str, set[str]]:
 
 def test_no_two_modules_import_each_other_also_not_through_others() -> None:
     TopologicalSorter({name: found & MODULES.keys() for name, found in imports().items()}).prepare()
+
+
+def _parts_imported(package: str, part: str) -> set[str]:
+    """Return the other modules and folders directly in `package` that its module or folder `part` imports."""
+    found = {each for name in MODULES if f"{name}.".startswith(f"{package}.{part}.") for each in imports()[name]}
+    inside = (each.removeprefix(f"{package}.") for each in found if each.startswith(f"{package}."))
+    return {each.partition(".")[0] for each in inside} - {part}
+
+
+def test_a_folder_of_the_engine_imports_only_those_below_it() -> None:
+    assert {path.parent.name for path in (ROOT / "engine").glob("*/__init__.py")} == set(ENGINE_ORDER)
+    for rank, folder in enumerate(ENGINE_ORDER):
+        assert _parts_imported("epaxos.engine", folder) <= {*ENGINE_ORDER[:rank], *ENGINE_SHARED}, folder
 
 
 def test_pure_code_imports_nothing_that_can_wait() -> None:

@@ -1,1 +1,1 @@
-"""The parts of `engine/admission.py`."""
+"""Admission and batching: the way of a command from its submission to a proposed batch."""

@@ -11,7 +11,7 @@
   executed, or shares a batch with it. Decided is not enough: an undecided command that conflicts with the earlier one
   may still be ordered before it, and after the commands of a receiver of the message.
 
-`engine/answers.py` keeps the order within a batch.
+`engine/apply/replies.py` keeps the order within a batch.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Epochs and learners: how the voters and the protocol of a cluster change. See docs/explanation/epochs.md."""
+"""The values and records of epochs: configurations, peers and log segments. See docs/explanation/epochs.md."""

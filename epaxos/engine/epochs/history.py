@@ -16,8 +16,8 @@ from epaxos.command import Payload
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.keys import EPOCHS, EPOCHS_END, Records, epoch_key, protocol_log, pulled_key
 from epaxos.engine.epochs.learner import NoProtocol, Position
+from epaxos.engine.epochs.position import Mark
 from epaxos.engine.epochs.stretch import Base, payload_of
-from epaxos.engine.marks import Mark
 from epaxos.engine.submission import Limits
 from epaxos.execution.interface import Executor
 from epaxos.ids import EPOCH, Frontier, InstanceId, Lane

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from epaxos.engine.applier import Applier
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import Epoch, History
 from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.exchange import ITS_MESSAGES, Exchange
-from epaxos.engine.snapshots import Snapshots
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import Snapshots
+from epaxos.engine.snapshot.transfer import ITS_MESSAGES, Exchange
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import cache
 
 from epaxos.command import Batch, Payload
-from epaxos.engine.marks import floor_of, is_checkpoint
+from epaxos.engine.epochs.position import floor_of, is_checkpoint
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.messages import Kept

@@ -9,7 +9,7 @@ from itertools import combinations
 from typing import Final
 
 from epaxos.command import HEADER, Batch, Entry
-from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import KINDS

@@ -13,7 +13,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="the apply mark of a component is cut in the middle, and the rest runs alone after a restart (S39)",
         edits=(
             (
-                "epaxos.engine.applier",
+                "epaxos.engine.apply.applier",
                 "        groups, self._unrecorded = self._unrecorded, []\n",
                 "        groups, self._unrecorded = self._unrecorded, []\n"
                 "        groups = [*groups[:-1], groups[-1][: (len(groups[-1]) + 1) // 2]]\n",
@@ -25,18 +25,22 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         name="copies-in-the-log",
         story="the apply marks leave out which commands had no effect, so consumers of the log read copies as well",
         edits=(
-            ("epaxos.engine.executed", "cbor.dumps([VERSION, groups, voids])", "cbor.dumps([VERSION, groups, []])"),
+            (
+                "epaxos.engine.apply.applied_log",
+                "cbor.dumps([VERSION, groups, voids])",
+                "cbor.dumps([VERSION, groups, []])",
+            ),
         ),
     ),
     Mutant(
         name="withdrawn-with-its-neighbours",
         story="a client that leaves takes the other commands of its pool with it, and their clients never hear",
-        edits=(("epaxos.engine.admission", "if None in numbers:", "if numbers:"),),
+        edits=(("epaxos.engine.batching.admission", "if None in numbers:", "if numbers:"),),
     ),
     Mutant(
         name="any-anchor-will-do",
         story="a source begins its answer to a Pull at an anchor, although the requester lacks earlier SCCs",
-        edits=(("epaxos.engine.epochs.supply", " and executed.includes(ids)", ""),),
+        edits=(("epaxos.engine.learner.serve", " and executed.includes(ids)", ""),),
         n=3,
         changes=True,
         needs=(MEMBERS, SMALL_LIMITS),
@@ -66,7 +70,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="a restart applies the last group that the database of the state machine has once more",
         edits=(
             (
-                "epaxos.engine.applier",
+                "epaxos.engine.apply.applier",
                 "        if self.groups > self._committed:\n            self.execute(batch)\n",
                 "        if self.groups >= self._committed:\n            self.execute(batch)\n",
             ),
@@ -76,7 +80,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="forgotten-results",
         story="copies of a command that only the database of the state machine remembers get no result",
-        edits=(("epaxos.engine.applier", "            self._recall_results()\n", ""),),
+        edits=(("epaxos.engine.apply.applier", "            self._recall_results()\n", ""),),
         n=3,
     ),
     Mutant(
@@ -144,7 +148,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="a snapshot names commands as executed that run right behind it",
         edits=(
             (
-                "epaxos.engine.checkpoints",
+                "epaxos.engine.snapshot.checkpoints",
                 ".without(id_ for group in later for id_ in group)",
                 "",
             ),
@@ -196,14 +200,14 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="pulled-twice",
         story="a pulled SCC is applied although it has executed",
-        edits=(("epaxos.engine.epochs.seat", " if id_ not in position}", "}"),),
+        edits=(("epaxos.engine.runner", " if id_ not in position}", "}"),),
         n=3,
         changes=True,
     ),
     Mutant(
         name="no-preflight",
         story="a Stop is proposed although its next voters have no fit quorum",
-        edits=(("epaxos.engine.epochs.succession", "not change.is_forced and", "False and"),),
+        edits=(("epaxos.engine.reconfiguration", "not change.is_forced and", "False and"),),
         n=3,
         changes=True,
     ),

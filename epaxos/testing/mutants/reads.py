@@ -28,7 +28,7 @@ READS: Final[tuple[Mutant, ...]] = (
     _bug(
         "read-before-execution",
         "a read is answered before its dependencies have executed",
-        ("epaxos.engine.epochs.seat", "if self.executor.reached(serve.order, outstanding.batch):", "if True:"),
+        ("epaxos.engine.runner", "if self.executor.reached(serve.order, outstanding.batch):", "if True:"),
     ),
     _bug(
         "write-overtakes-a-read",
@@ -48,6 +48,6 @@ READS: Final[tuple[Mutant, ...]] = (
     _bug(
         "stale-before-its-write",
         "a stale read is answered before an earlier command of its connection",
-        ("epaxos.engine.batching.stale", "if self._streams.is_behind(piece):", "if False:"),
+        ("epaxos.engine.apply.stale_reads", "if self._streams.is_behind(piece):", "if False:"),
     ),
 )

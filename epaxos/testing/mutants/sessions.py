@@ -77,14 +77,14 @@ SESSIONS: Final[tuple[Mutant, ...]] = (
         story="the table is not rebuilt at a restart: copies of what was applied before it are applied again",
         edits=(
             (
-                "epaxos.engine.applier",
+                "epaxos.engine.apply.applier",
                 "                yield group, self.commands\n",
                 "                yield group, self.commands\n"
                 "        for session in self.sessions._sessions.values():\n"
                 "            session.executed = NumberSet()\n",
             ),
             (
-                "epaxos.engine.applier",
+                "epaxos.engine.apply.applier",
                 "from epaxos.sessions.table import Outcome, Sessions\n",
                 "from epaxos.sessions.table import NumberSet, Outcome, Sessions\n",
             ),

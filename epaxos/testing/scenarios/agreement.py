@@ -7,7 +7,7 @@ from itertools import combinations
 from typing import TypeVar
 
 from epaxos.command import HEADER, NOP, Batch
-from epaxos.engine.marks import is_checkpoint
+from epaxos.engine.epochs.position import is_checkpoint
 from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.kv.keyspace.store import Value
 from epaxos.kv.saved import load_records

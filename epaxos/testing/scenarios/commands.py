@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any, Final
 
 from epaxos.command import MAX_ENTRIES, READ, Command
-from epaxos.engine.marks import CHECKPOINT_RUN
-from epaxos.engine.room import MemoryFull
+from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.submission import Backlog, Clock, Limits
 from epaxos.errors import Rejected
 from epaxos.ids import ReplicaId

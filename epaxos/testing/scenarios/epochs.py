@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import stop_run
 from epaxos.engine.epochs.fitness import PeerFitness
-from epaxos.engine.room import MemoryFull
 from epaxos.testing.byhand import FOREVER_US, LETTERS
 from epaxos.testing.scenarios.arguments import ScenarioError, Usage, Verb, Words, duration_us
 from epaxos.testing.scenarios.narrator import Narrator

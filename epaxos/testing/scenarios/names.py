@@ -14,7 +14,7 @@ from typing import Any, Final
 from epaxos import messages
 from epaxos.command import READ, Batch, Command, Payload, is_barrier
 from epaxos.engine.epochs.configuration import stop_of
-from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.ids import MAX_SLOT, BatchNumber, InstanceId, ReplicaId, Vector
 from epaxos.kv.commands.operations import unpack_words
 from epaxos.kv.keyspace.codes import INCREMENT, Op

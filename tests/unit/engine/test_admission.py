@@ -6,7 +6,7 @@ import tracemalloc
 from collections.abc import Callable
 
 from epaxos.command import HEADER, READ, WHOLE, Entry
-from epaxos.engine.admission import Admission
+from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pieces import Outstanding
 from epaxos.engine.batching.rounds import ROUND_MAX_US
 from epaxos.engine.submission import Cancel, Limits, Submit

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epaxos.engine.executed import ExecutedLog
+from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.errors import StorageError
 from epaxos.ids import InstanceId
 from epaxos.storage.memory import MemoryDisk

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from epaxos.engine.core import Engine
-from epaxos.engine.keepers import Keepers
-from epaxos.engine.leases import LEASE_US
-from epaxos.engine.marks import CHECKPOINT_RUN
-from epaxos.engine.snapshots import HEADS, PARTS_END
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.snapshot.holders import Keepers
+from epaxos.engine.snapshot.leases import LEASE_US
+from epaxos.engine.snapshot.store import HEADS, PARTS_END
 from epaxos.errors import MachineError, Rejected, StorageError
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import encode_run
@@ -158,8 +158,8 @@ def test_a_flipped_bit_in_head_state_or_protocol_memory_is_never_installed(proto
 
 
 def test_a_fetch_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in "fetching", "exchange":
-        monkeypatch.setattr(f"epaxos.engine.{module}.UNSYNCED_BYTES", 100_000)
+    for module in "fetch", "transfer":
+        monkeypatch.setattr(f"epaxos.engine.snapshot.{module}.UNSYNCED_BYTES", 100_000)
     cluster = left_behind("epaxos", keys=20)
     cluster.restart(2)
     cluster.hold_disk.add(2)

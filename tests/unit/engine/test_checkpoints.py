@@ -7,11 +7,11 @@ from collections.abc import Iterable
 import pytest
 
 from epaxos.command import NOP, Batch
-from epaxos.engine import checkpoints
-from epaxos.engine.keepers import Keepers
-from epaxos.engine.marks import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
-from epaxos.engine.parts import PART_BYTES
-from epaxos.engine.snapshots import (
+from epaxos.engine.epochs.position import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
+from epaxos.engine.snapshot import checkpoints
+from epaxos.engine.snapshot.holders import Keepers
+from epaxos.engine.snapshot.parts import PART_BYTES
+from epaxos.engine.snapshot.store import (
     CONDITION,
     HEADS,
     PARTS_END,
@@ -20,9 +20,9 @@ from epaxos.engine.snapshots import (
     part_key,
     reset_records,
 )
+from epaxos.engine.snapshot.undo import undo_records
+from epaxos.engine.snapshot.verdicts import VERDICTS, Comparison, Verdict
 from epaxos.engine.submission import Limits
-from epaxos.engine.undo import undo_records
-from epaxos.engine.verdicts import VERDICTS, Comparison, Verdict
 from epaxos.errors import ConfigError, LogTruncated, MachineError, StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks

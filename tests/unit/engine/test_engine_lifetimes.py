@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from epaxos.command import Command, whole
-from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.submission import Clock, Submit, Version
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command

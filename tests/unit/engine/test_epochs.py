@@ -11,11 +11,11 @@ from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
 from epaxos.engine.epochs.fitness import Fitness, PeerFitness
 from epaxos.engine.epochs.history import stored_configuration
-from epaxos.engine.epochs.install import seed_records
 from epaxos.engine.epochs.keys import split_key
-from epaxos.engine.epochs.staging import staged_records
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.epochs.stretch import Scc, Stretch
-from epaxos.engine.marks import CHECKPOINT_RUN
+from epaxos.engine.learner.staging import staged_records
+from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.submission import Change, Version
 from epaxos.errors import ProtocolError, Rejected
 from epaxos.ids import BatchNumber, InstanceId

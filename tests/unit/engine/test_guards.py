@@ -8,16 +8,16 @@ import cbor2
 import pytest
 
 from epaxos.command import NOP
+from epaxos.engine.apply.applied_log import CUT
 from epaxos.engine.epochs.keys import EPOCHS, epoch_key
-from epaxos.engine.epochs.staging import Staged, staged_records
 from epaxos.engine.epochs.stretch import Scc, Stretch
-from epaxos.engine.executed import CUT
 from epaxos.engine.gate import Gate
-from epaxos.engine.keepers import Keepers
-from epaxos.engine.parts import checksum
-from epaxos.engine.snapshots import HEADS
+from epaxos.engine.learner.staging import Staged, staged_records
+from epaxos.engine.snapshot.holders import Keepers
+from epaxos.engine.snapshot.parts import checksum
+from epaxos.engine.snapshot.store import HEADS
+from epaxos.engine.snapshot.verdicts import VERDICTS
 from epaxos.engine.submission import Change
-from epaxos.engine.verdicts import VERDICTS
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.ids import InstanceId
 from epaxos.machines.interface import BatchMachine

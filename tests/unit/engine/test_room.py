@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.room import Shortage, advice, refusal, shortage
+from epaxos.engine.batching.pressure import Shortage, advice, refusal, shortage
 from epaxos.storage.interface import Room
 
 GB = 10**9

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from epaxos.engine.executed import APPLIED, APPLIED_END, group_key
-from epaxos.engine.snapshots import Snapshots
+from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, group_key
+from epaxos.engine.snapshot.store import Snapshots
 from epaxos.testing.checkers.record import Life
 from epaxos.testing.invariants.base import Invariant
 

@@ -9,8 +9,8 @@ from epaxos.command import Batch, Payload
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
-from epaxos.engine.marks import floor_of, is_checkpoint
-from epaxos.engine.snapshots import read_heads
+from epaxos.engine.epochs.position import floor_of, is_checkpoint
+from epaxos.engine.snapshot.store import read_heads
 from epaxos.execution.interface import Group
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part

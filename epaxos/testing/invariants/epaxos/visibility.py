@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.command import NOP, Payload
-from epaxos.engine.marks import is_checkpoint
+from epaxos.engine.epochs.position import is_checkpoint
 from epaxos.ids import InstanceId, Vector
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.dependencies import depends

@@ -10,21 +10,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from epaxos.engine.admission import Admission
-from epaxos.engine.applier import Applier
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
 from epaxos.engine.epochs.history import UNKNOWN, Epoch
-from epaxos.engine.epochs.output import Output
-from epaxos.engine.epochs.preflight import Preflight
-from epaxos.engine.epochs.pulling import Pulling
-from epaxos.engine.epochs.seat import Seat
-from epaxos.engine.epochs.staging import Staged
 from epaxos.engine.epochs.stretch import Stretch
 from epaxos.engine.freshness import Freshness
-from epaxos.engine.room import MemoryPressure
-from epaxos.engine.snapshots import no_state
+from epaxos.engine.learner.pull import Pulling
+from epaxos.engine.learner.staging import Staged
+from epaxos.engine.output import Output
+from epaxos.engine.preflight import Preflight
+from epaxos.engine.runner import Seat
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import no_state
 from epaxos.engine.submission import (
     NO_CLIENT,
     Change,

@@ -16,15 +16,15 @@ from typing import Final, NamedTuple
 import cbor2
 
 from epaxos import cbor
-from epaxos.engine.applier import Applier
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.history import UNKNOWN, Epoch
-from epaxos.engine.epochs.output import Output
+from epaxos.engine.epochs.position import executed_at
 from epaxos.engine.epochs.stretch import Scc, Stretch, bytes_of, decoding, frontier_of
 from epaxos.engine.freshness import Freshness
-from epaxos.engine.leases import LEASE_US
-from epaxos.engine.marks import executed_at
-from epaxos.engine.parts import checksum
+from epaxos.engine.output import Output
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.leases import LEASE_US
+from epaxos.engine.snapshot.parts import checksum
 from epaxos.engine.submission import Limits
 from epaxos.errors import ProtocolError
 from epaxos.execution.interface import Group

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from epaxos.engine.executed import GROUP_BITS
+from epaxos.engine.apply.applied_log import GROUP_BITS
 from epaxos.engine.gate import Gate
 from epaxos.engine.turn import Turn
 from epaxos.ids import PeerId

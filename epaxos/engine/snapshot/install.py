@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from epaxos.engine.apply.applied_log import GROUP_BITS, Gone, cut_record
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import Epoch, History
 from epaxos.engine.epochs.keys import Records, protocol_prefix, pulled_key
 from epaxos.engine.epochs.stretch import Base
-from epaxos.engine.executed import GROUP_BITS, Gone, cut_record
 from epaxos.engine.gate import Gate
-from epaxos.engine.snapshots import Head, fetched_records
+from epaxos.engine.snapshot.store import Head, fetched_records
 from epaxos.protocols.interface import Install, Now, Save, Start
 
 

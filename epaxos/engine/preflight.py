@@ -18,14 +18,14 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from epaxos.engine.applier import Applier
-from epaxos.engine.checkpoints import Checkpoints
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.batching.pressure import MemoryPressure, Shortage, shortage
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration
 from epaxos.engine.epochs.fitness import LAG_MAX_US, REPORT_US, Fitness, Lag, PeerFitness, has_little_lag
-from epaxos.engine.epochs.output import Output
-from epaxos.engine.epochs.pulling import Pulling
-from epaxos.engine.room import MemoryPressure, Shortage, shortage
+from epaxos.engine.learner.pull import Pulling
+from epaxos.engine.output import Output
+from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.submission import Limits
 from epaxos.ids import PeerId
 from epaxos.protocols.registry import spec_of

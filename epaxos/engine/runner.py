@@ -11,19 +11,19 @@ from itertools import chain
 from typing import Any
 
 from epaxos.command import HEADER, Batch
-from epaxos.engine.admission import Admission
-from epaxos.engine.answers import Answers
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.apply.replies import Answers
+from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pieces import Outstanding
-from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.epochs.configuration import is_stop
 from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.keys import protocol_prefix, pulled_key
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.stretch import Stretch, bytes_of
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Timers
+from epaxos.engine.output import Output
+from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.execution.interface import Group
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message

@@ -1,7 +1,7 @@
 """Applying the ordered commands to the state machine.
 
-After a restart the groups that `executed.py` has recorded are applied again in the recorded order, and only then does
-the executor continue: never inside a group (S39). What a snapshot has is not applied again.
+After a restart the groups that `applied_log.py` has recorded are applied again in the recorded order, and only then
+does the executor continue: never inside a group (S39). What a snapshot has is not applied again.
 
 The session table sees a batch with session entries first, and the machine runs the commands that it lets through. The
 others are void: they have no effect and no place in the log that users iterate.
@@ -23,9 +23,9 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import HEADER, Batch, Payload
+from epaxos.engine.apply.applied_log import GROUP_BITS, RESULTS, RESULTS_END, VERSION, ExecutedLog, Recall, group_key
 from epaxos.engine.epochs.configuration import Configuration, is_stop, stop_of
-from epaxos.engine.executed import GROUP_BITS, RESULTS, RESULTS_END, VERSION, ExecutedLog, Recall, group_key
-from epaxos.engine.marks import Mark, is_checkpoint
+from epaxos.engine.epochs.position import Mark, is_checkpoint
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
 from epaxos.ids import BatchNumber, InstanceId

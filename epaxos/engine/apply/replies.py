@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 from epaxos.command import HEADER, Batch, Footprint
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applier import Applier
 from epaxos.engine.batching.pieces import Outstanding, Piece
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.submission import NO_CLIENT

@@ -17,11 +17,11 @@ from typing import Any, Final, NamedTuple
 import cbor2
 
 from epaxos import cbor
+from epaxos.engine.apply.applied_log import RESULTS, RESULTS_END
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.executed import RESULTS, RESULTS_END
-from epaxos.engine.marks import Mark
-from epaxos.engine.parts import Cut, checksum, chunks_of, packed_parts, plain_parts
-from epaxos.engine.verdicts import VERDICTS, Comparison, Verdict, read_verdicts, verdicts_record
+from epaxos.engine.epochs.position import Mark
+from epaxos.engine.snapshot.parts import Cut, checksum, chunks_of, packed_parts, plain_parts
+from epaxos.engine.snapshot.verdicts import VERDICTS, Comparison, Verdict, read_verdicts, verdicts_record
 from epaxos.errors import Rejected
 from epaxos.ids import Frontier, InstanceId
 from epaxos.machines.interface import Frozen

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applier import Applier
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.epochs.configuration import NO_MEMBER
 from epaxos.engine.submission import (

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE
-from epaxos.engine.parts import seal
-from epaxos.engine.snapshots import Head, heads_record
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.parts import seal
+from epaxos.engine.snapshot.store import Head, heads_record
 from epaxos.ids import PeerId
 from epaxos.messages import MAX_PART_BYTES, Fetch, FetchAny, Part, Preparing
 from epaxos.protocols.interface import NEVER

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final
 
-from epaxos.engine.parts import SEAL_BYTES, checksum, seal
-from epaxos.engine.snapshots import Head
+from epaxos.engine.snapshot.parts import SEAL_BYTES, checksum, seal
+from epaxos.engine.snapshot.store import Head
 from epaxos.ids import PeerId
 from epaxos.messages import Fetch, Part
 from epaxos.protocols.interface import NEVER

@@ -12,15 +12,15 @@ from typing import Final, NamedTuple
 import cbor2
 
 from epaxos import cbor
-from epaxos.engine.checkpoints import Checkpoints
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import UNKNOWN
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.output import Output
 from epaxos.engine.epochs.stretch import Stretch, decoding
-from epaxos.engine.epochs.supply import HOLD_US, Answer
-from epaxos.engine.fetching import PATIENCE_US_MAX, POLL_US, SLACK_US
-from epaxos.engine.parts import checksum
+from epaxos.engine.learner.serve import HOLD_US, Answer
+from epaxos.engine.output import Output
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.fetch import PATIENCE_US_MAX, POLL_US, SLACK_US
+from epaxos.engine.snapshot.parts import checksum
 from epaxos.errors import ProtocolError
 from epaxos.ids import PeerId
 from epaxos.limits import InternalLimits

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from epaxos.engine.snapshots import CONDITION, Condition, Snapshots
-from epaxos.engine.verdicts import Comparison
+from epaxos.engine.snapshot.store import CONDITION, Condition, Snapshots
+from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.errors import ConfigError
 from epaxos.protocols.interface import LogView
 from epaxos.storage.interface import WriteGroup

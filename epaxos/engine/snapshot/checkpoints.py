@@ -6,11 +6,11 @@ or behind it at all replicas alike. The state behind its group is therefore the 
 1. A replica proposes one when the log has grown by `limits.checkpoint_bytes` since the last, or by the size of the last
    snapshot if that is more. Large commands get more room. Replicas differ in how much they wait for, so that
    usually only one proposes.
-2. Where it executes, each replica freezes its state and writes it to its disk as a snapshot (`snapshots.py`).
-3. Once that is durable, the replica tells the others its number and its hash (`keepers.py`).
+2. Where it executes, each replica freezes its state and writes it to its disk as a snapshot (`store.py`).
+3. Once that is durable, the replica tells the others its number and its hash (`holders.py`).
 4. What a majority keeps, the protocol forgets (`Forget`, D8). Its records go later (`Delete`): consumers of the log may
    read them (`limits.log_bytes`), and a replica that is away will ask for them (`limits.away_bytes`).
-5. A replica that was away for longer fetches a snapshot that a majority keeps (`fetching.py`, `source.py`).
+5. A replica that was away for longer fetches a snapshot that a majority keeps (`fetch.py`, `send.py`).
    Its peers retain that snapshot and the log after it meanwhile (`leases.py`).
 """
 
@@ -20,22 +20,22 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applied_log import Gone
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.batching.pressure import Shortage, advice, shortage
 from epaxos.engine.epochs.history import UNKNOWN, Epoch, History
-from epaxos.engine.epochs.install import head_records, voter_records
 from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.position import Mark, executed_at, floor_of
 from epaxos.engine.epochs.stretch import Base
-from epaxos.engine.executed import Gone
-from epaxos.engine.fetching import Fetching
-from epaxos.engine.keepers import NO_STATE, Keepers, version_of
-from epaxos.engine.leases import Leases
-from epaxos.engine.marks import Mark, executed_at, floor_of
-from epaxos.engine.pace import Pace
-from epaxos.engine.room import Shortage, advice, shortage
-from epaxos.engine.snapshots import Condition, Failure, Head, Snapshots, fetched_records
+from epaxos.engine.snapshot.fetch import Fetching
+from epaxos.engine.snapshot.holders import NO_STATE, Keepers, version_of
+from epaxos.engine.snapshot.install import head_records, voter_records
+from epaxos.engine.snapshot.leases import Leases
+from epaxos.engine.snapshot.pace import Pace
+from epaxos.engine.snapshot.store import Condition, Failure, Head, Snapshots, fetched_records
+from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
-from epaxos.engine.verdicts import Comparison
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
 from epaxos.ids import Frontier, PeerId

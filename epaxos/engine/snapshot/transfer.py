@@ -7,10 +7,10 @@ from typing import Final
 
 import cbor2
 
-from epaxos.engine.checkpoints import Checkpoints
-from epaxos.engine.fetching import UNSYNCED_BYTES, Requests, Transfer
-from epaxos.engine.snapshots import UNDO, Condition, read_heads
-from epaxos.engine.source import Source
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.fetch import UNSYNCED_BYTES, Requests, Transfer
+from epaxos.engine.snapshot.send import Source
+from epaxos.engine.snapshot.store import UNDO, Condition, read_heads
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.ids import PeerId
 from epaxos.messages import Fetch, FetchAny, Kept, KeptAs, Message, Part, Preparing, Retain

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from itertools import count
 
 from epaxos.command import Batch
-from epaxos.engine.admission import Admission
-from epaxos.engine.answers import Answers
-from epaxos.engine.applier import Applier
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.apply.replies import Answers
+from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.hot_keys import NO_KEYS
 from epaxos.engine.batching.pieces import READS, Outstanding, Piece
-from epaxos.engine.epochs.output import Output
 from epaxos.engine.freshness import Freshness
+from epaxos.engine.output import Output
 from epaxos.engine.submission import StaleRead
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber

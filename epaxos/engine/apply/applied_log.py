@@ -18,7 +18,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import HEADER, READ, SESSION_OPEN_OP, Batch, Command, Payload
-from epaxos.engine.marks import Mark
+from epaxos.engine.epochs.position import Mark
 from epaxos.errors import LogTruncated
 from epaxos.execution.interface import Group
 from epaxos.ids import InstanceId

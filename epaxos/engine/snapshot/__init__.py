@@ -1,0 +1,1 @@
+"""Checkpoints and their snapshots: writing, comparing, sending, fetching and installing them."""
