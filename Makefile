@@ -19,7 +19,7 @@ DEPENDENT := unit/storage/test_storage.py unit/net/test_handshake.py unit/cli/te
              shell/test_link.py shell/test_loop.py shell/test_host.py shell/test_client.py shell/test_gateway.py
 
 # The command line, while it adds to the record of the lines that have run.
-COVERED   := $(BIN)/coverage run --append --source=epaxos/engine,epaxos/protocols,epaxos/shell,epaxos/backup -m epaxos
+COVERED   := $(BIN)/coverage run --append --source=epaxos/engine,epaxos/protocols,epaxos/shell,epaxos/membership,epaxos/backup -m epaxos
 
 # The Python of `make test-newest`, by name or path.
 NEWEST    ?= python3.14

@@ -17,15 +17,15 @@ from epaxos.engine.submission import StaleRead, Submit, SubmitSingly, Waiter
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import opaque_command, opaque_query, outcomes_of, result_of
+from epaxos.membership.changes import Changes, Job
+from epaxos.membership.plan import TIMEOUT_S, Plan
 from epaxos.net.endpoint import Endpoint
 from epaxos.packing import barrier_run, encode_run
 from epaxos.sessions.session import Session, open_session
 from epaxos.sessions.stamps import SessionId
 from epaxos.sessions.table import Outcome, Sessions
-from epaxos.shell.changes import Changes, Job
 from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot
 from epaxos.shell.driver import Driver
-from epaxos.shell.plan import TIMEOUT_S, Plan
 from epaxos.shell.proposals import Proposal, runs_of
 from epaxos.shell.status import status_of
 

@@ -30,7 +30,7 @@ from epaxos.bench.report.merge import comparison, symmetric
 from epaxos.bench.report.plain import Result
 from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.terminal.amount import NOT_NEGATIVE, PERCENT, Amount
 from epaxos.terminal.console import Console
 

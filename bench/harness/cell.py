@@ -23,7 +23,7 @@ from epaxos.bench.load import open_loop, schedule as load
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import HOT_KEY, CellLoad, Schedule, lead_us
 from epaxos.errors import EpaxosError
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.topology import bounds
 
 if TYPE_CHECKING:

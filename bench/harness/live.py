@@ -17,7 +17,7 @@ from epaxos.client import Client
 from epaxos.client.access import greeting
 from epaxos.config import Config
 from epaxos.net.encrypted import members_in
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.certificates import client_context
 
 _ANSWER_WITHIN_S: Final = 15.0

@@ -22,8 +22,8 @@ from typing import Final
 
 import trio
 
-from epaxos.net.nursery import bare_nursery
-from epaxos.net.signal import Signal
+from epaxos.runtime.nursery import bare_nursery
+from epaxos.runtime.signal import Signal
 from epaxos.topology import Matrix
 
 HOST: Final = "127.0.0.1"

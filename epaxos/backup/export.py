@@ -19,10 +19,10 @@ from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.engine.submission import Submit
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import InstanceId, PeerId
-from epaxos.net.handshake import fingerprint
-from epaxos.net.signal import now_us, wall_us
 from epaxos.packing import barrier_run
+from epaxos.peers.hello import fingerprint
 from epaxos.protocols.interface import NEVER
+from epaxos.runtime.clock import now_us, wall_us
 from epaxos.storage.damage import damaged
 
 PIECE_BYTES: Final = 1 << 17

@@ -2,7 +2,7 @@
 
 The directory is that of a learner which has pulled all of epoch 0: the backup, a Barrier that ends all sessions, and a
 Stop that makes it the only voter. Its first start applies them, so a restore needs no state machine.
-`shell/restored.py` has the steps after that.
+`membership/restored.py` has the steps after that.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.snapshot.store import part_key
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, InstanceId
-from epaxos.net.handshake import fingerprint
 from epaxos.packing import barrier_run
+from epaxos.peers.hello import fingerprint
 from epaxos.sessions.stamps import END_ALL
 from epaxos.storage.directory import RECORDS
 from epaxos.storage.identity import Owner

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import stored_epochs
 from epaxos.errors import ConfigError, StorageError
-from epaxos.net.handshake import disks_of
+from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.lives import KEY as LIVES, check_past

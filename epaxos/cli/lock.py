@@ -14,7 +14,7 @@ import trio
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.terminal.console import Console
 from epaxos.terminal.process_group import ProcessGroup, process_group
 

@@ -17,8 +17,8 @@ from epaxos.client.route import WrongReplica
 from epaxos.config import Address, Config, nearest
 from epaxos.config.writing import has_comments, replica_tables, rewritten
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
-from epaxos.net.nursery import bare_nursery
-from epaxos.shell.plan import UNDECIDED, Plan
+from epaxos.membership.plan import UNDECIDED, Plan
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import ABSENT, Column, render
 

@@ -21,16 +21,16 @@ from epaxos.embedding.restart import reincarnate
 from epaxos.errors import ConfigError
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.port import serve_store
+from epaxos.membership.role import Joining
 from epaxos.monitor.port import serving_http
 from epaxos.monitor.subject import CONNECTIONS_MAX
-from epaxos.net.link import MAX_STRANGERS
 from epaxos.observe.log import Log
+from epaxos.peers.links import MAX_STRANGERS
 from epaxos.replica import Replica
 from epaxos.security.users import Users
 from epaxos.shell.driver import Driver
 from epaxos.shell.heap import MALLOC
 from epaxos.shell.incarnation import open_incarnation
-from epaxos.shell.membership import Joining
 from epaxos.shell.memory import SURVEY_EVERY_S, SURVEY_SHARE
 from epaxos.shell.watchdog import Watchdog
 from epaxos.terminal.pidfd import pidfd_open

@@ -26,7 +26,7 @@ from epaxos.client.portal import Portal
 from epaxos.client.watch import Change
 from epaxos.config import Config
 from epaxos.errors import Unknown
-from epaxos.net.bridge import until
+from epaxos.runtime.bridge import until
 
 P = ParamSpec("P")
 T = TypeVar("T")

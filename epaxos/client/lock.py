@@ -25,7 +25,7 @@ from epaxos.client.commands import Commands, Key, expect
 from epaxos.client.link import Word
 from epaxos.errors import EpaxosError, LockLost, Rejected, Unknown
 from epaxos.kv.fencing import TAKE
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 
 RENEW: Final = """
 if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end

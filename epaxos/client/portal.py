@@ -16,7 +16,7 @@ from epaxos.client.link import Word
 from epaxos.client.lock import Held
 from epaxos.config import Config
 from epaxos.errors import Unknown
-from epaxos.net.bridge import Bridge, Work
+from epaxos.runtime.bridge import Bridge, Work
 
 
 class Holding:

@@ -29,7 +29,7 @@ from epaxos.client.places import Places, Stranger
 from epaxos.config import Address, Config
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 
 Connect = Callable[[Address], Awaitable[trio.abc.Stream]]
 """Open a connection. Raises OSError."""

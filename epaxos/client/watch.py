@@ -20,7 +20,7 @@ from epaxos.client.link import encode, failure
 from epaxos.client.route import Route, WrongReplica
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 
 PING_S: Final = 1.0
 """The silence after which a watcher sends a heartbeat. A frozen replica does not answer it."""

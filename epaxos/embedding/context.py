@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import trio
 
 from epaxos.errors import Rejected, Unknown
-from epaxos.net.bridge import Bridge, until
+from epaxos.runtime.bridge import Bridge, until
 
 Blocking = TypeVar("Blocking")
 Awaited = TypeVar("Awaited")

@@ -16,11 +16,11 @@ import trio
 
 from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.errors import EpaxosError, Rejected, Unknown
-from epaxos.net.bridge import Bridge
+from epaxos.membership.plan import TIMEOUT_S
 from epaxos.replica import Replica
+from epaxos.runtime.bridge import Bridge
 from epaxos.sessions.session import Session
 from epaxos.shell.consumer import LogReader, Snapshot
-from epaxos.shell.plan import TIMEOUT_S
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ import copy
 from typing import Any, Final
 
 from epaxos.embedding.caller import Caller
-from epaxos.net.bridge import Bridge
+from epaxos.runtime.bridge import Bridge
 
 CALLS_MAX: Final = 256
 """The most calls in a command."""

@@ -16,6 +16,7 @@ from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.restart import restarting
 from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import BatchMachine, StateMachine
+from epaxos.membership.role import Joining
 from epaxos.monitor.port import serving_http
 from epaxos.net.tcp import Network
 from epaxos.observe.log import Log
@@ -24,7 +25,6 @@ from epaxos.replica import Replica
 from epaxos.security.users import Users
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import open_incarnation
-from epaxos.shell.membership import Joining
 from epaxos.storage.interface import Volume
 
 

@@ -19,11 +19,11 @@ from epaxos.embedding.opening import open_replica
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import Method, Schema, schema_of
 from epaxos.embedding.values import SCALARS
-from epaxos.net.bridge import Bridge
+from epaxos.membership.role import READ_REPLICA
 from epaxos.net.tcp import Network
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
-from epaxos.shell.membership import READ_REPLICA
+from epaxos.runtime.bridge import Bridge
 from epaxos.storage.interface import Volume
 
 T = TypeVar("T", bound=Replicated)

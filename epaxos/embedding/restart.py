@@ -11,9 +11,9 @@ import trio
 
 from epaxos.command import Command
 from epaxos.errors import Rejected, StateFetched
-from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.sessions.table import Outcome
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import log_restart

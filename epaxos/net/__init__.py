@@ -1,0 +1,1 @@
+"""Bytes on sockets: the loop, endpoints, frames, TCP and TLS streams."""

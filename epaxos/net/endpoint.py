@@ -14,7 +14,7 @@ from typing import Final, Protocol as Interface
 import trio
 
 from epaxos.errors import ProtocolError
-from epaxos.net.signal import Signal
+from epaxos.runtime.signal import Signal
 
 READ_BYTES: Final = 1 << 16
 """The most that is read from a connection at once."""

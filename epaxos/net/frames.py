@@ -8,11 +8,11 @@ The header is the CBOR array of a message and `raw` the batch it carries (`messa
 the link's own: `raw` is then `u8 kind | u64 token`. By `PING` and `PONG` a link measures its round trip, and notices
 that the other end has gone. `REACHED` says how far the sender's disk has got, `AGREED` which cluster version it has
 agreed to (`Acquaintance`), and `CLOCK` what its wall clock shows, in microseconds since 1970. Only a peer whose hello
-says the first two of itself is sent them. Frames begin behind the handshake (`handshake.py`).
+says the first two of itself is sent them. Frames begin behind the handshake (`peers/hello.py`).
 
 A peer that knows cluster version 3 is also sent `IN_USE`, the cluster version that the sender uses, and
 `MEMORY_FULL`, which is 1 while the sender is at its memory limit. `EPOCH` says that the sender has entered an epoch:
-all later messages on the link belong to it. `REPORT` is followed by a CBOR map in place of a token (`report.py`).
+all later messages on the link belong to it. `REPORT` is followed by a CBOR map in place of a token (`peers/report.py`).
 
 If both hellos have a checksum, each frame is followed by its CRC-32 (u32). TCP's own sum has 16 bits, and a proxy
 computes it anew. A flipped bit that it misses would be stored with a sound checksum, and served.

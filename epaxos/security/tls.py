@@ -15,9 +15,9 @@ from epaxos.config import Address, Config
 from epaxos.errors import ConfigError
 from epaxos.net.encrypted import TlsStream
 from epaxos.net.endpoint import READ_BYTES, reason, remote_address
-from epaxos.net.signal import Signal
 from epaxos.net.tcp import is_loopback
 from epaxos.observe.log import Log
+from epaxos.runtime.signal import Signal
 from epaxos.security import handshake
 from epaxos.security.certificates import Certificates, Loaded, Verified, certificates_of
 from epaxos.security.refusals import Refusals

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.errors import EpaxosError, Refused
-from epaxos.shell.plan import Plan
+from epaxos.membership.plan import Plan
 
 OK: Final = b"+OK\r\n"
 

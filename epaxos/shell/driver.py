@@ -27,27 +27,27 @@ from epaxos.errors import Rejected, StateFetched, StorageError
 from epaxos.machines.durable import MachineDatabase
 from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
 from epaxos.machines.opaque import OpaqueMachine
-from epaxos.net.handshake import JOINED, MAX_NAME_CHARS, Hello, fingerprint
+from epaxos.membership.changes import Changes
+from epaxos.membership.restored import apply_backup, promote_members
+from epaxos.membership.role import Joining, Membership
 from epaxos.net.inbox import Inbox
-from epaxos.net.link import LinkLimits, Links
 from epaxos.net.loop import Loop
-from epaxos.net.nursery import bare_nursery
-from epaxos.net.roster import NOBODY, Roster
-from epaxos.net.signal import WALL
 from epaxos.net.tcp import LOOKUP_US, Network, TcpNetwork
-from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
 from epaxos.observe.metrics import Metrics
 from epaxos.observe.progress import AloudView, Progress
 from epaxos.observe.recent import Recent
+from epaxos.peers.hello import JOINED, MAX_NAME_CHARS, Hello, fingerprint
+from epaxos.peers.links import LinkLimits, Links
+from epaxos.peers.rollback_check import Witness
+from epaxos.peers.roster import NOBODY, Roster
 from epaxos.protocols.interface import Durable, Now
+from epaxos.runtime.clock import WALL
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.tls import Tls
-from epaxos.shell.changes import Changes
-from epaxos.shell.membership import Joining, Membership
 from epaxos.shell.memory import MemoryLimit
 from epaxos.shell.pools import Pools
 from epaxos.shell.readiness import Readiness
-from epaxos.shell.restored import apply_backup, promote_members
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup

@@ -13,13 +13,13 @@ import trio
 from epaxos.config import Config
 from epaxos.errors import ConfigError, StateFetched
 from epaxos.machines.interface import BatchMachine, StateMachine
-from epaxos.net.handshake import fingerprint
-from epaxos.net.nursery import bare_nursery
+from epaxos.membership.role import Joining
 from epaxos.net.tcp import Network, TcpNetwork, reserve
-from epaxos.net.witness import Joined
 from epaxos.observe.log import Log
+from epaxos.peers.hello import fingerprint
+from epaxos.peers.rollback_check import Joined
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
-from epaxos.shell.membership import Joining
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Volume
 from epaxos.storage.volume import DirectoryVolume

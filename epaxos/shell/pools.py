@@ -18,8 +18,8 @@ from epaxos.command import WHOLE, Command, has_one_key
 from epaxos.config import Config
 from epaxos.engine.submission import SubmitSingly, Waiter
 from epaxos.errors import Rejected, Unknown
-from epaxos.net.signal import now_us
 from epaxos.packing import encode_run, keys_read, merge_runs
+from epaxos.runtime.clock import now_us
 from epaxos.sessions.table import Outcome
 
 POOLED_BYTES_MAX: Final = 1024

@@ -9,11 +9,11 @@ import trio
 from epaxos.config import Config
 from epaxos.engine.core import Engine
 from epaxos.engine.snapshot.store import UNDO
+from epaxos.membership.role import Membership
 from epaxos.observe.health import NO_MAJORITY, NO_QUORUM
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
-from epaxos.shell.membership import Membership
 from epaxos.storage.interface import LiveStore
 
 DISK_STALL_S: Final = 3

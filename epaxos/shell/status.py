@@ -8,10 +8,10 @@ import trio
 
 from epaxos import accel
 from epaxos.engine.batching.pressure import advice
-from epaxos.net.signal import wall_us
+from epaxos.membership.role import VOTER
 from epaxos.protocols.interface import Now
+from epaxos.runtime.clock import wall_us
 from epaxos.shell.driver import Driver
-from epaxos.shell.membership import VOTER
 
 
 def status_of(driver: Driver) -> dict[str, Any]:

@@ -22,7 +22,7 @@ import trio
 import epaxos
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.config.writing import replica_tables, rewritten
-from epaxos.net.nursery import bare_nursery
+from epaxos.runtime.nursery import bare_nursery
 from tests.conftest import NAMES, WITHIN_S
 from tests.manual.examples import ROOT
 

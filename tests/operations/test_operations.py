@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from epaxos.cli.app import run
-from epaxos.shell.plan import Plan
+from epaxos.membership.plan import Plan
 from epaxos.testing.operations.cluster import Cluster, Shape
 from epaxos.testing.operations.ledger import Ledger, Violation
 from epaxos.testing.operations.seeds import run_seed

@@ -21,19 +21,20 @@ from epaxos.engine.submission import Clock
 from epaxos.engine.turn import Input
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message, Part
-from epaxos.net import link, link_ends, witness
 from epaxos.net.frames import PING, PONG, FrameReader, control, encode_control, encode_frame, with_checksum
-from epaxos.net.greeting import greet
-from epaxos.net.handshake import MAGIC, PREFIX, Hello, encode_seen, fingerprint
 from epaxos.net.inbox import Inbox
-from epaxos.net.link import LinkLimits, Links
-from epaxos.net.link_ends import PING_EVERY_US
-from epaxos.net.roster import Roster
-from epaxos.net.signal import Signal, now_us
-from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
+from epaxos.peers import connections, links, rollback_check
+from epaxos.peers.connections import PING_EVERY_US
+from epaxos.peers.handshake import greet
+from epaxos.peers.hello import MAGIC, PREFIX, Hello, encode_seen, fingerprint
+from epaxos.peers.links import LinkLimits, Links
+from epaxos.peers.rollback_check import Witness
+from epaxos.peers.roster import Roster
 from epaxos.protocols.epaxos.messages import Nack
 from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
+from epaxos.runtime.clock import now_us
+from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import Acquaintance, Life, Past
 from epaxos.testing.virtual.disk import VirtualDisk
@@ -145,7 +146,7 @@ class Node:
 @pytest.fixture(autouse=True)
 def short_founding(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many nodes here call no peer, so no call ends their wait."""
-    monkeypatch.setattr(witness, "FOUNDING_US", witness.INTRODUCE_US)
+    monkeypatch.setattr(rollback_check, "FOUNDING_US", rollback_check.INTRODUCE_US)
 
 
 @pytest.fixture
@@ -215,7 +216,7 @@ async def test_frames_leave_a_delay_after_they_were_queued_and_in_order(
 async def test_peers_tell_their_clocks(
     autojump_clock: MockClock, network: LinkNetwork, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(witness, "wall_us", lambda: now_us() + 10**15)
+    monkeypatch.setattr(rollback_check, "wall_us", lambda: now_us() + 10**15)
     ca, va = (Node(network, me, delays_us={other: 30_000}) for me, other in ((CA, VA), (VA, CA)))
     for node in (ca, va):
         nursery.start_soon(node.links.run)
@@ -302,7 +303,7 @@ async def test_a_peer_that_answers_no_ping_is_taken_for_gone(
     await ca.until(PeerUp)
     began = trio.current_time()
     await ca.until(PeerDown)
-    assert trio.current_time() - began == pytest.approx(link_ends.SILENCE_US / 1e6, abs=0.1)
+    assert trio.current_time() - began == pytest.approx(connections.SILENCE_US / 1e6, abs=0.1)
     assert "peer_down VA: no answer to a ping" in ca.log()
 
 
@@ -328,7 +329,7 @@ async def test_a_peer_that_is_too_busy_to_answer_is_alive_as_long_as_it_says_any
     assert ca.links.status()["VA"]["up"]
     began = trio.current_time()
     await ca.until(PeerDown)
-    assert trio.current_time() - began < (link_ends.QUIET_MIN_US + link_ends.STEP_US) / 1e6
+    assert trio.current_time() - began < (connections.QUIET_MIN_US + connections.STEP_US) / 1e6
 
 
 async def test_a_peer_is_not_blamed_for_silence_on_a_link_that_is_not_read(
@@ -356,7 +357,7 @@ async def test_a_peer_is_not_blamed_for_silence_on_a_link_that_is_not_read(
     await settle()
     ca.inbox.take()
     await own_link.send_all(much)
-    await trio.sleep(link_ends.SILENCE_US / 2e6)
+    await trio.sleep(connections.SILENCE_US / 2e6)
     assert "peer_down VA: no answer to a ping" not in ca.log()
 
 
@@ -367,7 +368,7 @@ async def test_who_has_stood_still_himself_blames_nobody(
         wire.delay_us = 150_000
     for number in range(20):
         await trio.sleep(0.4 + 0.03 * number)
-        autojump_clock.jump(link_ends.SILENCE_US / 2e6)
+        autojump_clock.jump(connections.SILENCE_US / 2e6)
     await trio.sleep(1)
     for node in pair:
         assert [line for line in node.log() if line.startswith("peer_down")] == []
@@ -434,13 +435,13 @@ async def test_somebody_who_says_nothing_is_closed_in_time(autojump_clock: MockC
 
 async def test_only_so_many_may_say_nothing_at_once(autojump_clock: MockClock, network: LinkNetwork) -> None:
     va = Node(network, VA)
-    for _ in range(link.MAX_STRANGERS):
+    for _ in range(links.MAX_STRANGERS):
         await network.dial(CA, VA)
     await settle()
     began = trio.current_time()
     assert await closed(await network.dial(CA, VA)) == b""
     assert trio.current_time() == began
-    assert va.log() == [f"peer_refused strangers: {link.MAX_STRANGERS} connections have not sent their hello"]
+    assert va.log() == [f"peer_refused strangers: {links.MAX_STRANGERS} connections have not sent their hello"]
 
 
 @pytest.mark.parametrize(
@@ -495,7 +496,7 @@ async def test_both_ends_say_why_they_do_not_talk_and_go_on(
 async def test_a_ghost_of_an_earlier_incarnation_is_refused(autojump_clock: MockClock, network: LinkNetwork) -> None:
     va = Node(network, VA)
     new = await call(network, CA, VA, incarnation=5)
-    with pytest.raises(link.Refused, match="VA refuses us: incarnation 4 of CA is over: 5 was seen"):
+    with pytest.raises(links.Refused, match="VA refuses us: incarnation 4 of CA is over: 5 was seen"):
         await call(network, CA, VA, incarnation=4)
     await new.send_all(encode_frame(nack(1)))
     assert await va.messages(1) == [nack(1)]
@@ -506,9 +507,9 @@ async def test_whom_a_replica_met_is_known_to_its_next_life(autojump_clock: Mock
     Node(network, VA, disk=disk)
     await call(network, CA, VA, incarnation=5)
     Node(network, VA, disk=disk)
-    with pytest.raises(link.Refused, match="VA refuses us: incarnation 4 of CA is over: 5 was seen"):
+    with pytest.raises(links.Refused, match="VA refuses us: incarnation 4 of CA is over: 5 was seen"):
         await call(network, CA, VA, incarnation=4)
-    with pytest.raises(link.Refused, match="VA refuses us: CA came with another disk than the one known here"):
+    with pytest.raises(links.Refused, match="VA refuses us: CA came with another disk than the one known here"):
         await call(network, CA, VA, incarnation=6, disk="0f" * 16)
     await call(network, CA, VA, incarnation=5)
 
@@ -520,7 +521,7 @@ async def test_of_two_disks_that_come_at_once_one_is_taken(autojump_clock: MockC
     async def come(disk: str) -> None:
         try:
             await call(network, CA, VA, disk=disk)
-        except link.Refused as error:
+        except links.Refused as error:
             refused.append(str(error))
 
     async with trio.open_nursery() as nursery:
@@ -556,7 +557,7 @@ async def test_a_peer_without_proof_accepts_no_old_copy(autojump_clock: MockCloc
         nursery.start_soon(judge)
         await settle()
         proof = encode_seen([Acquaintance(hello(CA).disk, 2, 22, 0), None, None])
-        with pytest.raises(link.Refused, match="VA has seen this replica at commit 0 of incarnation 2"):
+        with pytest.raises(links.Refused, match="VA has seen this replica at commit 0 of incarnation 2"):
             await ca.look(VA, hello(VA, seen=proof))
     assert "VA has seen this replica" in verdicts[0]
     assert disk.known("IR") is None
@@ -567,7 +568,7 @@ async def test_a_full_disk_refuses_new_links_and_says_so(autojump_clock: MockClo
     va = Node(network, VA, disk=disk)
     disk.room_bytes = 0
     why = "CA cannot be written down among the peers of VA: No space left on device"
-    with pytest.raises(link.Refused, match=f"VA refuses us: {why}"):
+    with pytest.raises(links.Refused, match=f"VA refuses us: {why}"):
         await call(network, CA, VA)
     await settle()
     assert va.log() == [

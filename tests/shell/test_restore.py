@@ -26,9 +26,9 @@ from epaxos.kv.fencing import TAKE
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.machines.opaque import OpaqueMachine, opaque_command
-from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
 from epaxos.packing import count_engine_entries, encode_run
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.sessions.stamps import SessionId, Stamp, open_run, stamped
 from epaxos.storage.memory import MemoryDisk
 from epaxos.terminal.console import Console

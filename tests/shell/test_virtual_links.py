@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config import Config
-from epaxos.net.link_ends import PING_EVERY_US, QUIET_MIN_US, SILENCE_US, STEP_US
+from epaxos.peers.connections import PING_EVERY_US, QUIET_MIN_US, SILENCE_US, STEP_US
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
 from tests.shell.virtual import ROUND_US, History, Outcomes, caught_up, linked, quiet, tasks

@@ -17,9 +17,9 @@ from epaxos.config import Address
 from epaxos.engine.snapshot.store import reset_records
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
-from epaxos.net import handshake, witness
-from epaxos.net.roster import Roster
-from epaxos.shell.membership import Membership
+from epaxos.membership.role import Membership
+from epaxos.peers import hello, rollback_check
+from epaxos.peers.roster import Roster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import ClusterText, MakeConfig
 from tests.shell.fake_replica import FakeReplica, request
@@ -46,8 +46,8 @@ def rule(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Rul
 
 
 async def test_m14_two_wiped_replicas_become_learners(autojump_clock: MockClock, cluster: Cluster, rule: Rule) -> None:
-    rule.otherwise(witness, "is_founded", lambda *_: False)
-    rule.otherwise(witness, "outdated", lambda *_: "")
+    rule.otherwise(rollback_check, "is_founded", lambda *_: False)
+    rule.otherwise(rollback_check, "outdated", lambda *_: "")
     await put(cluster, "CA")
     await wipe(cluster, "VA", "IR")
     await trio.sleep(5)
@@ -118,7 +118,7 @@ async def test_m18_a_late_stop_is_settled_before_its_learner_is_deleted(
 
 
 async def test_m20_a_learner_upgrades_no_cluster(autojump_clock: MockClock, idle: Cluster, rule: Rule) -> None:
-    rule.otherwise(handshake, "_with_joined", lambda *_: "")
+    rule.otherwise(hello, "_with_joined", lambda *_: "")
     for disk in idle.disks.values():
         disk.agreed = 2
     await idle.start()

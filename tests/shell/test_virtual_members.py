@@ -12,11 +12,11 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.engine.submission import NO_CLIENT, Change
-from epaxos.net import roster, witness
-from epaxos.net.signal import now_us
+from epaxos.membership import changes
+from epaxos.membership.plan import Plan
+from epaxos.peers import rollback_check, roster
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.shell import changes
-from epaxos.shell.plan import Plan
+from epaxos.runtime.clock import now_us
 from tests.conftest import ClusterText, MakeConfig
 from tests.shell.members import Cluster, join, named, put, running, until, wipe
 from tests.shell.test_virtual_checkpoints import small, write
@@ -283,7 +283,7 @@ async def test_learners_are_bounded(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(roster, "LEARNERS_MAX", 1)
-    monkeypatch.setattr(witness, "KNOWN_MAX", 3)
+    monkeypatch.setattr(rollback_check, "KNOWN_MAX", 3)
     for name in ("OR", "JP"):
         join(cluster, name)
         await trio.sleep(2)

@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config import Config
-from epaxos.net.link import Links
+from epaxos.peers.links import Links
 from epaxos.protocols.registry import BASELINES
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk

@@ -14,10 +14,10 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.batching.pressure import Shortage
-from epaxos.net.report import Report
-from epaxos.net.signal import WALL, now_us
+from epaxos.membership.role import Membership
+from epaxos.peers.report import Report
+from epaxos.runtime.clock import WALL, now_us
 from epaxos.shell import admin
-from epaxos.shell.membership import Membership
 from epaxos.shell.memory import MemoryLimit
 from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.conftest import ClusterText, MakeConfig

@@ -7,8 +7,8 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.shell import changes
-from epaxos.shell.plan import Plan
+from epaxos.membership import changes
+from epaxos.membership.plan import Plan
 from tests.shell.members import Cluster, join, named, until
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]

@@ -12,9 +12,9 @@ from trio.testing import MockClock
 from epaxos.config import Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.config.security import Secret, UserConfig
-from epaxos.net.report import Report
+from epaxos.membership.settings import SharedSettings
+from epaxos.peers.report import Report
 from epaxos.security.equality import EqualityTest
-from epaxos.shell.settings import SharedSettings
 from tests.conftest import MakeConfig
 from tests.shell.members import Cluster, put, running, until
 

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from epaxos.config import Config
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
-from epaxos.net.signal import now_us
+from epaxos.runtime.clock import now_us
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair
 from epaxos.topology import load

@@ -34,8 +34,8 @@ from epaxos.messages import (
     kinds,
 )
 from epaxos.net.frames import CLOCK, PING, PONG, FrameReader, control, encode_control, encode_frame
-from epaxos.net.handshake import PREFIX, Hello, decode_hello, encode_hello, encode_verdict, fingerprint
 from epaxos.packing import encode_run
+from epaxos.peers.hello import PREFIX, Hello, decode_hello, encode_hello, encode_verdict, fingerprint
 from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,

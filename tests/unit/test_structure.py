@@ -29,11 +29,20 @@ HARMLESS: Final = {
 }
 """What pure code may import: nothing here waits, reads a clock, opens a file or draws random numbers."""
 
+ORDER: Final = (
+    *("terminal", "runtime", "storage", "machines", "protocols", "execution", "sessions", "engine", "observe"),
+    *("config", "net", "peers", "security", "monitor", "membership", "shell", "embedding", "backup", "kv", "client"),
+    *("topology", "testing", "bench", "cli"),
+)
+"""The folders of the package. Each imports only those before it, except that the shell runs `backup/export.py`."""
 ENGINE_ORDER: Final = ("epochs", "batching", "apply", "snapshot", "learner")
 """The folders of the engine. Each imports only those before it, and `ENGINE_SHARED`."""
 ENGINE_SHARED: Final = {"clock", "freshness", "gate", "output", "submission", "turn"}
 
-SHARED_ROOMS: Final = ("engine", "shell", "sessions", "storage", "net", "kv/server", "client")
+SHARED_ROOMS: Final = (
+    *("engine", "shell", "membership", "sessions", "storage"),
+    *("peers", "net", "runtime", "kv/server", "client"),
+)
 SHARED: Final = (ROOT / "replica.py", *(path for room in SHARED_ROOMS for path in sorted((ROOT / room).rglob("*.py"))))
 NAME: Final = rf"""(?<!b)["'](?:{"|".join(PROTOCOLS)})["']"""
 COMPARED: Final = r" (?:==|!=|in|not in) [([{]?"
@@ -81,6 +90,14 @@ def _parts_imported(package: str, part: str) -> set[str]:
     found = {each for name in MODULES if f"{name}.".startswith(f"{package}.{part}.") for each in imports()[name]}
     inside = (each.removeprefix(f"{package}.") for each in found if each.startswith(f"{package}."))
     return {each.partition(".")[0] for each in inside} - {part}
+
+
+def test_a_folder_imports_only_those_below_it() -> None:
+    assert {path.parent.name for path in ROOT.glob("*/__init__.py")} == {*ORDER, "_ext"}
+    upward = {(low, high) for i, low in enumerate(ORDER) for high in _parts_imported("epaxos", low) & {*ORDER[i:]}}
+    assert upward == {("shell", "backup")}
+    of_shell = {each for name in MODULES if name.startswith("epaxos.shell.") for each in imports()[name]}
+    assert {each for each in of_shell if each.startswith("epaxos.backup")} == {"epaxos.backup.export"}
 
 
 def test_a_folder_of_the_engine_imports_only_those_below_it() -> None:

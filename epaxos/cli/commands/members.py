@@ -9,8 +9,8 @@ import click
 
 from epaxos.cli.options import config_option, json_option, set_option, user_option
 from epaxos.config import Config
+from epaxos.membership.plan import TIMEOUT_S, Plan
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.shell.plan import TIMEOUT_S, Plan
 from epaxos.terminal.amount import POSITIVE
 from epaxos.terminal.console import Console
 

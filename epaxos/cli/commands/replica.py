@@ -71,10 +71,10 @@ def replica(
     """
     parent = os.getppid() if exit_with_parent else None
     from epaxos.cli.replica import serve
+    from epaxos.membership.role import Joining
     from epaxos.net import host
     from epaxos.observe.log import Log
     from epaxos.observe.outlet import unwaited
-    from epaxos.shell.membership import Joining
     from epaxos.shell.watchdog import Watchdog
 
     # a paused pager must not stop the replica

@@ -30,8 +30,8 @@ from epaxos.kv import replies
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.parse.items import Blocking, Stock
 from epaxos.kv.server.pending import Canceller, Outlet, Pending
-from epaxos.net.signal import Signal
 from epaxos.packing import encode_run
+from epaxos.runtime.signal import Signal
 
 RETRY_US: Final = 1_000_000
 """How long an element waits after it could not be pushed back."""

@@ -24,8 +24,8 @@ from epaxos.kv.server.local import TOO_MANY_CLIENTS
 from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.shares import READERS_SHARE, Shares
 from epaxos.net.endpoint import Carry, carry
-from epaxos.net.nursery import bare_nursery
 from epaxos.observe.log import Log
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.users import Users
 
 KEEPALIVE_S: Final = 300

@@ -13,8 +13,8 @@ import trio
 
 from epaxos.embedding.admin import AdminPort
 from epaxos.kv.server.gateway import Gateway
-from epaxos.net.nursery import bare_nursery
 from epaxos.replica import Replica
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
 
 

@@ -164,7 +164,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="trusting-an-old-copy",
         story="a replica goes on although a peer has seen its disk further than it is",
-        edits=(("epaxos.net.handshake", "    if seen is None or past.holds(seen, reached):", "    if True:"),),
+        edits=(("epaxos.peers.hello", "    if seen is None or past.holds(seen, reached):", "    if True:"),),
         quick=True,
     ),
     Mutant(

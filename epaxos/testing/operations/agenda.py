@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from epaxos.net.loop import Loop, Turn
-from epaxos.net.signal import now_us
+from epaxos.runtime.clock import now_us
 
 TICK_US: Final = 5_000
 """Later times are rounded up to a multiple of this, so that callbacks share a step of trio."""

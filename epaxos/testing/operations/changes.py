@@ -11,8 +11,8 @@ import trio
 
 from epaxos.client import Client
 from epaxos.config import Config
+from epaxos.membership.plan import Plan
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.shell.plan import Plan
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from epaxos.testing.operations import mishaps
 from epaxos.testing.operations.accidents import accident

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any, NamedTuple
 
-from epaxos.shell.plan import Plan
+from epaxos.membership.plan import Plan
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import Ledger, Violation
 

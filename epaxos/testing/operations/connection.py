@@ -10,7 +10,7 @@ import trio
 
 from epaxos.errors import ProtocolError
 from epaxos.net.endpoint import Carrier, Endpoint
-from epaxos.net.signal import now_us
+from epaxos.runtime.clock import now_us
 from epaxos.testing.operations.agenda import Agenda
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from epaxos.ids import ReplicaId
-from epaxos.net.handshake import Hello, encode_seen, outdated
+from epaxos.peers.hello import Hello, encode_seen, outdated
 from epaxos.storage.identity import Acquaintance, Life, Past, records_objection
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS

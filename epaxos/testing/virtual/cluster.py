@@ -16,9 +16,9 @@ from epaxos.config import Address, Config, ReplicaConfig
 from epaxos.embedding.opening import open_replica
 from epaxos.errors import EpaxosError
 from epaxos.machines.interface import BatchMachine, StateMachine
-from epaxos.net.signal import WALL, now_us
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
+from epaxos.runtime.clock import WALL, now_us
 from epaxos.testing.virtual.disk import VirtualDisk
 from epaxos.testing.virtual.network import VirtualNetwork
 

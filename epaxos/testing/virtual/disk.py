@@ -17,7 +17,8 @@ from zlib import crc32
 import trio
 
 from epaxos.errors import StorageError
-from epaxos.net.signal import Signal, now_us
+from epaxos.runtime.clock import now_us
+from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import DISK_ID_BYTES, FIRST_VERSION, JOINING_VERSION, Acquaintance, Life, Owner, Past
 from epaxos.storage.interface import LiveStore, Mounted, Room, SyncCounters, WriteGroup

@@ -17,7 +17,7 @@ import trio
 
 from epaxos.config import Address, Config
 from epaxos.ids import ReplicaId
-from epaxos.net.signal import now_us
+from epaxos.runtime.clock import now_us
 
 WINDOW_BYTES: Final = 1 << 18
 """The most bytes in flight or waiting for a reader, in one direction of a connection."""

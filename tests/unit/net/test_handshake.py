@@ -10,8 +10,8 @@ from hypothesis import given, strategies as st
 
 from epaxos import cbor
 from epaxos.errors import ProtocolError
-from epaxos.net import handshake
-from epaxos.net.handshake import (
+from epaxos.peers import hello as handshake
+from epaxos.peers.hello import (
     MAGIC,
     MAX_BODY_BYTES,
     MAX_NAME_CHARS,

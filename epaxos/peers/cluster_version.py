@@ -22,8 +22,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
-from epaxos.net.signal import Signal
 from epaxos.quorums import quorums
+from epaxos.runtime.signal import Signal
 from epaxos.storage.identity import FIRST_VERSION, Acquaintances
 
 

@@ -17,11 +17,12 @@ from epaxos.config import Address, Config
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member
 from epaxos.ids import ReplicaId
 from epaxos.net.frames import Control, encode_control, encode_report, with_checksum
-from epaxos.net.handshake import Hello, disks_of, joined_key
 from epaxos.net.outbox import Outbox
-from epaxos.net.report import Report
-from epaxos.net.signal import Signal, now_us
+from epaxos.peers.hello import Hello, disks_of, joined_key
+from epaxos.peers.report import Report
 from epaxos.quorums import quorums
+from epaxos.runtime.clock import now_us
+from epaxos.runtime.signal import Signal
 from epaxos.storage.identity import Acquaintances
 
 LEARNERS_MAX: Final = 32

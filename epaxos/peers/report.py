@@ -36,7 +36,7 @@ class Report(NamedTuple):
     clock_ahead_us: int | None = None
     """For a learner: the skew of its clock against the voters', if that is known. Only 0.2.0 reads it."""
     settings: tuple[str, ...] = ()
-    """`name=value` for each setting that replicas must share (`shell/settings.py`). No value is a secret."""
+    """`name=value` for each setting that replicas must share (`membership/settings.py`). No value is a secret."""
     challenge: bytes = b""
     responses: tuple[str, ...] = ()
     """With `challenge`, the replica's part in the comparison of passwords (`security/equality.py`)."""

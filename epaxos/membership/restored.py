@@ -15,12 +15,12 @@ import trio
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.submission import NO_CLIENT, Submit
 from epaxos.errors import ConfigError, EpaxosError
-from epaxos.net.signal import now_us
+from epaxos.membership.changes import Changes, Job
+from epaxos.membership.plan import Plan
+from epaxos.membership.role import Membership
 from epaxos.observe.log import Log
 from epaxos.observe.progress import Progress
-from epaxos.shell.changes import Changes, Job
-from epaxos.shell.membership import Membership
-from epaxos.shell.plan import Plan
+from epaxos.runtime.clock import now_us
 
 STEP_S: Final = 0.05
 RETRY_US: Final = 5_000_000

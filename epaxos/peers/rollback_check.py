@@ -27,12 +27,12 @@ import trio
 
 from epaxos.errors import StateFetched, StorageError
 from epaxos.ids import ReplicaId
-from epaxos.net.cluster_version import ClusterVersion
 from epaxos.net.frames import AGREED, CLOCK, IN_USE, REACHED, Control
-from epaxos.net.greeting import Refused
-from epaxos.net.handshake import Hello, disks_of, encode_met, encode_seen, is_founded, objection, other_disk, outdated
-from epaxos.net.roster import LEARNERS_MAX, Roster
-from epaxos.net.signal import wall_us
+from epaxos.peers.cluster_version import ClusterVersion
+from epaxos.peers.handshake import Refused
+from epaxos.peers.hello import Hello, disks_of, encode_met, encode_seen, is_founded, objection, other_disk, outdated
+from epaxos.peers.roster import LEARNERS_MAX, Roster
+from epaxos.runtime.clock import wall_us
 from epaxos.storage.identity import JOINING_VERSION, Acquaintance, Acquaintances, Past
 
 INTRODUCE_US: Final = 1_000_000

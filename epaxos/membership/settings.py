@@ -14,8 +14,8 @@ from epaxos import cbor
 from epaxos.config import Config
 from epaxos.errors import ConfigError
 from epaxos.ids import PeerId
-from epaxos.net.report import Report
-from epaxos.net.roster import Peer
+from epaxos.peers.report import Report
+from epaxos.peers.roster import Peer
 from epaxos.security.equality import EqualityTest, Responses
 
 SHARED_LIMITS: Final = ("key_bytes", "value_bytes", "batch_bytes", "frame_bytes", "sessions", "session_idle_ms")

@@ -11,7 +11,6 @@ import trio
 from epaxos.engine.submission import Clock
 from epaxos.errors import ProtocolError
 from epaxos.messages import decode
-from epaxos.net.cluster_version import ClusterVersion
 from epaxos.net.endpoint import READ_BYTES, Endpoint
 from epaxos.net.frames import (
     CLOCK,
@@ -28,10 +27,12 @@ from epaxos.net.frames import (
 )
 from epaxos.net.inbox import Inbox
 from epaxos.net.outbox import Outbox
-from epaxos.net.report import Report
-from epaxos.net.roster import Peer, Roster
-from epaxos.net.signal import Signal, now_us
+from epaxos.peers.cluster_version import ClusterVersion
+from epaxos.peers.report import Report
+from epaxos.peers.roster import Peer, Roster
 from epaxos.protocols.interface import Receive, Rtt
+from epaxos.runtime.clock import now_us
+from epaxos.runtime.signal import Signal
 
 PING_EVERY_US: Final = 500_000
 """The pause between a pong and the next ping. Never shorten it: peers bound the age of a clock reading by it."""

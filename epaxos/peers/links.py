@@ -33,16 +33,17 @@ from epaxos.net.frames import (
     Control,
     encode_frame,
 )
-from epaxos.net.greeting import Greeting, Refused, greet
-from epaxos.net.handshake import Hello, version
 from epaxos.net.inbox import Inbox
-from epaxos.net.link_ends import Calling, Hearing, Pulse
-from epaxos.net.report import Report
-from epaxos.net.roster import Peer
-from epaxos.net.signal import Signal, now_us
-from epaxos.net.witness import Witness
 from epaxos.observe.log import Log
+from epaxos.peers.connections import Calling, Hearing, Pulse
+from epaxos.peers.handshake import Greeting, Refused, greet
+from epaxos.peers.hello import Hello, version
+from epaxos.peers.report import Report
+from epaxos.peers.rollback_check import Witness
+from epaxos.peers.roster import Peer
 from epaxos.protocols.interface import PeerDown, PeerUp
+from epaxos.runtime.clock import now_us
+from epaxos.runtime.signal import Signal
 
 FIRST_PAUSE_US: Final = 20_000
 """Before the first attempt to make a broken link again; pauses double up to `LinkLimits.reconnect_max_us`."""

@@ -12,14 +12,14 @@ import trio
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.fitness import Fitness, PeerFitness, has_little_lag
-from epaxos.net.report import Report
-from epaxos.net.roster import Peer
-from epaxos.net.signal import now_us
-from epaxos.net.witness import Witness
+from epaxos.membership.settings import SharedSettings
 from epaxos.observe.health import RESTORING
 from epaxos.observe.log import Log
+from epaxos.peers.report import Report
+from epaxos.peers.rollback_check import Witness
+from epaxos.peers.roster import Peer
 from epaxos.protocols.registry import spec_of
-from epaxos.shell.settings import SharedSettings
+from epaxos.runtime.clock import now_us
 
 LOOK_EVERY_S: Final = 0.1
 """How often a read replica that does not serve yet looks whether it has caught up."""

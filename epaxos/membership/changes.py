@@ -16,10 +16,10 @@ from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member
 from epaxos.engine.preflight import PATIENCE_S, Obstacle, needed
 from epaxos.engine.submission import Change
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
-from epaxos.net.roster import Peer
-from epaxos.net.signal import now_us
-from epaxos.shell.membership import LEARNER, READ_REPLICA, REMOVED, Membership
-from epaxos.shell.plan import UNDECIDED, Plan
+from epaxos.membership.plan import UNDECIDED, Plan
+from epaxos.membership.role import LEARNER, READ_REPLICA, REMOVED, Membership
+from epaxos.peers.roster import Peer
+from epaxos.runtime.clock import now_us
 
 STEP_S: Final = 0.05
 START_S: Final = 15.0

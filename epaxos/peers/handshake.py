@@ -1,4 +1,4 @@
-"""The handshake, carried out on a stream; `handshake.py` holds its bytes and its rules."""
+"""The handshake, carried out on a stream; `hello.py` holds its bytes and its rules."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import NamedTuple
 import trio
 
 from epaxos.errors import ProtocolError
-from epaxos.net import handshake
 from epaxos.net.encrypted import impostor
-from epaxos.net.handshake import Hello
+from epaxos.peers import hello
+from epaxos.peers.hello import Hello
 
 
 class Refused(ProtocolError):
@@ -44,12 +44,12 @@ async def greet(
     bytes_ = _Bytes(stream)
     refusal = ""
     if look is None:
-        await stream.send_all(handshake.encode_hello(mine))
-    prefix = await bytes_.take(handshake.PREFIX.size)
-    body = await bytes_.take(handshake.body_length(prefix))
+        await stream.send_all(hello.encode_hello(mine))
+    prefix = await bytes_.take(hello.PREFIX.size)
+    body = await bytes_.take(hello.body_length(prefix))
     who, theirs, objection = "the other end", None, ""
     try:
-        theirs = handshake.decode_hello(prefix, body)
+        theirs = hello.decode_hello(prefix, body)
         who = theirs.name
         if objection := impostor(stream, who):
             theirs = None
@@ -58,11 +58,11 @@ async def greet(
     if look is not None:
         if theirs is not None:
             await look(theirs)
-        await stream.send_all(handshake.encode_hello(mine))
+        await stream.send_all(hello.encode_hello(mine))
         refusal = await _verdict(bytes_)
     if theirs is not None and not refusal:
         objection = await judge(theirs)
-    await stream.send_all(handshake.encode_verdict(objection))
+    await stream.send_all(hello.encode_verdict(objection))
     # Their verdict is read also when ours is already bad: closing with unread bytes would reset the connection, and
     # they might never see why.
     if look is None:
@@ -76,8 +76,8 @@ async def greet(
 
 async def _verdict(bytes_: _Bytes) -> str:
     """Why the other end refuses this one; empty when it does not."""
-    length = handshake.verdict_length(await bytes_.take(handshake.VERDICT.size))
-    return handshake.decode_verdict(await bytes_.take(length))
+    length = hello.verdict_length(await bytes_.take(hello.VERDICT.size))
+    return hello.decode_verdict(await bytes_.take(length))
 
 
 class _Bytes:

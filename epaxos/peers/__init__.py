@@ -1,0 +1,1 @@
+"""The links between replicas: the handshake, the rollback check, the roster and the cluster version."""
