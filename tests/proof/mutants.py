@@ -19,7 +19,7 @@ _OTHER_SUBJECTS: Final = ("catchup", "freshness", "query", "reads", "salvage", "
 
 
 def _has_rules(module: str) -> bool:
-    package, _, name = module.rpartition(".")
+    package, _, name = module.replace(".recovery.", ".").rpartition(".")
     return module == "epaxos.quorums" or (package == "epaxos.protocols.epaxos" and name not in _OTHER_SUBJECTS)
 
 

@@ -18,12 +18,13 @@ from epaxos.command import Batch, Payload
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
-from epaxos.protocols.epaxos import accept, recover, scheduled, validate, vote
+from epaxos.protocols.epaxos import accept, scheduled, vote
 from epaxos.protocols.epaxos.forget import Forgetting
 from epaxos.protocols.epaxos.kinds import Plan
 from epaxos.protocols.epaxos.lead import Lead
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
-from epaxos.protocols.epaxos.recover import Recoverer
+from epaxos.protocols.epaxos.recovery import recover, validate
+from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import Instance, Phase, Recovery, Stage, State, encode_record, record_key
 from epaxos.protocols.interface import NEVER, NEWEST, Decide, Order, Save
 from tests.proof.events import Call, Collection, Event, Output, Promise, Record, Start, Step, Submission, Validation

@@ -25,8 +25,8 @@ from epaxos.protocols.epaxos.messages import (
     ValidatePart,
     Waiting,
 )
+from epaxos.protocols.epaxos.recovery.validate import DECISIVE
 from epaxos.protocols.epaxos.state import Phase
-from epaxos.protocols.epaxos.validate import DECISIVE
 from tests.proof.events import Call, Collection, Event, Output, Promise, Record, Start, Step, Submission, Validation
 from tests.proof.interpreter import NOP, Interpreter, Refused, Value
 from tests.proof.sizes import violated_sizes

@@ -7,7 +7,7 @@ import pytest
 from epaxos.command import Command
 from epaxos.kv import replies
 from epaxos.kv.machine import PyKv
-from epaxos.testing.sim.lifetime_load import lifetimes
+from epaxos.testing.sim.loads.expiry import lifetimes
 from epaxos.testing.sim.seeds import run_seed
 
 

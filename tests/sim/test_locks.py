@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.testing.sim import lock_load
+from epaxos.testing.sim.loads import locks
 from epaxos.testing.sim.seeds import run_seed
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_tokens_grow(seed: int) -> None:
-    assert run_seed(seed, play=lock_load.locks()).violations == ()
+    assert run_seed(seed, play=locks.locks()).violations == ()
 
 
 def test_tokens_that_begin_anew_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """The count of holders must have no end of its own."""
     count = "redis.call('INCR', KEYS[2])"
-    forgetful = lock_load.TAKE.replace(count, f"{count} + 0 * redis.call('PEXPIRE', KEYS[2], 200)")
-    monkeypatch.setattr(lock_load, "TAKE", forgetful)
-    found = (each for seed in range(1, 100) for each in run_seed(seed, play=lock_load.locks()).violations)
+    forgetful = locks.TAKE.replace(count, f"{count} + 0 * redis.call('PEXPIRE', KEYS[2], 200)")
+    monkeypatch.setattr(locks, "TAKE", forgetful)
+    found = (each for seed in range(1, 100) for each in run_seed(seed, play=locks.locks()).violations)
     assert any(violation.startswith("tokens_grow") for violation in found)

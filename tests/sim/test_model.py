@@ -16,10 +16,10 @@ from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.errors import StorageError
 from epaxos.ids import InstanceId
 from epaxos.messages import Message
-from epaxos.protocols.epaxos import verdict
 from epaxos.protocols.epaxos.forget import Forgetting
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import Accept, PreAccept, PreAcceptOK
+from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING
 from epaxos.testing.checkers.dependencies import depends

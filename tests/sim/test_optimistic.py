@@ -6,8 +6,8 @@ import pytest
 
 from epaxos.kv.keyspace.store import Store
 from epaxos.kv.machine import PyKv
+from epaxos.testing.sim.loads.watch import optimistic
 from epaxos.testing.sim.seeds import run_seed
-from epaxos.testing.sim.watch_load import optimistic
 
 
 @pytest.mark.parametrize("seed", range(1, 9))

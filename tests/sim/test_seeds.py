@@ -10,16 +10,16 @@ import pytest
 
 from epaxos.cli import run
 from epaxos.limits import InternalLimits
-from epaxos.protocols.epaxos import verdict
+from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import KINDS, KINDS_MIN, draw
 from epaxos.testing.sim.forks import Forks
-from epaxos.testing.sim.loads import LOAD_MIX, LOADS
+from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
+from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.seeds import MIX, SeedResult, Setting, play_of, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import shrink
 from epaxos.testing.sim.summary import Summary
-from epaxos.testing.sim.workload import COMMANDS_MIN
 from tests.sim.sequencer import Sequencer
 from tests.sim.test_sequencer import Askew, factory
 

@@ -103,7 +103,9 @@ _NEW: Final = (
         Mutant(
             name="waits-for-what-is-decided",
             story="a recovery waits for a competitor although it was told that the competitor is decided (V2)",
-            edits=((_EPAXOS + "verdict", "    if any(recovery.against.values()):  # V2", "    if False:  # V2"),),
+            edits=(
+                (_EPAXOS + "recovery.verdict", "    if any(recovery.against.values()):  # V2", "    if False:  # V2"),
+            ),
         ),
     ),
     (
@@ -111,7 +113,7 @@ _NEW: Final = (
         Mutant(
             name="outbids-at-once",
             story="a coordinator that is refused takes a ballot of its own at its next tick",
-            edits=((_EPAXOS + "trigger", "self.recoverer.outbid.get(id_, 0))", "0)"),),
+            edits=((_EPAXOS + "recovery.trigger", "self.recoverer.outbid.get(id_, 0))", "0)"),),
         ),
     ),
     (
@@ -261,7 +263,7 @@ _NEW: Final = (
         Mutant(
             name="a-gap-as-old-as-the-clock",
             story="what a replica sees missing at its first tick counts as missing since its clock began",
-            edits=((_EPAXOS + "trigger", "self._stuck[lane] or (-1, now_us)", "self._stuck[lane] or (0, 0)"),),
+            edits=((_EPAXOS + "recovery.trigger", "self._stuck[lane] or (-1, now_us)", "self._stuck[lane] or (0, 0)"),),
         ),
     ),
     (
@@ -317,7 +319,9 @@ _NEW: Final = (
         Mutant(
             name="waits-for-ever",
             story="a wait for competitors goes on although those whom it counts on may be gone (W5)",
-            edits=((_EPAXOS + "recover", "                stale.append(instance)\n", "                pass\n"),),
+            edits=(
+                (_EPAXOS + "recovery.recover", "                stale.append(instance)\n", "                pass\n"),
+            ),
         ),
     ),
     (
@@ -411,7 +415,7 @@ _NEW: Final = (
             story="answers to an earlier ballot of one's own are counted for the present one (S29)",
             edits=(
                 (
-                    _EPAXOS + "recover",
+                    _EPAXOS + "recovery.recover",
                     "instance.recovery is not None and instance.recovery.ballot == message.ballot:\n"
                     "            if message.payload",
                     "instance.recovery is not None:\n            if message.payload",
@@ -443,7 +447,13 @@ _NEW: Final = (
         Mutant(
             name="no-w4",
             story="late answers are thrown away",
-            edits=((_EPAXOS + "verdict", "    return _from_late_answers(state, id_, recovery)", "    return None"),),
+            edits=(
+                (
+                    _EPAXOS + "recovery.verdict",
+                    "    return _from_late_answers(state, id_, recovery)",
+                    "    return None",
+                ),
+            ),
         ),
     ),
     (

@@ -68,13 +68,13 @@ _ROWS: Final = (
         "s11b-an-unnamed-competitor",
         "a-part-for-the-whole",
         "a candidate is kept once the named competitors have yielded (W6)",
-        (_EPAXOS + "recover", "|= isinstance(answer, ValidatePart)", "= False"),
+        (_EPAXOS + "recovery.recover", "|= isinstance(answer, ValidatePart)", "= False"),
     ),
     (
         "s11c-a-competitor-named-in-vain",
         "named-in-vain",
         "a member is not told the decision of the competitor that fills its partial list (W6)",
-        (_EPAXOS + "recover", "        self._tell_decided(recovery)\n", ""),
+        (_EPAXOS + "recovery.recover", "        self._tell_decided(recovery)\n", ""),
     ),
 )
 """(file, name, story, edit)"""

@@ -11,7 +11,7 @@ _BUGS: Final = {
         (
             "every-core-is-the-same",
             "K3 is applied to a competitor of another core",
-            ("validate", " and other.oq == candidate.oq", ""),
+            ("recovery.validate", " and other.oq == candidate.oq", ""),
         ),
     ],
     "h02-an-outsider-names-the-core": [
@@ -23,14 +23,14 @@ _BUGS: Final = {
         (
             "recovered-without-the-core",
             "a recovery keeps a candidate that too few members can have agreed with (K5)",
-            ("verdict", "if core and len(core) - against <", "if False and len(core) - against <"),
+            ("recovery.verdict", "if core and len(core) - against <", "if False and len(core) - against <"),
         ),
     ],
     "h03-two-quorums": [
         (
             "deaf-to-late-members",
             "a waiting recovery ignores late answers (K6)",
-            ("verdict", "else _from_late_members(state, id_, recovery)", "else None"),
+            ("recovery.verdict", "else _from_late_members(state, id_, recovery)", "else None"),
         ),
     ],
     "h04-no-fast-path-without-members": [
@@ -98,14 +98,14 @@ _BUGS: Final = {
         (
             "v3-counts-the-scheduled",
             "V3 is applied to a scheduled competitor (L6)",
-            ("verdict", " - recovery.scheduled", ""),
+            ("recovery.verdict", " - recovery.scheduled", ""),
         ),
     ],
     "h11-only-votes-decide": [
         (
             "voted-and-validated",
             "the recovery of a voted instance looks for a candidate (L5)",
-            ("verdict", "if kind == VOTED:", "if False:"),
+            ("recovery.verdict", "if kind == VOTED:", "if False:"),
         ),
     ],
     "h12-silent-after-joining": [
@@ -143,19 +143,19 @@ _BUGS: Final = {
         (
             "one-member-is-enough",
             "the answer of one member is a candidate although another differs (K2)",
-            ("verdict", " or reply.dep != first.dep", ""),
+            ("recovery.verdict", " or reply.dep != first.dep", ""),
         ),
     ],
     "h18-two-candidates": [
         (
             "nothing-was-tried",
             "a competitor of the same core never counts (K3)",
-            ("validate", "if other.tried and not", "if False and not"),
+            ("recovery.validate", "if other.tried and not", "if False and not"),
         ),
         (
             "only-the-last-try",
             "`tried` is the last candidate, not the minimum of all (K3)",
-            ("validate", "tuple(map(min, dep, instance.tried or dep))", "dep"),
+            ("recovery.validate", "tuple(map(min, dep, instance.tried or dep))", "dep"),
         ),
         ("tried-and-not-saved", "`tried` is not in the record (K3)", ("state", "0, instance.tried)", "0, ())")),
     ],
@@ -163,36 +163,40 @@ _BUGS: Final = {
         (
             "untried-and-ahead",
             "a competitor of the same core counts by its initDep (K3)",
-            ("validate", "other.tried and not covers(other.tried,", "not covers(other.tried or other.init_dep,"),
+            (
+                "recovery.validate",
+                "other.tried and not covers(other.tried,",
+                "not covers(other.tried or other.init_dep,",
+            ),
         ),
         (
             "the-candidate-as-init-dep",
             "Validate registers the candidate in place of initDep (K3)",
-            ("recover", "init_dep=known.init_dep", "init_dep=dep"),
+            ("recovery.recover", "init_dep=known.init_dep", "init_dep=dep"),
         ),
     ],
     "h20-an-immediate-batch-of-a-member": [
         (
             "waits-for-a-member",
             "a recovery waits for a member's immediate competitor (K4)",
-            ("validate", "elif other.kind == IMMEDIATE and", "elif False and"),
+            ("recovery.validate", "elif other.kind == IMMEDIATE and", "elif False and"),
         ),
     ],
     "h21-an-immediate-batch-of-an-outsider": [
         (
             "every-immediate-one-is-ahead",
             "an outsider's immediate competitor rules a candidate out (K4)",
-            ("validate", " and other.id.lane in members(candidate.oq)", ""),
+            ("recovery.validate", " and other.id.lane in members(candidate.oq)", ""),
         ),
         (
             "every-decision-yields",
             "a unanimous candidate is kept whatever became of its competitors (K4)",
-            ("verdict", "if not all(yields(state, id_, other) for other in decided):", "if False:"),
+            ("recovery.verdict", "if not all(yields(state, id_, other) for other in decided):", "if False:"),
         ),
         (
             "the-core-announces-a-wait",
             "the recovery of a unanimous instance sends Waiting (K4)",
-            ("recover", "if recovery.candidate.kind != IMMEDIATE:", "if False:"),
+            ("recovery.recover", "if recovery.candidate.kind != IMMEDIATE:", "if False:"),
         ),
     ],
     "h22-a-silent-member": [
@@ -233,7 +237,11 @@ _BUGS: Final = {
         (
             "most-votes-win",
             "a recovery repeats the most frequent vote (R1)",
-            ("verdict", "key=lambda reply: reply.abal", "key=lambda reply: sum(r.abal == reply.abal for r in voted)"),
+            (
+                "recovery.verdict",
+                "key=lambda reply: reply.abal",
+                "key=lambda reply: sum(r.abal == reply.abal for r in voted)",
+            ),
         ),
     ],
     "h25-one-value-at-ballot-0": [
@@ -253,7 +261,7 @@ _BUGS: Final = {
             "kept-without-answers",
             "a recovery proposes a voted batch with its initDep (L5)",
             (
-                "verdict",
+                "recovery.verdict",
                 "decide it\n        return NOP, state.zero",
                 "decide it\n        return next((r.payload, r.init_dep) for r in replies.values() if r.registered)",
             ),
@@ -263,7 +271,7 @@ _BUGS: Final = {
         (
             "every-round-doubles",
             "the ballots of other replicas raise the back-off without a bound of their own",
-            ("recover", "self.state.n, ROUNDS_MAX)", "self.state.n, BACK_OFF_MAX)"),
+            ("recovery.recover", "self.state.n, ROUNDS_MAX)", "self.state.n, BACK_OFF_MAX)"),
         ),
     ],
 }

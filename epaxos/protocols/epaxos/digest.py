@@ -12,7 +12,7 @@ import hashlib
 from epaxos.protocols.epaxos.kinds import IMMEDIATE
 from epaxos.protocols.epaxos.lead import Lead
 from epaxos.protocols.epaxos.messages import RecoverOK
-from epaxos.protocols.epaxos.recover import Recoverer
+from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import Instance, Leading, Phase, Recovery, Stage, State
 
 

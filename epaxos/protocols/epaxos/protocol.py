@@ -40,11 +40,11 @@ from epaxos.protocols.epaxos.messages import (
 )
 from epaxos.protocols.epaxos.query import Query
 from epaxos.protocols.epaxos.reads import READ_THRIFT, Reads
-from epaxos.protocols.epaxos.recover import Recoverer, on_waiting
-from epaxos.protocols.epaxos.salvage import salvage
+from epaxos.protocols.epaxos.recovery.recover import Recoverer, on_waiting
+from epaxos.protocols.epaxos.recovery.salvage import salvage
+from epaxos.protocols.epaxos.recovery.trigger import TURN, Trigger
+from epaxos.protocols.epaxos.recovery.validate import on_validate
 from epaxos.protocols.epaxos.state import Instance, Own, Phase, State
-from epaxos.protocols.epaxos.trigger import TURN, Trigger
-from epaxos.protocols.epaxos.validate import on_validate
 from epaxos.protocols.interface import (
     NOTHING,
     Blocked,

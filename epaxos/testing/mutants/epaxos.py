@@ -137,7 +137,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="ValidateOK leaves before the registration is durable, and its sender forgets the command (I14)",
         edits=(
             (
-                _EPAXOS + "validate",
+                _EPAXOS + "recovery.validate",
                 "state.send((peer,), validate(state, instance, message))",
                 "state.send((peer,), validate(state, instance, message), 0)",
             ),
@@ -259,7 +259,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="votes-are-not-evidence",
         story="a recoverer proposes without looking at the votes (R2 before R1)",
-        edits=((_EPAXOS + "verdict", "    if voted:  # R1", "    if False:  # R1"),),
+        edits=((_EPAXOS + "recovery.verdict", "    if voted:  # R1", "    if False:  # R1"),),
         quick=True,
     ),
     Mutant(
@@ -289,14 +289,14 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="no-validation",
         story="a recovery's candidate is proposed without asking what stands against it",
-        edits=((_EPAXOS + "verdict", "    if not recovery.against:  # V1", "    if True:  # V1"),),
+        edits=((_EPAXOS + "recovery.verdict", "    if not recovery.against:  # V1", "    if True:  # V1"),),
     ),
     Mutant(
         name="candidate-thrown-away",
         story="a recovery that finds no vote gives the command up, though it may have been decided fast (R3 left out)",
         edits=(
             (
-                _EPAXOS + "verdict",
+                _EPAXOS + "recovery.verdict",
                 "    if not agree or len(agree) < len(replies) - state.quorums.e:",
                 "    if agree or not agree:",
             ),

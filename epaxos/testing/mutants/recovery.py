@@ -46,7 +46,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="starting a recovery raises the ballot of one's own vote as well, and it outranks real ones (B12)",
         edits=(
             (
-                _EPAXOS + "recover",
+                _EPAXOS + "recovery.recover",
                 "            instance.recovery = Recovery(",
                 "            instance.abal = instance.bal\n            instance.recovery = Recovery(",
             ),
@@ -57,44 +57,48 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="oldest-vote",
         story="a recovery repeats the vote of the lowest ballot, not of the highest (R1)",
-        edits=((_EPAXOS + "verdict", "max(voted, key=", "min(voted, key="),),
+        edits=((_EPAXOS + "recovery.verdict", "max(voted, key=", "min(voted, key="),),
         where="walks",
         temper="duel",
     ),
     Mutant(
         name="validate-without-registering",
         story="Validate looks for competitors and does not make the candidate known (S8)",
-        edits=((_EPAXOS + "validate", "    if instance.init_dep is None:\n", "    if False:\n"),),
+        edits=((_EPAXOS + "recovery.validate", "    if instance.init_dep is None:\n", "    if False:\n"),),
         where="walks",
         quick=True,
     ),
     Mutant(
         name="any-competitor-wins",
         story="a recovery gives up whenever anything stands against its candidate (V4 and W2 left out)",
-        edits=((_EPAXOS + "verdict", "    if any(recovery.against.values()):  # V2", "    if True:  # V2"),),
+        edits=((_EPAXOS + "recovery.verdict", "    if any(recovery.against.values()):  # V2", "    if True:  # V2"),),
         where="walks",
         quick=True,
     ),
     Mutant(
         name="one-competitor-too-many",
         story="W3 is content with one replica less (S6)",
-        edits=((_EPAXOS + "verdict", "k > state.n - state.quorums.f", "k >= state.n - state.quorums.f"),),
+        edits=((_EPAXOS + "recovery.verdict", "k > state.n - state.quorums.f", "k >= state.n - state.quorums.f"),),
         where="walks",
         temper="rivals",
     ),
     Mutant(
         name="whose-coordinator-is-away",
         story="a candidate is given up when a competitor's coordinator did not answer (B3; V3 without its count)",
-        edits=((_EPAXOS + "verdict", "    if minimal and any(", "    if any("),),
+        edits=((_EPAXOS + "recovery.verdict", "    if minimal and any(", "    if any("),),
         where="walks",
     ),
     Mutant(
         name="first-answer-wins",
         story="a recovery keeps the first pre-accepted dependencies it hears of, its own, though others differ (B8)",
         edits=(
-            (_EPAXOS + "verdict", "if r.phase == Phase.PRE and r.dep == r.init_dep]", "if r.phase == Phase.PRE]"),
             (
-                _EPAXOS + "verdict",
+                _EPAXOS + "recovery.verdict",
+                "if r.phase == Phase.PRE and r.dep == r.init_dep]",
+                "if r.phase == Phase.PRE]",
+            ),
+            (
+                _EPAXOS + "recovery.verdict",
                 "return payload, agree[0].init_dep, len(agree)",
                 "return payload, agree[0].dep, len(agree)",
             ),
@@ -105,8 +109,8 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         name="defers-for-ever",
         story="two recoveries that meet wait for each other (B4; V3 and W3 left out)",
         edits=(
-            (_EPAXOS + "verdict", "    if minimal and any(", "    if False and any("),
-            (_EPAXOS + "verdict", "    return not covers(dep, id_) and k >", "    return False and k >"),
+            (_EPAXOS + "recovery.verdict", "    if minimal and any(", "    if False and any("),
+            (_EPAXOS + "recovery.verdict", "    return not covers(dep, id_) and k >", "    return False and k >"),
         ),
         where="walks",
         quick=True,
@@ -126,7 +130,9 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="ballot-used-twice",
         story="a recovery that starts over uses its ballot again (S30)",
-        edits=((_EPAXOS + "recover", "next_ballot(above, state.me", "next_ballot(max(above - 1, 0), state.me"),),
+        edits=(
+            (_EPAXOS + "recovery.recover", "next_ballot(above, state.me", "next_ballot(max(above - 1, 0), state.me"),
+        ),
         where="walks",
     ),
     Mutant(
@@ -134,7 +140,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="a validated candidate is reported to later recoveries as a vote (B2, S14)",
         edits=(
             (
-                _EPAXOS + "validate",
+                _EPAXOS + "recovery.validate",
                 "        instance.init_dep = init_dep\n",
                 "        instance.init_dep = init_dep\n"
                 "        if instance.phase is Phase.INIT:\n"
@@ -148,7 +154,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="a Validate that arrives after Accept puts its candidate in the place of the vote (B18, S37)",
         edits=(
             (
-                _EPAXOS + "validate",
+                _EPAXOS + "recovery.validate",
                 "    if instance.init_dep is None:\n",
                 "    if instance.phase is Phase.ACC:\n"
                 "        instance.nop, instance.dep = False, dep\n"
@@ -223,9 +229,9 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         name="a-later-dependency-counts",
         story="a dependency that was decided behind the command stands against it, as a greater number does (B6, S15)",
         edits=(
-            (_EPAXOS + "validate", "range(max(first, state.forgotten[lane]) + 1, last", "range(1, last"),
+            (_EPAXOS + "recovery.validate", "range(max(first, state.forgotten[lane]) + 1, last", "range(1, last"),
             (
-                _EPAXOS + "validate",
+                _EPAXOS + "recovery.validate",
                 "if vector is None or covers(vector, id_) or",
                 "if vector is None or (covers(vector, id_) and other.phase is not Phase.COM) or",
             ),

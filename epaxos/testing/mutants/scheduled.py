@@ -19,7 +19,7 @@ SCHEDULED: Final[tuple[Mutant, ...]] = (
     _hot(
         "votes-at-0-do-not-count",
         "a recovery ignores votes of ballot 0 (R1)",
-        ("verdict", "if reply.phase == Phase.ACC]", "if reply.phase == Phase.ACC and reply.abal]"),
+        ("recovery.verdict", "if reply.phase == Phase.ACC]", "if reply.phase == Phase.ACC and reply.abal]"),
     ),
     _hot(
         "any-quorum-is-unanimous",
@@ -44,7 +44,7 @@ SCHEDULED: Final[tuple[Mutant, ...]] = (
     _hot(
         "r2-for-the-core",
         "R2 is applied to a unanimous instance (K2)",
-        ("verdict", "if kind == UNANIMOUS:  # K2", "if False:  # K2"),
+        ("recovery.verdict", "if kind == UNANIMOUS:  # K2", "if False:  # K2"),
     ),
     _hot(
         "outsiders-answer",

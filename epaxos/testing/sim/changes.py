@@ -18,8 +18,8 @@ from epaxos.testing.checkers.record import Call, Outcome, Violation
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import Stage
 from epaxos.testing.sim.forks import between, chance, log_between, pick
+from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
-from epaxos.testing.sim.workload import Clients
 
 CHANGES_MIN: Final = 2
 """Changes go on after the faults until there were this many."""

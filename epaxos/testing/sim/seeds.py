@@ -16,11 +16,11 @@ from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.protocols.view import Cell
 from epaxos.testing.checkers.record import Outcome, Violation, as_violation
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.loads import LOAD_MIX, LOADS
+from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
+from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Sink, Trace
 from epaxos.testing.sim.workers import workers
-from epaxos.testing.sim.workload import COMMANDS_MIN
 from epaxos.testing.sim.world import KV, Play, World
 
 SEEDS_A_JOB: Final = 4

@@ -11,8 +11,8 @@ from epaxos.protocols.interface import NEVER
 from epaxos.testing.checkers.record import Call, Outcome
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
-from epaxos.testing.sim.workload import Clients
 
 SILENCES: Final = (faults.FREEZE, faults.HUNG_DISK, faults.LARGE_STATE)
 

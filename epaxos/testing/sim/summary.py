@@ -9,8 +9,8 @@ from itertools import pairwise
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.protocols.view import Cell
 from epaxos.testing.sim import faults
+from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.seeds import SeedResult
-from epaxos.testing.sim.workload import COMMANDS_MIN
 
 
 @dataclass(slots=True)

@@ -34,13 +34,13 @@ from epaxos.testing.sim.crashes import Aimed, Doom, said
 from epaxos.testing.sim.disks import HARMS, Directory, Harm
 from epaxos.testing.sim.faults import Betrayal, Strike
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
+from epaxos.testing.sim.loads.reads import Poller, StaleReader
+from epaxos.testing.sim.loads.sessions import SessionClient
+from epaxos.testing.sim.loads.workload import Clients, Commands, Source
 from epaxos.testing.sim.node import FULL, Node
-from epaxos.testing.sim.read_load import Poller, StaleReader
-from epaxos.testing.sim.session_load import SessionClient
 from epaxos.testing.sim.silence import SILENCES, Silence
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Trace
-from epaxos.testing.sim.workload import Clients, Commands, Source
 
 SIEGE_COMMANDS: Final = 10
 """The commands of additional clients during a siege, some of them at the replica that is cut off."""

@@ -21,7 +21,7 @@ from epaxos.config import Config
 from epaxos.config.keys import key_docs
 from epaxos.errors import ConfigError, MachineError, Rejected, StorageError, Unknown
 from epaxos.terminal.console import exit_code, foreseen
-from epaxos.testing.sim.loads import LOADS
+from epaxos.testing.sim.loads.registry import LOADS
 from tests.conftest import ClusterText
 
 Capture = pytest.CaptureFixture[str]

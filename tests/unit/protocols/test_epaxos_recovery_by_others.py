@@ -18,8 +18,8 @@ from epaxos.protocols.epaxos.messages import (
     ValidateOK,
     Waiting,
 )
+from epaxos.protocols.epaxos.recovery.validate import invalidators
 from epaxos.protocols.epaxos.state import Instance, Stage
-from epaxos.protocols.epaxos.validate import invalidators
 from epaxos.protocols.interface import PeerDown, Receive
 from epaxos.testing.byhand import RETRY_US, ByHand, append
 

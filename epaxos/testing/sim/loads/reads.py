@@ -10,8 +10,8 @@ from epaxos.packing import encode_run
 from epaxos.testing.checkers.record import Call, Life
 from epaxos.testing.sim.faults import MEMBERS
 from epaxos.testing.sim.forks import between, chance, pick
+from epaxos.testing.sim.loads.workload import Clients, Commands
 from epaxos.testing.sim.node import Node
-from epaxos.testing.sim.workload import Clients, Commands
 
 _PAUSE_US: Final = 60_000
 """The longest time between two reads of a client."""

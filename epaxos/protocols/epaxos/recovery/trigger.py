@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from epaxos.ids import EPOCH, Ballot, InstanceId
-from epaxos.protocols.epaxos.recover import Recoverer
+from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from epaxos.testing.sim.lifetime_load import lifetimes
-from epaxos.testing.sim.lock_load import locks
-from epaxos.testing.sim.watch_load import optimistic
+from epaxos.testing.sim.loads.expiry import lifetimes
+from epaxos.testing.sim.loads.locks import locks
+from epaxos.testing.sim.loads.watch import optimistic
 from epaxos.testing.sim.world import KV, Play
 
 LOADS: Final[dict[str, Callable[[], Play]]] = {

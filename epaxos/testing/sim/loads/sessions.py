@@ -17,8 +17,8 @@ from epaxos.packing import encode_run
 from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, end_run, open_run, stamped
 from epaxos.testing.checkers.record import Call, Life, Outcome, Violation
 from epaxos.testing.sim.forks import between, chance, pick
+from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
-from epaxos.testing.sim.workload import Clients
 
 _RETRY_US: Final = 150_000
 """The longest time before a client tries again."""

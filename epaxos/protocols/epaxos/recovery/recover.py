@@ -12,12 +12,13 @@ from typing import Final
 from epaxos.command import NOP, Payload
 from epaxos.ids import EPOCH, Ballot, InstanceId, Lane, ReplicaId, Vector, next_ballot
 from epaxos.messages import SCHEDULED
-from epaxos.protocols.epaxos import verdict, vote
+from epaxos.protocols.epaxos import vote
 from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.kinds import IMMEDIATE
 from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, ValidatePart, Waiting
+from epaxos.protocols.epaxos.recovery import verdict
+from epaxos.protocols.epaxos.recovery.validate import DECISIVE, validate
 from epaxos.protocols.epaxos.state import Instance, Own, Phase, Recovery, Stage, State
-from epaxos.protocols.epaxos.validate import DECISIVE, validate
 from epaxos.protocols.interface import SetTimer
 
 BACK_OFF_MAX: Final = 10
