@@ -54,8 +54,20 @@ class Node:
     """One known, unexecuted id."""
 
     __slots__ = (
-        "id", "lane", "slot", "touch", "deps", "state", "lot", "announced",
-        "stamp", "index", "low", "hint", "step", "part",
+        "announced",
+        "deps",
+        "hint",
+        "id",
+        "index",
+        "lane",
+        "lot",
+        "low",
+        "part",
+        "slot",
+        "stamp",
+        "state",
+        "step",
+        "touch",
     )  # fmt: skip
 
     def __init__(self, id_: InstanceId, touch: Touch) -> None:
@@ -94,7 +106,7 @@ class Lot:
     looked at again for each link of the chain.
     """
 
-    __slots__ = ("owner", "members", "parts", "into", "woken")
+    __slots__ = ("into", "members", "owner", "parts", "woken")
 
     def __init__(self, owner: Node) -> None:
         self.owner = owner
@@ -132,7 +144,7 @@ class Lot:
 class Strip:
     """The ids of one row, lane and mode, in the order of their slots."""
 
-    __slots__ = ("lane", "slots", "head", "want", "stamp", "lows")
+    __slots__ = ("head", "lane", "lows", "slots", "stamp", "want")
 
     def __init__(self, lane: Lane) -> None:
         self.lane = lane
@@ -194,7 +206,7 @@ class Strip:
 class Row:
     """The known, unexecuted ids that touch one key. An id that reads and writes it counts as both."""
 
-    __slots__ = ("strips", "writers", "readers")
+    __slots__ = ("readers", "strips", "writers")
 
     def __init__(self, n: int) -> None:
         self.strips = [Strip(lane) for lane in (*range(n), *range(n))]

@@ -26,8 +26,17 @@ class Piece:
     """Commands of one submitted run, waiting or in a batch."""
 
     __slots__ = (
-        "waiter", "stream", "run", "numbers", "count", "singly", "submitted_us", "deadline_us", "order", "is_proposed",
+        "count",
+        "deadline_us",
         "growth",
+        "is_proposed",
+        "numbers",
+        "order",
+        "run",
+        "singly",
+        "stream",
+        "submitted_us",
+        "waiter",
     )  # fmt: skip
 
     def __init__(self, submit: Submit, submitted_us: int, order: int) -> None:

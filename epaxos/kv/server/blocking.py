@@ -107,7 +107,7 @@ class Queue:
 class Attempt:
     """The `Waiter` of one attempt."""
 
-    __slots__ = ("item", "owner", "queues", "_room")
+    __slots__ = ("_room", "item", "owner", "queues")
 
     def __init__(self, room: Room, owner: Waiting) -> None:
         self.owner: Waiting | None = owner

@@ -144,20 +144,20 @@ class Site:
     """One replica. `take` changes it, so `copy` it first to keep the old state."""
 
     __slots__ = (
-        "me",
-        "n",
-        "core",
-        "limits",
-        "slow_disk",
-        "mortal",
         "asked",
+        "core",
+        "durable",
+        "held",
+        "limits",
         "log",
+        "me",
+        "mortal",
+        "n",
         "protocol",
         "saves",
-        "held",
-        "urgent",
-        "durable",
+        "slow_disk",
         "timers",
+        "urgent",
     )
 
     def __init__(
