@@ -13,7 +13,7 @@ import trio
 
 import epaxos
 from epaxos import cli
-from epaxos.backup.file import Backup, Standing
+from epaxos.backup.file import Backup, Standing, open_backup
 from epaxos.backup.skipping import Skipping
 from epaxos.bench.harness.cluster import free_ports
 from epaxos.cli import inspect, reset_state, status
@@ -191,6 +191,18 @@ async def test_a_backup_of_a_restored_cluster_revives_no_rejected_command(config
     for source in ("backup", "new/CA"):
         epaxos.load_state(source, loaded := Unsaved())
         assert loaded.commands == [b"one"]
+
+
+@pytest.mark.trio
+async def test_a_restore_begins_above_every_number_of_its_backup_whatever_the_clock_says(configure):
+    """The old cluster may have had a clock that was ahead, or a token base that an operator chose."""
+    await back_up(config := configure(1))
+    high = 1 << 52
+    for field in ("created_us", "base", "token_base"):
+        with open_backup(Path("backup")) as backup:
+            ahead = backup._replace(manifest=replace(backup.manifest, **{field: high}))
+            await trio.Path("ahead").write_bytes(b"".join(ahead.encoded()))
+        assert epaxos.restore("ahead", config, "CA", data=field)["token_base"] > high, field
 
 
 @pytest.mark.trio

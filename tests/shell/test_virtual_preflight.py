@@ -23,6 +23,7 @@ from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.conftest import ClusterText, MakeConfig
 from tests.shell.members import Cluster, join, named, put, running, until
 from tests.shell.test_virtual_checkpoints import small, write
+from tests.shell.test_virtual_health import SETTLE_S, refuse_calls
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
@@ -97,6 +98,26 @@ async def test_a_voter_with_a_hung_disk_proposes_nothing(autojump_clock: MockClo
         await cluster.replicas["CA"].switch_protocol("raft")
     cluster.disks["CA"].release()
     await cluster.replicas["CA"].switch_protocol("raft")
+
+
+@pytest.mark.parametrize(
+    "refused",
+    [[("IR", "VA"), ("OR", "IR"), ("VA", "OR")], [("IR", "VA"), ("OR", "IR"), ("OR", "VA")]],
+    ids=["a ring", "a chain"],
+)
+async def test_links_in_one_direction_make_no_next_quorum(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, refused: list[tuple[str, str]]
+) -> None:
+    """Only CA has links in both directions, so only the reports of the others show that it is needed."""
+    async with running(make_config(4)) as cluster:
+        with monkeypatch.context() as firewall:
+            refuse_calls(cluster, firewall, *refused)
+            await trio.sleep(SETTLE_S)
+            with pytest.raises(epaxos.Rejected, match=r"would lose the quorum, because \w+ cannot reach"):
+                await cluster.replicas["CA"].remove_members("CA")
+        refuse_calls(cluster, monkeypatch, *refused[1:])
+        await trio.sleep(SETTLE_S)
+        await cluster.replicas["CA"].remove_members("CA", dry_run=True)
 
 
 async def test_a_learner_without_space_for_the_snapshot_is_refused(

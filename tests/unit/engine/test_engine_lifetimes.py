@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 
 from epaxos.command import Command, whole
@@ -177,6 +179,28 @@ def test_reads_beside_commands_of_sessions_are_proposed_again_too(protocol: str)
     numbered = stamped(append("c", "x"), Stamp(session, 1, 0))
     for _ in range(2):
         assert cluster.ask(0, get("b"), numbered, get("a"), get("b")) == b"$1\r\n2\r\n:1\r\n" + NIL + b"$1\r\n2\r\n"
+
+
+@pytest.mark.parametrize("order", list(permutations(["copy", "write", "ended", "read"])), ids="-".join)
+def test_a_void_command_shifts_no_outcome_in_a_batch_with_an_ended_key(order: tuple[str, ...]) -> None:
+    """The machine never sees the copy of a command, so its positions are not those of the batch."""
+    cluster = Cluster("epaxos")
+    session = cluster.sites[0].engine.new_session()
+    cluster.submit_run(0, open_run(SECRET, session), Waiter())
+    numbered = stamped(append("c", "x"), Stamp(session, 1, 0))
+    cluster.heal(200_000)
+    cluster.send(0, numbered, mset(a="1", b="2"), command("pexpire a 1"))
+    cluster.heal(200_000)
+    assert cluster.sites[0].machine.store.ends, "the key has not been removed in the background"
+    kinds = {
+        "copy": (numbered, b":1\r\n"),
+        "write": (append("d", "yy"), b":2\r\n"),
+        "ended": (get("a"), NIL),
+        "read": (get("b"), b"$1\r\n2\r\n"),
+    }
+    commands, replies = zip(*(kinds[kind] for kind in order), strict=True)
+    assert cluster.ask(0, *commands) == b"".join(replies)
+    assert {(site.machine.get(b"c"), site.machine.get(b"d")) for site in cluster.sites} == {(b"x", b"yy")}
 
 
 @PROTOCOLS

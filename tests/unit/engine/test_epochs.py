@@ -9,7 +9,7 @@ import pytest
 
 from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
-from epaxos.engine.epochs.fitness import Fitness, PeerFitness
+from epaxos.engine.epochs.fitness import REPORT_US, Fitness, PeerFitness
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.keys import split_key
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
@@ -276,6 +276,22 @@ def test_a_protocol_waits_with_its_change_until_a_quorum_is_fit(monkeypatch: pyt
     assert cluster.sites[A].engine.epoch == 1
     (note,) = [note for note in cluster.sites[A].notes if note.event == "change_postponed"]
     assert "C waits for a snapshot" in note.detail
+
+
+@pytest.mark.parametrize(("lag_reports", "is_fit"), [(0, True), (1, True), (2, True), (5, False), (20, False)])
+def test_a_voter_that_keeps_pace_is_judged_by_its_lag_at_every_moment(lag_reports: int, is_fit: bool) -> None:
+    """Under steady load C reaches each count of A after the same delay. Reaching an old count is not catching up."""
+    cluster = cluster_of()
+    preflight, following = cluster.sites[A].engine.preflight, cluster.successor(A, [A, C], None)
+    found = []
+    for written in range(1, 50):
+        cluster.submit(A, append("k", "x"))
+        cluster.heal(REPORT_US)
+        cluster.turn(A, PeerFitness(C, Fitness(executed=max(0, written - lag_reports))))
+        obstacle = preflight.obstacle(following, None)
+        assert obstacle is None or "C is catching up" in obstacle.text
+        found.append(obstacle is None)
+    assert set(found[lag_reports:]) == {is_fit}
 
 
 def test_a_session_that_a_learner_has_named_never_opens() -> None:
