@@ -139,7 +139,7 @@ class Preflight:
             return Obstacle(f"changes need cluster version {EPOCHS_SINCE}: {advice}", "too_new")
         if self._peers.later(epoch.number):
             return Obstacle(f"{name} is catching up with the last change", patience_s=_UNTIL_DEADLINE)
-        if found := self._disk_obstacle(me, name) or self._lag_obstacle(me, name):
+        if found := self._disk_obstacle(me, name) or self._lag_obstacle(me, name, None):
             return Obstacle(f"{found.text}. Another voter may be able to make the change")
         return None
 
@@ -159,7 +159,7 @@ class Preflight:
             peer: self._link_obstacle(peer, name)
             or self._disk_obstacle(peer, name)
             or (self._pressure(peer, name) or self._settings_obstacle(peer, name) if peer in new else None)
-            or self._lag_obstacle(peer, name)
+            or self._lag_obstacle(peer, name, asked_us)
             or (None if settles else self._clock_obstacle(peer, name))
             or self._reach_obstacle(peer, after, new, needed(following))
             or self._silence(peer, name, asked_us)
@@ -249,7 +249,7 @@ class Preflight:
             return Obstacle(f"{name} is at its memory limit: give it more memory, or delete data", "no_memory")
         return _disk_pressure(name) if report.is_disk_full else None
 
-    def _lag_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
+    def _lag_obstacle(self, peer: PeerId, name: str, asked_us: int | None) -> Obstacle | None:
         """Return why a replica could not execute a Stop at once. A learner is expected to lag, and is waited for."""
         report, is_learner = self._report(peer), peer not in self._peers.voters
         patience_s, remedy = (
@@ -261,14 +261,14 @@ class Preflight:
             return Obstacle(f"{name} fetches the snapshot: {done} of {total} MB{remedy}", "deadline", patience_s, work)
         if report.lacks_state:
             return Obstacle(f"{name} waits for a snapshot{remedy}", "deadline", patience_s)
-        if self._is_caught_up(peer, report):
+        if self._is_caught_up(peer, report, asked_us):
             return None
         left = f": {report.behind} batches to go" if report.behind else ""
         return Obstacle(
             f"{name} is catching up{left}{remedy}", "deadline", patience_s, (f"{name} pulls", report.behind)
         )
 
-    def _is_caught_up(self, peer: PeerId, report: Fitness) -> bool:
+    def _is_caught_up(self, peer: PeerId, report: Fitness, asked_us: int | None) -> bool:
         """A learner's source may be cut off, so its own measurement does not suffice. 0.2.0 reports no count."""
         peers = self._peers
         rtt_us = max(peers.rtts_us.values(), default=0)
@@ -278,7 +278,8 @@ class Preflight:
             return False
         if report.executed is None:
             return peer not in self._checkpoints.left_behind()
-        return report.executed >= self._most_executed() or self._lags[peer].is_small(self._out.now.mono_us, rtt_us)
+        now_us = self._out.now.mono_us
+        return report.executed >= self._most_executed() or self._lags[peer].is_small(now_us, rtt_us, asked_us)
 
     def _clock_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
         skew_us = self._clock.skew_us(None if peer == self._peers.me else peer, self._out.now, self._applier.newest_ms)

@@ -314,16 +314,15 @@ class ByHand:
         timeout_us: int = FOREVER_US,
         waiter: Waiter | None = None,
         is_checked: bool = False,
+        asked_ago_us: int | None = None,
     ) -> Waiter:
         """Have site `i` propose an epoch with these voters and this protocol. By default they stay.
 
-        The preflight check is skipped unless the change `is_checked`.
+        The preflight check is skipped unless the change `is_checked`. `asked_ago_us` gives its `Change.asked_us`.
         """
-        waiter = waiter or Waiter()
-        self.turn(
-            i,
-            Change(waiter, self.successor(i, sites, protocol), self.clock_us(i) + timeout_us, is_forced=not is_checked),
-        )
+        waiter, now_us = waiter or Waiter(), self.clock_us(i)
+        asked_us = None if asked_ago_us is None else now_us - asked_ago_us
+        self.turn(i, Change(waiter, self.successor(i, sites, protocol), now_us + timeout_us, asked_us, not is_checked))
         return waiter
 
     def successor(self, i: ReplicaId, sites: Iterable[ReplicaId] | None, protocol: str | None) -> Configuration:

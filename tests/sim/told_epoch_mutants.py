@@ -254,6 +254,12 @@ _ROWS: Final = (
         (_PREFLIGHT, "return report.executed >= self._most_executed() or", "return True or"),
     ),
     (
+        "preflight-new-lag",
+        "a-new-lag-is-small",
+        "a voter that was caught up a moment before the request counts as fit",
+        (_PREFLIGHT, ".is_small(now_us, rtt_us, asked_us)", ".is_small(now_us, rtt_us, None)"),
+    ),
+    (
         "preflight-cut-off-source",
         "lag-by-the-source",
         "a learner that has all of its source counts as caught up",

@@ -74,6 +74,12 @@ class Lag:
         elif executed >= self._goal[1]:
             self._current_us, self._goal = self._goal[0], (now_us, most)
 
-    def is_small(self, now_us: int, rtt_us: int) -> bool:
-        """True if the replica is caught up. The measurement takes two reports."""
-        return self._current_us is not None and has_little_lag(now_us - self._current_us - 2 * REPORT_US, rtt_us)
+    def is_small(self, now_us: int, rtt_us: int, asked_us: int | None) -> bool:
+        """True if the replica is caught up. The measurement takes two reports.
+
+        A lag that has only just begun looks small, however long it will last. So with `asked_us` the replica must also
+        have all commands that had executed by that time.
+        """
+        if self._current_us is None or (asked_us is not None and self._current_us < asked_us):
+            return False
+        return has_little_lag(now_us - self._current_us - 2 * REPORT_US, rtt_us)

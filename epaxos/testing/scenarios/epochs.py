@@ -30,7 +30,10 @@ def _change(told: Narrator, words: Words) -> Iterator[str]:
         raise ScenarioError(f"{LETTERS[site]} knows no configuration yet")
     following = cluster.successor(site, sites, protocol)
     run = stop_run(following._replace(first=peers.first_in(following)))
-    change = partial(cluster.change, site, sites, protocol, timeout_us=timeout_us, is_checked=is_checked)
+    ago_us = duration_us(words.options["asked"]) if "asked" in words.options else None
+    change = partial(
+        cluster.change, site, sites, protocol, timeout_us=timeout_us, is_checked=is_checked, asked_ago_us=ago_us
+    )
     yield from told.event(lambda: change(waiter=told.client(site, name, run)), brief=is_checked)
 
 
@@ -79,9 +82,10 @@ VERBS: Final = {
     ),
     "change": Verb(
         Usage(
-            "change SITE NAME SITES [protocol=NAME] [timeout=TIME] [checked]",
-            "SITE proposes a Stop called NAME; SITES are the next voters, by lane; `checked` adds the preflight check",
-            ("protocol", "timeout"),
+            "change SITE NAME SITES [protocol=NAME] [timeout=TIME] [asked=TIME] [checked]",
+            "SITE proposes a Stop called NAME; SITES are the next voters, by lane; `checked` adds the preflight check, "
+            "for a request of `asked` ago",
+            ("protocol", "timeout", "asked"),
         ),
         _change,
     ),
