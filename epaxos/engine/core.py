@@ -305,27 +305,27 @@ class Engine:
         if self._cancelled:
             self.admission.cancel(self._cancelled)
             self._cancelled.clear()
-        seat = succession.seat
-        while seat.timers.next_us <= now_us:
-            seat.step(Wake(timer=seat.timers.take()))
+        runner = succession.runner
+        while runner.timers.next_us <= now_us:
+            runner.step(Wake(timer=runner.timers.take()))
         self.applier.durable(self._gate.delivered)
-        if seat.is_stirred:
-            seat.execute()
+        if runner.is_stirred:
+            runner.execute()
         self._submit_own(now_us)
         pull_us = succession.catch_up() if succession.is_behind else NEVER
         if self._queue.stirred or self._queue.wake_us <= now_us:
             self._queue.expire(now_us)
-            seat.propose(self.admission.close(now_us, self._time_ms() if self._queue.commands else 0))
+            runner.propose(self.admission.close(now_us, self._time_ms() if self._queue.commands else 0))
         if self._stale.deferred:
             self._stale.proceed()
-        if seat.blocked_at_us <= now_us:
-            seat.report_blocked()
+        if runner.blocked_at_us <= now_us:
+            runner.report_blocked()
         if self.freshness.wake_us <= now_us:
-            seat.ask_how_fresh()
+            runner.ask_how_fresh()
         self._write()
         out, following = self._out.turn, self.history.following
         if self._gate.patient and (out.sends or self._gate.leave_us <= now_us):
-            seat.send_patient()
+            runner.send_patient()
         out.epoch = self.epoch
         out.delivered = self._gate.delivered
         out.lacks = self.admission.lacks
@@ -333,11 +333,11 @@ class Engine:
         wake_us = min(
             pull_us if following is None else succession.await_disk(following),
             self.supply.step() if self.supply.held else NEVER,
-            seat.timers.next_us,
+            runner.timers.next_us,
             self._gate.wake_us,
             self._gate.leave_us,
             self._queue.wake_us,
-            seat.blocked_at_us,
+            runner.blocked_at_us,
             self._expiry.idle.wake_us,
             self._sweeper.wake_us,
             self.freshness.wake_us,
@@ -351,7 +351,7 @@ class Engine:
     def _receive(self, item: Receive) -> None:
         message = item.message
         if type(message) not in _OWN_MESSAGES:
-            self._succession.seat.receive(item)
+            self._succession.runner.receive(item)
         elif isinstance(message, Pull):
             self.supply.hear(item.peer, message)
         elif isinstance(message, Pulled | Compacted):
@@ -361,7 +361,7 @@ class Engine:
             self.exchange.hear(item.peer, message, self._out.now.mono_us)
 
     def _durable(self, item: Durable) -> None:
-        self._succession.seat.durable(item.mark)
+        self._succession.runner.durable(item.mark)
         if self.checkpoints.snapshots.durable(item.mark):
             self.exchange.kept(self._out.now.mono_us)
 
@@ -380,7 +380,7 @@ class Engine:
     def _take_rtt(self, item: Rtt) -> None:
         self._clock.measured(item.peer, item.rtt_us)
         self.peers.rtts_us[item.peer] = item.rtt_us
-        self._succession.seat.tell(item)
+        self._succession.runner.tell(item)
 
     def _take_version(self, item: Version) -> None:
         self._rise(item.number)
@@ -389,13 +389,13 @@ class Engine:
     def _peer_up(self, item: PeerUp) -> None:
         self.peers.linked.add(item.peer)
         self.exchange.tell(self._out.now.mono_us, item.peer)
-        self._succession.seat.tell(item)
+        self._succession.runner.tell(item)
 
     def _peer_down(self, item: PeerDown) -> None:
         self.peers.linked.discard(item.peer)
         self.supply.drop(item.peer)
         self._succession.pulling.drop(item.peer)
-        self._succession.seat.tell(item)
+        self._succession.runner.tell(item)
 
     def _peer_epoch(self, item: PeerEpoch) -> None:
         if self._succession.hear_epoch(item):
@@ -403,7 +403,7 @@ class Engine:
             self.exchange.seek(self._out.now.mono_us)
 
     def _step(self, event: Event) -> None:
-        self._succession.seat.step(event)
+        self._succession.runner.step(event)
 
     def _rise(self, version: int) -> None:
         """Use the operations and messages of this cluster version."""
@@ -548,7 +548,7 @@ class Engine:
 
     def timers(self) -> list[tuple[int, Timer]]:
         """Return (due time, name) of every timer of the protocol, the next one first."""
-        return self._succession.seat.timers.waiting()
+        return self._succession.runner.timers.waiting()
 
     def status(self) -> dict[str, object]:
         """Return counters and watermarks for people, JSON-able."""

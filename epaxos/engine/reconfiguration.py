@@ -22,7 +22,7 @@ from epaxos.engine.learner.pull import Pulling
 from epaxos.engine.learner.staging import Staged
 from epaxos.engine.output import Output
 from epaxos.engine.preflight import Preflight
-from epaxos.engine.runner import Seat
+from epaxos.engine.runner import ProtocolRunner
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import no_state
 from epaxos.engine.submission import (
@@ -59,7 +59,7 @@ def _lost() -> Rejected:
 class Succession:
     """The seats of one replica, one after the other."""
 
-    seat: Seat
+    runner: ProtocolRunner
 
     def __init__(
         self,
@@ -91,16 +91,16 @@ class Succession:
 
     def _open(self) -> None:
         epoch = self._history.current
-        self._take_seat()
-        self._admission.enter(self.member, self.seat.executor.entangled, reads_apart=self.seat.protocol.reads_apart)
+        self._start_runner()
+        self._admission.enter(self.member, self.runner.executor.entangled, reads_apart=self.runner.protocol.reads_apart)
         self._staged = Staged(self._history.log, epoch.number, max(1, epoch.configuration.n))
         self._drains = self._staged.is_complete()
         self._has_postponed = False
         self.is_behind = not epoch.votes or max(self._peers.epochs.values(), default=0) > epoch.number
         """True if every turn calls `catch_up`."""
 
-    def _take_seat(self) -> None:
-        self.seat = Seat(
+    def _start_runner(self) -> None:
+        self.runner = ProtocolRunner(
             self._out, self._admission, self._applier, self._checkpoints, self._freshness, self._reconfigure
         )
 
@@ -155,7 +155,7 @@ class Succession:
 
         Peers take the announcement of an epoch as a promise: the voters before it may be switched off then.
         """
-        self.seat.send_patient()
+        self.runner.send_patient()
         self.is_due = self._out.durable >= following.after
         return self._out.now.mono_us if self.is_due else NEVER
 
@@ -176,8 +176,8 @@ class Succession:
                 waiter.reply(0, 1, b"")
 
     def _start(self) -> None:
-        executed, floor = self.seat.executor.executed(), self._checkpoints.floor
-        self.seat.step(Start(incarnation=self._incarnation, executed=executed, floor=floor))
+        executed, floor = self.runner.executor.executed(), self._checkpoints.floor
+        self.runner.step(Start(incarnation=self._incarnation, executed=executed, floor=floor))
 
     def _enter(self, epoch: Epoch) -> None:
         self._history.enter(epoch)
@@ -188,7 +188,7 @@ class Succession:
         self._out.turn.entered = epoch.configuration
         self._out.note(Note(event="entered", detail=f"epoch {epoch.number}"))
         self._start()
-        self.seat.introduce()
+        self.runner.introduce()
         self._entered()
 
     # -- pulling
@@ -202,7 +202,7 @@ class Succession:
         if item.epoch > own:
             self.is_behind = True
         elif item.epoch == own and item.peer in peers.linked:
-            self.seat.tell(PeerUp(peer=item.peer))  # it has dropped the messages so far
+            self.runner.tell(PeerUp(peer=item.peer))  # it has dropped the messages so far
         return True
 
     def catch_up(self) -> int:
@@ -216,7 +216,7 @@ class Succession:
         if self._out.durable >= self._applier.groups and self._staged.is_complete():
             stretch, deletion = self._staged.take()
             self._out.save(deletion)
-            self.seat.follow(stretch)
+            self.runner.follow(stretch)
             self._out.gate.hurry()
         return NEVER
 
@@ -232,7 +232,7 @@ class Succession:
         if history.current.votes:
             self._stage(arrival.stretch)
             return
-        self.seat.follow(arrival.stretch)
+        self.runner.follow(arrival.stretch)
         if arrival.since is not None:
             self._freshness.reach(arrival.since, self._applier.groups)
 
@@ -246,9 +246,9 @@ class Succession:
 
     def _retire(self) -> None:
         """Stop the protocol for good. Own batches stay open: the staged SCCs may have them."""
-        history, executed = self._history, self.seat.executor.executed()
+        history, executed = self._history, self.runner.executor.executed()
         history.enter(history.current._replace(retired_after=self._applier.groups))
         history.executor.resume(executed)
         self._out.save(history.current.record())
         self._out.note(Note(event="retired", detail=f"from epoch {history.current.number}"))
-        self._take_seat()
+        self._start_runner()

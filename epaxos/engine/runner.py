@@ -56,7 +56,7 @@ from epaxos.protocols.interface import (
 )
 
 
-class Seat:
+class ProtocolRunner:
     """The present epoch of `checkpoints.history`, at a voter or a learner."""
 
     def __init__(
