@@ -33,7 +33,7 @@ from epaxos.engine.gate import Gate
 from epaxos.engine.learner.cleaner import Cleaner
 from epaxos.engine.learner.serve import Supply
 from epaxos.engine.output import Output
-from epaxos.engine.reconfiguration import Succession, no_voter
+from epaxos.engine.reconfiguration import Reconfiguration, no_voter
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Condition, Snapshots, no_state
 from epaxos.engine.snapshot.transfer import ITS_MESSAGES, Exchange
@@ -102,10 +102,10 @@ class Engine:
         "_no_room",
         "_out",
         "_queue",
+        "_reconfiguration",
         "_session_numbers",
         "_since",
         "_stale",
-        "_succession",
         "_sweeper",
         "_takes",
         "_timed",
@@ -223,7 +223,7 @@ class Engine:
         self._cleaner = Cleaner(self.history, self.limits.internal.cleaner_bytes)
         self.exchange = Exchange(checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save)
         self.supply = Supply(out, self.applier, checkpoints, self.freshness, self.limits)
-        self._succession = Succession(
+        self._reconfiguration = Reconfiguration(
             out,
             self.incarnation,
             self.admission,
@@ -234,7 +234,7 @@ class Engine:
             self._memory,
             self._entered,
         )
-        self.preflight = self._succession.preflight
+        self.preflight = self._reconfiguration.preflight
 
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
@@ -248,7 +248,7 @@ class Engine:
             PeerDown: self._peer_down,
             PeerEpoch: self._peer_epoch,
             PeerFitness: self.preflight.hear,
-            Change: self._succession.change,
+            Change: self._reconfiguration.change,
             Rtt: self._take_rtt,
             Clock: self._hear_clock,
             Backlog: self._take_backlog,
@@ -262,7 +262,7 @@ class Engine:
         epoch = self.history.current
         self.epoch = epoch.number
         self._clock.enter(self.n, self.peers.lanes, votes=epoch.lane is not None)
-        self._expiry.enter(self._succession.member)
+        self._expiry.enter(self._reconfiguration.member)
         self._sweeper.enter(epoch.lane, self.n)
         self._memory.enter(self.n)
         self._rise(self._cluster_version)
@@ -296,23 +296,23 @@ class Engine:
         self._clock.look(now)
         self._out.now = self._clock.in_cluster(now, self._cluster_version)
         self._out.turn = Turn()
-        succession, now_us = self._succession, now.mono_us
-        if succession.is_due:
-            succession.begin()
+        reconfiguration, now_us = self._reconfiguration, now.mono_us
+        if reconfiguration.is_due:
+            reconfiguration.begin()
         take = self._takes
         for item in inputs:
             take[type(item)](item)
         if self._cancelled:
             self.admission.cancel(self._cancelled)
             self._cancelled.clear()
-        runner = succession.runner
+        runner = reconfiguration.runner
         while runner.timers.next_us <= now_us:
             runner.step(Wake(timer=runner.timers.take()))
         self.applier.durable(self._gate.delivered)
         if runner.is_stirred:
             runner.execute()
         self._submit_own(now_us)
-        pull_us = succession.catch_up() if succession.is_behind else NEVER
+        pull_us = reconfiguration.catch_up() if reconfiguration.is_behind else NEVER
         if self._queue.stirred or self._queue.wake_us <= now_us:
             self._queue.expire(now_us)
             runner.propose(self.admission.close(now_us, self._time_ms() if self._queue.commands else 0))
@@ -331,7 +331,7 @@ class Engine:
         out.lacks = self.admission.lacks
         out.peers_wait = self._backlog_percent >= PEERS_WAIT_PERCENT
         wake_us = min(
-            pull_us if following is None else succession.await_disk(following),
+            pull_us if following is None else reconfiguration.await_disk(following),
             self.supply.step() if self.supply.held else NEVER,
             runner.timers.next_us,
             self._gate.wake_us,
@@ -351,17 +351,17 @@ class Engine:
     def _receive(self, item: Receive) -> None:
         message = item.message
         if type(message) not in _OWN_MESSAGES:
-            self._succession.runner.receive(item)
+            self._reconfiguration.runner.receive(item)
         elif isinstance(message, Pull):
             self.supply.hear(item.peer, message)
         elif isinstance(message, Pulled | Compacted):
-            self._succession.hear(item.peer, message)
+            self._reconfiguration.hear(item.peer, message)
             self.exchange.seek(self._out.now.mono_us)
         else:
             self.exchange.hear(item.peer, message, self._out.now.mono_us)
 
     def _durable(self, item: Durable) -> None:
-        self._succession.runner.durable(item.mark)
+        self._reconfiguration.runner.durable(item.mark)
         if self.checkpoints.snapshots.durable(item.mark):
             self.exchange.kept(self._out.now.mono_us)
 
@@ -380,7 +380,7 @@ class Engine:
     def _take_rtt(self, item: Rtt) -> None:
         self._clock.measured(item.peer, item.rtt_us)
         self.peers.rtts_us[item.peer] = item.rtt_us
-        self._succession.runner.tell(item)
+        self._reconfiguration.runner.tell(item)
 
     def _take_version(self, item: Version) -> None:
         self._rise(item.number)
@@ -389,21 +389,21 @@ class Engine:
     def _peer_up(self, item: PeerUp) -> None:
         self.peers.linked.add(item.peer)
         self.exchange.tell(self._out.now.mono_us, item.peer)
-        self._succession.runner.tell(item)
+        self._reconfiguration.runner.tell(item)
 
     def _peer_down(self, item: PeerDown) -> None:
         self.peers.linked.discard(item.peer)
         self.supply.drop(item.peer)
-        self._succession.pulling.drop(item.peer)
-        self._succession.runner.tell(item)
+        self._reconfiguration.pulling.drop(item.peer)
+        self._reconfiguration.runner.tell(item)
 
     def _peer_epoch(self, item: PeerEpoch) -> None:
-        if self._succession.hear_epoch(item):
+        if self._reconfiguration.hear_epoch(item):
             self.exchange.tell(self._out.now.mono_us, item.peer)
             self.exchange.seek(self._out.now.mono_us)
 
     def _step(self, event: Event) -> None:
-        self._succession.runner.step(event)
+        self._reconfiguration.runner.step(event)
 
     def _rise(self, version: int) -> None:
         """Use the operations and messages of this cluster version."""
@@ -433,7 +433,7 @@ class Engine:
     def new_session(self) -> SessionId:
         """Return a name for a session to open. No replica ever gives it again."""
         number = self.history.current.configuration.base + next(self._session_numbers)
-        return SessionId(self._succession.member, self.incarnation, number)
+        return SessionId(self._reconfiguration.member, self.incarnation, number)
 
     def _request(self, request: Submit) -> None:
         if not self.checkpoints.has_state:
@@ -548,7 +548,7 @@ class Engine:
 
     def timers(self) -> list[tuple[int, Timer]]:
         """Return (due time, name) of every timer of the protocol, the next one first."""
-        return self._succession.runner.timers.waiting()
+        return self._reconfiguration.runner.timers.waiting()
 
     def status(self) -> dict[str, object]:
         """Return counters and watermarks for people, JSON-able."""
@@ -563,7 +563,7 @@ class Engine:
             "epoch": self.epoch,
             "role": "learner" if self.lane is None else "voter",
             "lag_us": self.lag_us(self._out.now.mono_us),
-            "pull_behind": self._succession.pulling.behind if self._succession.is_behind else 0,
+            "pull_behind": self._reconfiguration.pulling.behind if self._reconfiguration.is_behind else 0,
             "clock_ahead_us": self._clock.ahead_us(self._out.now),
         }
 

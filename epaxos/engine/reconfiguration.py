@@ -56,7 +56,7 @@ def _lost() -> Rejected:
     return Rejected("busy", "another change of the configuration came first: check the present one, then try again")
 
 
-class Succession:
+class Reconfiguration:
     """The seats of one replica, one after the other."""
 
     runner: ProtocolRunner

@@ -92,7 +92,7 @@ _ROWS: Final = (
         "m10-inherited-session",
         "sessions-by-lane",
         "a session is named by the lane of its replica",
-        ("epaxos.engine.core", "SessionId(self._succession.member,", "SessionId(self.lane,"),
+        ("epaxos.engine.core", "SessionId(self._reconfiguration.member,", "SessionId(self.lane,"),
     ),
     (
         "m13-wrong-majority",
