@@ -25,7 +25,7 @@ from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration, Member, stop_run
 from epaxos.engine.epochs.keys import Records
-from epaxos.engine.epochs.stretch import Base, Scc, Stretch
+from epaxos.engine.epochs.stretch import Base, LogSegment, Scc
 from epaxos.engine.learner.staging import staged_records
 from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.snapshot.store import part_key
@@ -42,7 +42,7 @@ from epaxos.storage.volume import DirectoryVolume
 
 TOKEN_BASE_MAX: Final = 1 << 52
 """Fencing tokens pass through Lua, whose numbers are exact up to twice this."""
-STRETCH_BYTES: Final = 1 << 20
+SEGMENT_BYTES: Final = 1 << 20
 BACKLOG_BYTES: Final = 1 << 23
 SYNC_WITHIN_S: Final = 120.0
 _DRAFT: Final = ".restoring"
@@ -137,8 +137,8 @@ def _records(backup: Backup, skipping: Skipping, first: Configuration) -> Iterat
     for slot, batch in enumerate(chain((skipping.of(batch) for _, batch in backup.batches()), [end, stop]), 1):
         sccs.append(Scc([InstanceId(EPOCH, slot, 0)], [batch]))
         size_bytes += len(batch.data)
-        if size_bytes >= STRETCH_BYTES or batch is stop:
-            yield staged_records(Stretch(0, sccs), slot)
+        if size_bytes >= SEGMENT_BYTES or batch is stop:
+            yield staged_records(LogSegment(0, sccs), slot)
             sccs, size_bytes = [], 0
 
 

@@ -31,7 +31,7 @@ from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Gate
 from epaxos.engine.learner.cleaner import Cleaner
-from epaxos.engine.learner.serve import Supply
+from epaxos.engine.learner.serve import PullServer
 from epaxos.engine.output import Output
 from epaxos.engine.reconfiguration import Reconfiguration, no_voter
 from epaxos.engine.snapshot.checkpoints import Checkpoints
@@ -222,7 +222,7 @@ class Engine:
         self._clock = ClusterClock(self.n)
         self._cleaner = Cleaner(self.history, self.limits.internal.cleaner_bytes)
         self.exchange = Exchange(checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save)
-        self.supply = Supply(out, self.applier, checkpoints, self.freshness, self.limits)
+        self.pull_server = PullServer(out, self.applier, checkpoints, self.freshness, self.limits)
         self._reconfiguration = Reconfiguration(
             out,
             self.incarnation,
@@ -332,7 +332,7 @@ class Engine:
         out.peers_wait = self._backlog_percent >= PEERS_WAIT_PERCENT
         wake_us = min(
             pull_us if following is None else reconfiguration.await_disk(following),
-            self.supply.step() if self.supply.held else NEVER,
+            self.pull_server.step() if self.pull_server.held else NEVER,
             runner.timers.next_us,
             self._gate.wake_us,
             self._gate.leave_us,
@@ -353,7 +353,7 @@ class Engine:
         if type(message) not in _OWN_MESSAGES:
             self._reconfiguration.runner.receive(item)
         elif isinstance(message, Pull):
-            self.supply.hear(item.peer, message)
+            self.pull_server.hear(item.peer, message)
         elif isinstance(message, Pulled | Compacted):
             self._reconfiguration.hear(item.peer, message)
             self.exchange.seek(self._out.now.mono_us)
@@ -393,8 +393,8 @@ class Engine:
 
     def _peer_down(self, item: PeerDown) -> None:
         self.peers.linked.discard(item.peer)
-        self.supply.drop(item.peer)
-        self._reconfiguration.pulling.drop(item.peer)
+        self.pull_server.drop(item.peer)
+        self._reconfiguration.pull_client.drop(item.peer)
         self._reconfiguration.runner.tell(item)
 
     def _peer_epoch(self, item: PeerEpoch) -> None:
@@ -491,8 +491,8 @@ class Engine:
             self._gate.records.update(self.applier.records())
             if self._cleaner.done < (gone := self.applier.executed.gone.groups):
                 self._gate.records.update(self._cleaner.step(gone, sum(out.groups)))
-            if self.supply.anchor_at <= self.applier.groups:
-                self.supply.anchor()
+            if self.pull_server.anchor_at <= self.applier.groups:
+                self.pull_server.anchor()
             self._sweeper.follow(now_us)
             if self.exchange.tidy_us <= now_us:
                 self.exchange.tidy(now_us)
@@ -563,7 +563,7 @@ class Engine:
             "epoch": self.epoch,
             "role": "learner" if self.lane is None else "voter",
             "lag_us": self.lag_us(self._out.now.mono_us),
-            "pull_behind": self._reconfiguration.pulling.behind if self._reconfiguration.is_behind else 0,
+            "pull_behind": self._reconfiguration.pull_client.behind if self._reconfiguration.is_behind else 0,
             "clock_ahead_us": self._clock.ahead_us(self._out.now),
         }
 

@@ -23,7 +23,7 @@ from epaxos.engine.batching.pressure import MemoryPressure, Shortage, shortage
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration
 from epaxos.engine.epochs.fitness import LAG_MAX_US, REPORT_US, Fitness, Lag, PeerFitness, has_little_lag
-from epaxos.engine.learner.pull import Pulling
+from epaxos.engine.learner.pull import PullClient
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.submission import Limits
@@ -65,7 +65,7 @@ class Preflight:
         out: Output,
         applier: Applier,
         checkpoints: Checkpoints,
-        pulling: Pulling,
+        pull_client: PullClient,
         clock: ClusterClock,
         memory: MemoryPressure,
         limits: Limits,
@@ -75,7 +75,7 @@ class Preflight:
         self._checkpoints = checkpoints
         self._history = checkpoints.history
         self._peers = checkpoints.peers
-        self._pulling = pulling
+        self._pull_client = pull_client
         self._clock = clock
         self._memory = memory
         self._reserve_bytes = limits.reserve_bytes
@@ -109,7 +109,7 @@ class Preflight:
         offered_bytes = checkpoints.fetching.offered_bytes if checkpoints.needs_snapshot and transfer is None else 0
         unsynced, since_us = self._unsynced
         is_waiting = unsynced is not None and unsynced == self._out.gate.oldest_unsynced
-        current_us = self._pulling.current_us if self._history.current.lane is None else None
+        current_us = self._pull_client.current_us if self._history.current.lane is None else None
         return Fitness(
             executed=self._applier.commands,
             lacks_state=checkpoints.needs_snapshot,
@@ -120,7 +120,7 @@ class Preflight:
             is_disk_full=shortage(checkpoints.room, self._reserve_bytes) is Shortage.FULL,
             is_memory_full=self._memory.is_full(self._peers.me),
             lag_us=None if current_us is None else now_us - current_us,
-            behind=self._pulling.behind if self._history.current.lane is None else 0,
+            behind=self._pull_client.behind if self._history.current.lane is None else 0,
             links=frozenset(self._peers.linked),
         )
 

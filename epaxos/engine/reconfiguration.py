@@ -16,9 +16,9 @@ from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
 from epaxos.engine.epochs.history import UNKNOWN, Epoch
-from epaxos.engine.epochs.stretch import Stretch
+from epaxos.engine.epochs.stretch import LogSegment
 from epaxos.engine.freshness import Freshness
-from epaxos.engine.learner.pull import Pulling
+from epaxos.engine.learner.pull import PullClient
 from epaxos.engine.learner.staging import Staged
 from epaxos.engine.output import Output
 from epaxos.engine.preflight import Preflight
@@ -83,8 +83,8 @@ class Reconfiguration:
         self._peers = checkpoints.peers
         self._freshness = freshness
         self._entered = entered
-        self.pulling = Pulling(out, incarnation, checkpoints, admission.limits.internal)
-        self.preflight = Preflight(out, applier, checkpoints, self.pulling, clock, memory, admission.limits)
+        self.pull_client = PullClient(out, incarnation, checkpoints, admission.limits.internal)
+        self.preflight = Preflight(out, applier, checkpoints, self.pull_client, clock, memory, admission.limits)
         self.is_due = True
         """True if the next turn begins with `begin`."""
         self._open()
@@ -168,7 +168,7 @@ class Reconfiguration:
             return
         assert self._applier.stop is not None, "an SCC has executed after the Stop"
         own = self._admission.flight.answered(self._applier.stop[0])
-        self.pulling.enter()
+        self.pull_client.enter()
         self._enter(following)
         for piece in () if own is None else own.pieces:
             waiter, piece.waiter = piece.waiter, None
@@ -212,35 +212,37 @@ class Reconfiguration:
         if self._history.following is not None or self._applier.is_full or not self._checkpoints.has_state:
             return NEVER
         if not self._drains:
-            return self.pulling.step(self._staged.ids)
+            return self.pull_client.step(self._staged.ids)
         if self._out.durable >= self._applier.groups and self._staged.is_complete():
-            stretch, deletion = self._staged.take()
+            segment, deletion = self._staged.take()
             self._out.save(deletion)
-            self.runner.follow(stretch)
+            self.runner.follow(segment)
             self._out.gate.hurry()
         return NEVER
 
     def hear(self, peer: PeerId, message: Pulled | Compacted) -> None:
         """Take a part of the answer to a Pull."""
         history = self._history
-        arrival = None if history.is_leaving or not self._checkpoints.has_state else self.pulling.hear(peer, message)
+        arrival = (
+            None if history.is_leaving or not self._checkpoints.has_state else self.pull_client.hear(peer, message)
+        )
         if arrival is None:
             return
         if history.current is UNKNOWN:
             self._enter(Epoch(arrival.configuration, None))
             self._out.save(history.current.record())
         if history.current.votes:
-            self._stage(arrival.stretch)
+            self._stage(arrival.segment)
             return
-        self.runner.follow(arrival.stretch)
+        self.runner.follow(arrival.segment)
         if arrival.since is not None:
             self._freshness.reach(arrival.since, self._applier.groups)
 
-    def _stage(self, stretch: Stretch) -> None:
-        if stretch.sccs:
-            self._out.save(self._staged.add(stretch, self._admission.limits.internal))
+    def _stage(self, segment: LogSegment) -> None:
+        if segment.sccs:
+            self._out.save(self._staged.add(segment, self._admission.limits.internal))
             self._out.gate.hurry()
-        if stretch.is_last:
+        if segment.is_last:
             self._retire()
             self._drains = True
 

@@ -19,7 +19,7 @@ from epaxos.engine.epochs.configuration import is_stop
 from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.keys import protocol_prefix, pulled_key
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.stretch import Stretch, bytes_of
+from epaxos.engine.epochs.stretch import LogSegment, bytes_of
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Timers
 from epaxos.engine.output import Output
@@ -280,11 +280,11 @@ class ProtocolRunner:
         if floor is not None:
             self.step(Checkpoint(floor=floor))
 
-    def follow(self, stretch: Stretch) -> None:
+    def follow(self, segment: LogSegment) -> None:
         """Store and apply the pulled SCCs that have not executed here. The protocol must not be running."""
         position, applier = self.executor, self._applier
         assert isinstance(position, Position), "a running protocol cannot take ids that it never decided"
-        for ids, payloads, base in stretch.sccs:
+        for ids, payloads, base in segment.sccs:
             fresh = {id_: payload for id_, payload in zip(ids, payloads, strict=True) if id_ not in position}
             if not fresh or self._history.following is not None:
                 continue

@@ -64,7 +64,7 @@ _ROWS: Final = (
         "m06-decisions-are-not-enough",
         "pulled-in-any-order",
         "a learner applies SCCs in another order than its source",
-        ("epaxos.engine.runner", "in stretch.sccs:", "in stretch.sccs[::-1]:"),
+        ("epaxos.engine.runner", "in segment.sccs:", "in segment.sccs[::-1]:"),
     ),
     (
         "m07-old-response",
@@ -204,13 +204,13 @@ _ROWS: Final = (
         "m08c-half-a-pull",
         "retired-halfway",
         "a voter stops voting with the first answer to a Pull",
-        ("epaxos.engine.reconfiguration", "if stretch.is_last:", "if stretch.sccs:"),
+        ("epaxos.engine.reconfiguration", "if segment.is_last:", "if segment.sccs:"),
     ),
     (
         "m08d-a-pull-resumes",
         "staged-again",
         "a restarted voter pulls what it has staged",
-        ("epaxos.engine.learner.staging", 'self._count(Stretch.decode(b"".join(pieces.values())))', "pass"),
+        ("epaxos.engine.learner.staging", 'self._count(LogSegment.decode(b"".join(pieces.values())))', "pass"),
     ),
     (
         "m08d-a-pull-resumes",

@@ -47,7 +47,7 @@ class Scc(NamedTuple):
     """Present if the SCC has a checkpoint and no Stop."""
 
 
-class Stretch(NamedTuple):
+class LogSegment(NamedTuple):
     """SCCs of one epoch, in the order in which some replica executed them."""
 
     epoch: int
@@ -64,7 +64,7 @@ class Stretch(NamedTuple):
         return cbor.dumps([self.epoch, rows])
 
     @classmethod
-    def decode(cls, data: bytes) -> Stretch:
+    def decode(cls, data: bytes) -> LogSegment:
         """Return the stretch that `encode` wrote. Raises ProtocolError."""
         with decoding("stretch of the log"):
             epoch, rows = cbor2.loads(data)

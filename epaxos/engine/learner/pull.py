@@ -15,7 +15,7 @@ from epaxos import cbor
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import UNKNOWN
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.stretch import Stretch, decoding
+from epaxos.engine.epochs.stretch import LogSegment, decoding
 from epaxos.engine.learner.serve import HOLD_US, Answer
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
@@ -37,7 +37,7 @@ class Arrival(NamedTuple):
     """A complete answer."""
 
     configuration: Configuration
-    stretch: Stretch
+    segment: LogSegment
     since: Now | None
     """With the stretch the state has all that any client was told before this time."""
 
@@ -54,7 +54,7 @@ class _Request:
     """Offset -> a piece that has overtaken an earlier one."""
 
 
-class Pulling:
+class PullClient:
     """The requester's side."""
 
     def __init__(self, out: Output, incarnation: int, checkpoints: Checkpoints, limits: InternalLimits) -> None:
@@ -181,7 +181,7 @@ class Pulling:
 
     def _complete(self, request: _Request) -> Arrival | None:
         try:
-            answer, configuration, stretch = self._read(request)
+            answer, configuration, segment = self._read(request)
         except ProtocolError as error:
             self._out.note(Note(event="fetch_failed", detail=str(error), peer=request.source, is_urgent=True))
             self._leave(request.source)
@@ -196,16 +196,16 @@ class Pulling:
             self._window = min(2 * self._window, self._limits.pull_window_bytes)
         if not answer.behind:
             self.current_us = answered_us
-        if stretch.sccs or answer.behind:
+        if segment.sccs or answer.behind:
             self._news_us = now_us
             self._checkpoints.offering.clear()
         elif now_us - self._news_us >= IDLE_US:
             self._leave(source)
         age_us = 1_000 * answer.age_ms
         since = Now(asked.mono_us - age_us, asked.wall_us - age_us) if age_us >= 0 else None
-        return Arrival(configuration, stretch, since)
+        return Arrival(configuration, segment, since)
 
-    def _read(self, request: _Request) -> tuple[Answer, Configuration, Stretch]:
+    def _read(self, request: _Request) -> tuple[Answer, Configuration, LogSegment]:
         data, epoch = bytes(request.data), self._history.current
         if checksum(0, data) != request.checksum:
             raise ProtocolError("a wrong checksum in the answer to a Pull")
@@ -213,8 +213,8 @@ class Pulling:
             fields = cbor2.loads(data)
             answer = Answer._make((*map(int, fields[:4]), *fields[4:]))
         configuration = Configuration.decode(answer.configuration) if epoch is UNKNOWN else epoch.configuration
-        stretch = Stretch.decode(answer.stretch)
-        lanes = {id_.lane for scc in stretch.sccs for id_ in scc.ids}
-        if not (stretch.epoch == configuration.epoch == epoch.number and lanes.issubset(range(configuration.n))):
+        segment = LogSegment.decode(answer.segment)
+        lanes = {id_.lane for scc in segment.sccs for id_ in scc.ids}
+        if not (segment.epoch == configuration.epoch == epoch.number and lanes.issubset(range(configuration.n))):
             raise ProtocolError(f"pulled SCCs that are not of epoch {epoch.number}")
-        return answer, configuration, stretch
+        return answer, configuration, segment

@@ -19,7 +19,7 @@ from epaxos import cbor
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.history import UNKNOWN, Epoch
 from epaxos.engine.epochs.position import executed_at
-from epaxos.engine.epochs.stretch import Scc, Stretch, bytes_of, decoding, frontier_of
+from epaxos.engine.epochs.stretch import LogSegment, Scc, bytes_of, decoding, frontier_of
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
@@ -57,7 +57,7 @@ class Answer(NamedTuple):
     """The age of a state with those SCCs, as in `Freshness`, or -1 if it is unknown."""
     configuration: bytes
     """That of epoch 0, for a requester that knows none."""
-    stretch: bytes
+    segment: bytes
 
 
 class _Held(NamedTuple):
@@ -68,7 +68,7 @@ class _Held(NamedTuple):
     since_us: int
 
 
-class Supply:
+class PullServer:
     """The source's side, at any replica."""
 
     def __init__(
@@ -164,7 +164,7 @@ class Supply:
             held_us=now.mono_us - held.since_us,
             age_ms=-1 if age_ms is None else age_ms,
             configuration=b"" if pull.executed else checkpoints.peers.identified(held.epoch.configuration).encode(),
-            stretch=Stretch(pull.epoch, sccs).encode(),
+            segment=LogSegment(pull.epoch, sccs).encode(),
         )
         data = cbor.dumps(answer)
         whole = Pulled(

@@ -14,7 +14,7 @@ from typing import Final
 
 from epaxos.engine.epochs.keys import STAGED, Records, epoch_key
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.stretch import Stretch
+from epaxos.engine.epochs.stretch import LogSegment
 from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged
@@ -23,15 +23,15 @@ _PLACE: Final = struct.Struct(">QII")
 
 
 def staged_records(
-    stretch: Stretch, sequence: int, series: int = 0, limits: InternalLimits = INTERNAL_LIMITS
+    segment: LogSegment, sequence: int, series: int = 0, limits: InternalLimits = INTERNAL_LIMITS
 ) -> Records:
     """Return the records of a stretch. `sequence` rises from each stretch of a series to the next."""
-    prefix, data = epoch_key(STAGED, stretch.epoch), stretch.encode()
+    prefix, data = epoch_key(STAGED, segment.epoch), segment.encode()
     records: Records = {
         prefix + _PLACE.pack(series, sequence, piece): data[at : at + limits.staged_bytes]
         for piece, at in enumerate(range(0, len(data), limits.staged_bytes))
     }
-    if stretch.is_last:
+    if segment.is_last:
         records[prefix] = series.to_bytes(8, "big")
     return records
 
@@ -48,20 +48,20 @@ class Staged:
         self._series = self._sequence = 0
         self.ids = Position(n)
         """The ids in the series, until it is complete. A Pull does not ask for them again."""
-        for pieces in () if self.is_complete() else self._stretches(self._prefix):
+        for pieces in () if self.is_complete() else self._segments(self._prefix):
             series, self._sequence, _ = _PLACE.unpack(max(pieces)[len(self._prefix) :])
             if series != self._series:
                 self._series, self.ids = series, Position(n)
-            self._count(Stretch.decode(b"".join(pieces.values())))
+            self._count(LogSegment.decode(b"".join(pieces.values())))
 
-    def add(self, stretch: Stretch, limits: InternalLimits) -> Records:
+    def add(self, segment: LogSegment, limits: InternalLimits) -> Records:
         """Return the records of the next stretch of the series."""
-        self._count(stretch)
+        self._count(segment)
         self._sequence += 1
-        return staged_records(stretch, self._sequence, self._series, limits)
+        return staged_records(segment, self._sequence, self._series, limits)
 
-    def _count(self, stretch: Stretch) -> None:
-        for scc in stretch.sccs:
+    def _count(self, segment: LogSegment) -> None:
+        for scc in segment.sccs:
             self.ids.restore(scc.ids)
             if scc.base is not None:
                 self.ids.resume(scc.base.executed)  # as in `Seat.follow`
@@ -72,14 +72,14 @@ class Staged:
             self._next = self._prefix + series
         return bool(self._next)
 
-    def take(self) -> tuple[Stretch, Records]:
+    def take(self) -> tuple[LogSegment, Records]:
         """Return the next stretch of a complete series, and its deletion, to be written with its applied record."""
-        for pieces in self._stretches(self._next):
+        for pieces in self._segments(self._next):
             self._next = max(pieces) + b"\0"
-            return Stretch.decode(b"".join(pieces.values())), dict.fromkeys(pieces)
+            return LogSegment.decode(b"".join(pieces.values())), dict.fromkeys(pieces)
         raise damaged(f"the staged Stop of epoch {self._epoch} is missing")
 
-    def _stretches(self, first: bytes) -> Iterator[dict[bytes, bytes]]:
+    def _segments(self, first: bytes) -> Iterator[dict[bytes, bytes]]:
         """Yield the records of each stretch, from that key on."""
         rest = self._log.scan(first, epoch_key(STAGED, self._epoch + 1))
         return (dict(records) for _, records in groupby(rest, key=lambda record: record[0][:-4]))

@@ -13,7 +13,7 @@ from epaxos.engine.epochs.fitness import REPORT_US, Fitness, PeerFitness
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.keys import split_key
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
-from epaxos.engine.epochs.stretch import Scc, Stretch
+from epaxos.engine.epochs.stretch import LogSegment, Scc
 from epaxos.engine.learner.staging import staged_records
 from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.submission import Change, Version
@@ -306,7 +306,7 @@ def test_a_session_that_a_learner_has_named_never_opens() -> None:
         assert outcome(cluster, waiter) == expected
 
 
-def test_a_directory_of_staged_stretches_enters_its_last_epoch_without_peers() -> None:
+def test_a_directory_of_staged_segments_enters_its_last_epoch_without_peers() -> None:
     cluster = cluster_of(spare=1)
     source = cluster.sites[A].engine
     outcome(cluster, cluster.change(A))
@@ -316,8 +316,8 @@ def test_a_directory_of_staged_stretches_enters_its_last_epoch_without_peers() -
     alone = last.successor(voters=voters_of(last, [D]))._replace(base=500, restored=True)
     stop = Scc([InstanceId(0, 99, 0)], [Batch.of(BatchNumber(0, 0, 1), stop_run(alone), 1, version=3)])
     records = seed_records(FOUNDING)
-    for number, epoch, scc in [*source.supply.sccs(0), (99, 1, stop)]:
-        records |= staged_records(Stretch(epoch, [scc]), number)
+    for number, epoch, scc in [*source.pull_server.sccs(0), (99, 1, stop)]:
+        records |= staged_records(LogSegment(epoch, [scc]), number)
     cluster.sites[D].disk.write(WriteGroup(tuple((key, value or b"") for key, value in records.items()), (), 1))
     cluster.crash(D, keep=1)
     engine = cluster.restart(D, alone=True).engine

@@ -10,7 +10,7 @@ import pytest
 from epaxos.command import NOP
 from epaxos.engine.apply.applied_log import CUT
 from epaxos.engine.epochs.keys import EPOCHS, epoch_key
-from epaxos.engine.epochs.stretch import Scc, Stretch
+from epaxos.engine.epochs.stretch import LogSegment, Scc
 from epaxos.engine.gate import Gate
 from epaxos.engine.learner.staging import Staged, staged_records
 from epaxos.engine.snapshot.holders import Keepers
@@ -65,7 +65,7 @@ def test_a_learner_applies_no_scc_that_is_not_of_its_epoch(epoch: int, lane: int
     (flight,) = cluster.pick(Pulled)
     assert isinstance(flight.message, Pulled)
     *fields, _ = cbor2.loads(flight.message.data)
-    data = cbor2.dumps([*fields, Stretch(epoch, [Scc([InstanceId(0, 1, lane)], [NOP])]).encode()])
+    data = cbor2.dumps([*fields, LogSegment(epoch, [Scc([InstanceId(0, 1, lane)], [NOP])]).encode()])
     flight.message = replace(flight.message, data=data, size=len(data), checksum=checksum(0, data))
     cluster.deliver(flight)
     assert "fetch_failed" in cluster.events(D) and cluster.sites[D].engine.configuration is None
@@ -103,7 +103,7 @@ def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:
     """Release 0.2.0 began a series in each incarnation, and only one series is applied."""
     disk, ids = MemoryDisk(), [InstanceId(0, 1, lane) for lane in range(2)]
     for series, id_ in enumerate(ids, 1):
-        disk.write(group(series, staged_records(Stretch(0, [Scc([id_], [NOP])]), 1, series).items()))
+        disk.write(group(series, staged_records(LogSegment(0, [Scc([id_], [NOP])]), 1, series).items()))
     disk.sync()
     pulled = Staged(disk, 0, 3).ids.executed()
     assert [id_ in pulled for id_ in ids] == [False, True]
@@ -198,4 +198,4 @@ def test_a_source_vouches_for_no_scc_that_is_not_on_its_disk() -> None:
     executed = cbor2.dumps([source.executor.executed().watermark, []])
     pull = Pull(incarnation=1, request=1, epoch=0, checkpoint=0, executed=executed, after=0, offset=0, window=1 << 16)
     cluster.turn(B, Receive(peer=D, message=pull))
-    assert source.supply.held[D].after == 0
+    assert source.pull_server.held[D].after == 0
