@@ -36,7 +36,7 @@ from epaxos.engine.output import Output
 from epaxos.engine.reconfiguration import Reconfiguration, no_voter
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Condition, Snapshots, no_state
-from epaxos.engine.snapshot.transfer import ITS_MESSAGES, Exchange
+from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
     NO_CLIENT,
@@ -221,7 +221,9 @@ class Engine:
         self._cluster_version = FIRST_VERSION
         self._clock = ClusterClock(self.n)
         self._cleaner = Cleaner(self.history, self.limits.internal.cleaner_bytes)
-        self.exchange = Exchange(checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save)
+        self.snapshot_transfer = SnapshotTransfer(
+            checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save
+        )
         self.pull_server = PullServer(out, self.applier, checkpoints, self.freshness, self.limits)
         self._reconfiguration = Reconfiguration(
             out,
@@ -269,7 +271,7 @@ class Engine:
 
     def _entered(self) -> None:
         self._adopt()
-        self.exchange.enter(self._out.now.mono_us)
+        self.snapshot_transfer.enter(self._out.now.mono_us)
 
     # -- the way in
 
@@ -341,9 +343,9 @@ class Engine:
             self._expiry.idle.wake_us,
             self._sweeper.wake_us,
             self.freshness.wake_us,
-            self.checkpoints.fetching.wake_us,
+            self.checkpoints.fetcher.wake_us,
             self.checkpoints.pace.wake_us,
-            self.exchange.remind_us,
+            self.snapshot_transfer.remind_us,
         )
         out.wake_us = None if wake_us == NEVER else wake_us
         return out
@@ -356,14 +358,14 @@ class Engine:
             self.pull_server.hear(item.peer, message)
         elif isinstance(message, Pulled | Compacted):
             self._reconfiguration.hear(item.peer, message)
-            self.exchange.seek(self._out.now.mono_us)
+            self.snapshot_transfer.seek(self._out.now.mono_us)
         else:
-            self.exchange.hear(item.peer, message, self._out.now.mono_us)
+            self.snapshot_transfer.hear(item.peer, message, self._out.now.mono_us)
 
     def _durable(self, item: Durable) -> None:
         self._reconfiguration.runner.durable(item.mark)
         if self.checkpoints.snapshots.durable(item.mark):
-            self.exchange.kept(self._out.now.mono_us)
+            self.snapshot_transfer.kept(self._out.now.mono_us)
 
     def _take_backlog(self, item: Backlog) -> None:
         self._backlog_percent = item.percent
@@ -384,11 +386,11 @@ class Engine:
 
     def _take_version(self, item: Version) -> None:
         self._rise(item.number)
-        self.exchange.tell(self._out.now.mono_us)
+        self.snapshot_transfer.tell(self._out.now.mono_us)
 
     def _peer_up(self, item: PeerUp) -> None:
         self.peers.linked.add(item.peer)
-        self.exchange.tell(self._out.now.mono_us, item.peer)
+        self.snapshot_transfer.tell(self._out.now.mono_us, item.peer)
         self._reconfiguration.runner.tell(item)
 
     def _peer_down(self, item: PeerDown) -> None:
@@ -399,8 +401,8 @@ class Engine:
 
     def _peer_epoch(self, item: PeerEpoch) -> None:
         if self._reconfiguration.hear_epoch(item):
-            self.exchange.tell(self._out.now.mono_us, item.peer)
-            self.exchange.seek(self._out.now.mono_us)
+            self.snapshot_transfer.tell(self._out.now.mono_us, item.peer)
+            self.snapshot_transfer.seek(self._out.now.mono_us)
 
     def _step(self, event: Event) -> None:
         self._reconfiguration.runner.step(event)
@@ -494,18 +496,18 @@ class Engine:
             if self.pull_server.anchor_at <= self.applier.groups:
                 self.pull_server.anchor()
             self._sweeper.follow(now_us)
-            if self.exchange.tidy_us <= now_us:
-                self.exchange.tidy(now_us)
-        if checkpoints.fetching.wake_us <= now_us:
-            self.exchange.seek(now_us)
-        if self.exchange.remind_us <= now_us:
-            self.exchange.remind(now_us)
+            if self.snapshot_transfer.tidy_us <= now_us:
+                self.snapshot_transfer.tidy(now_us)
+        if checkpoints.fetcher.wake_us <= now_us:
+            self.snapshot_transfer.seek(now_us)
+        if self.snapshot_transfer.remind_us <= now_us:
+            self.snapshot_transfer.remind(now_us)
         if checkpoints.snapshots.has_work or checkpoints.pace.wake_us != NEVER:
             is_active, is_backlogged = bool(out.groups or out.executions), self._backlog_percent >= CLIENTS_WAIT_PERCENT
             self._gate.records.update(checkpoints.write(now_us, is_active=is_active, is_backlogged=is_backlogged))
             at_once |= checkpoints.pace.is_fast or checkpoints.failure is not None
-        if checkpoints.fetching.transfer is not None:
-            out.ends, at_once = self.exchange.install(now_us), True
+        if checkpoints.fetcher.transfer is not None:
+            out.ends, at_once = self.snapshot_transfer.install(now_us), True
         if self._gate.records:
             out.write = self._gate.flush(now_us, self.applier.cursor, at_once=at_once)
             if out.write is not None:

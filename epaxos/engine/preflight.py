@@ -105,8 +105,8 @@ class Preflight:
 
     def fitness(self, now_us: int) -> Fitness:
         """Return the condition of this replica."""
-        checkpoints, transfer = self._checkpoints, self._checkpoints.fetching.transfer
-        offered_bytes = checkpoints.fetching.offered_bytes if checkpoints.needs_snapshot and transfer is None else 0
+        checkpoints, transfer = self._checkpoints, self._checkpoints.fetcher.transfer
+        offered_bytes = checkpoints.fetcher.offered_bytes if checkpoints.needs_snapshot and transfer is None else 0
         unsynced, since_us = self._unsynced
         is_waiting = unsynced is not None and unsynced == self._out.gate.oldest_unsynced
         current_us = self._pull_client.current_us if self._history.current.lane is None else None

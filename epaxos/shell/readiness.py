@@ -55,7 +55,7 @@ class Readiness:
         if not self.has_quorum:
             return self._why_no_quorum()
         if self._engine.checkpoints.needs_snapshot:
-            transfer = self._engine.checkpoints.fetching.transfer
+            transfer = self._engine.checkpoints.fetcher.transfer
             if transfer is None and not self._engine.checkpoints.has_state:
                 return f"its state was reset, and no peer sends it a snapshot yet: {UNDO}"
             return "it is fetching a snapshot" + ("" if transfer is None else f": {transfer.progress}")

@@ -71,7 +71,7 @@ _ROWS: Final = (
         "a-lease-never-falls",
         "an-older-lease",
         "a replica that fetches asks for the log from its own position",
-        ("epaxos.engine.snapshot.transfer", " or self._fetching.transfer is not None:", ":"),
+        ("epaxos.engine.snapshot.transfer", " or self._fetcher.transfer is not None:", ":"),
     ),
     (
         "a-lease-ends",
@@ -221,13 +221,13 @@ _ROWS: Final = (
         "a-newer-format-comes-last",
         "any-format-at-once",
         "the first offer is taken, whatever its snapshot version",
-        ("epaxos.engine.snapshot.transfer", " and not fetching.is_stalled(now_us):", " and False:"),
+        ("epaxos.engine.snapshot.transfer", " and not fetcher.is_stalled(now_us):", " and False:"),
     ),
     (
         "a-newer-format-comes-last",
         "never-a-newer-format",
         "a snapshot of a newer format is always declined",
-        ("epaxos.engine.snapshot.transfer", " and not fetching.is_stalled(now_us):", ":"),
+        ("epaxos.engine.snapshot.transfer", " and not fetcher.is_stalled(now_us):", ":"),
     ),
     (
         "a-read-recovers",

@@ -97,8 +97,8 @@ class PullClient:
             self._leave(request.source)
             self._window = max(self._limits.pull_part_bytes, self._window // 2)
             self._patience_us = min(2 * self._patience_us, PATIENCE_US_MAX)
-        fetching = self._checkpoints.fetching
-        if not sources or (fetching.source is not None and not fetching.is_stalled(now_us)):
+        fetcher = self._checkpoints.fetcher
+        if not sources or (fetcher.source is not None and not fetcher.is_stalled(now_us)):
             return NEVER
         source = min(sources, key=lambda peer: (self._left_us.get(peer, -1), self._rtt_us(peer)))
         self._request = _Request(source, self._pull(source, staged), self._out.now)

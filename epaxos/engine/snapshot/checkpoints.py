@@ -28,7 +28,7 @@ from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.position import Mark, executed_at, floor_of
 from epaxos.engine.epochs.stretch import Base
-from epaxos.engine.snapshot.fetch import Fetching
+from epaxos.engine.snapshot.fetch import SnapshotFetcher
 from epaxos.engine.snapshot.holders import NO_STATE, Keepers, version_of
 from epaxos.engine.snapshot.install import head_records, voter_records
 from epaxos.engine.snapshot.leases import Leases
@@ -92,7 +92,7 @@ class Checkpoints:
         self.snapshot_version = snapshot_version
         self.snapshots = snapshots
         self.pace = Pace(limits.snapshot_step_bytes)
-        self.fetching = Fetching()
+        self.fetcher = SnapshotFetcher()
         self.marks: deque[Mark] = deque()
         """Those that have executed here and whose records are not deleted, and always the newest one."""
         self._proposed_bytes = 0
@@ -195,7 +195,7 @@ class Checkpoints:
     @property
     def needs_snapshot(self) -> bool:
         """True while this replica cannot serve before it has fetched a snapshot."""
-        return self.fetching.source is not None or not self.has_state
+        return self.fetcher.source is not None or not self.has_state
 
     # -- when
 
@@ -273,7 +273,7 @@ class Checkpoints:
         replaces = len(heads) > 1 and (self.number % 2 == 0 or not self._is_present(heads[-1].marks[-1]))
         if replaces and self.confirmed() is not heads[-1]:
             self.snapshots.drop(heads[-1])
-        if self.snapshots.is_busy or self.fetching.transfer is not None:
+        if self.snapshots.is_busy or self.fetcher.transfer is not None:
             return False
         executed = self.history.executor.executed().without(id_ for group in later for id_ in group)
         try:
@@ -505,7 +505,7 @@ class Checkpoints:
 
     def status(self) -> dict[str, object]:
         """Return the fields of `checkpoints` in the status."""
-        transfer, (why, needs_bytes) = self.fetching.transfer, self.snapshots.failure
+        transfer, (why, needs_bytes) = self.fetcher.transfer, self.snapshots.failure
         names = self.history.current.configuration.names
         return {
             "executed": self.number,

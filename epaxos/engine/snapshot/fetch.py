@@ -131,7 +131,7 @@ class Transfer:
         return memory if is_sound else None
 
 
-class Fetching:
+class SnapshotFetcher:
     """The search for a source, and the transfer from it."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ REST_US: Final = 60_000_000
 """The shortest time between two waits for a new snapshot."""
 
 
-class Source:
+class SnapshotSender:
     """Answers `Fetch`."""
 
     def __init__(self, checkpoints: Checkpoints) -> None:

@@ -9,7 +9,7 @@ import cbor2
 
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.fetch import UNSYNCED_BYTES, Requests, Transfer
-from epaxos.engine.snapshot.send import Source
+from epaxos.engine.snapshot.send import SnapshotSender
 from epaxos.engine.snapshot.store import UNDO, Condition, read_heads
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.ids import PeerId
@@ -26,7 +26,7 @@ REMIND_US: Final = 5_000_000
 """How often the snapshot is announced again to peers that may need it."""
 
 
-class Exchange:
+class SnapshotTransfer:
     """One replica's side. The engine carries out what it asks for."""
 
     def __init__(
@@ -41,8 +41,8 @@ class Exchange:
         """`step` gives the protocol an event, and `save` writes records with the others of this turn."""
         self._peers = checkpoints.peers
         self._checkpoints = checkpoints
-        self._fetching = checkpoints.fetching
-        self._source = Source(checkpoints)
+        self._fetcher = checkpoints.fetcher
+        self._sender = SnapshotSender(checkpoints)
         self._send = send
         self._step = step
         self._note = note
@@ -74,14 +74,14 @@ class Exchange:
         elif isinstance(message, Retain):
             self._checkpoints.retained.grant(peer, message.number, now_us)
         elif isinstance(message, Fetch):
-            answer = self._source.answer(peer, message, now_us) if self._checkpoints.has_state else None
+            answer = self._sender.answer(peer, message, now_us) if self._checkpoints.has_state else None
             if answer is not None:
                 self._send((peer,), answer)
-        elif self._fetching.source is not None:
+        elif self._fetcher.source is not None:
             if isinstance(message, Part):
                 (self._take if message.part else self._consider)(peer, message, now_us)
-            elif self._fetching.transfer is None:
-                self._fetching.heard_us = now_us
+            elif self._fetcher.transfer is None:
+                self._fetcher.heard_us = now_us
                 self._report("fetching", "waits for its peers to write a new snapshot", now_us)
             self._tell_protocol(now_us)
 
@@ -122,7 +122,7 @@ class Exchange:
         """Compact the log as it grows and as leases end. Ask peers to retain theirs while this replica lags."""
         self.tidy_us = now_us + TIDY_US
         self._compact(now_us)
-        if self._current_us is None or not self._checkpoints.lags or self._fetching.transfer is not None:
+        if self._current_us is None or not self._checkpoints.lags or self._fetcher.transfer is not None:
             self._current_us = now_us  # a transfer has its own lease, which an older checkpoint must not replace
         elif now_us - self._current_us >= REPORT_US:
             self._current_us = now_us
@@ -138,58 +138,58 @@ class Exchange:
     # -- fetching
 
     def seek(self, now_us: int) -> None:
-        """Begin, continue or end a fetch. Call it at `fetching.wake_us`."""
-        checkpoints, fetching = self._checkpoints, self._fetching
+        """Begin, continue or end a fetch. Call it at `fetcher.wake_us`."""
+        checkpoints, fetcher = self._checkpoints, self._fetcher
         peers = checkpoints.sources()
-        if not peers or (fetching.transfer is not None and not checkpoints.can_use(fetching.transfer.head)):
+        if not peers or (fetcher.transfer is not None and not checkpoints.can_use(fetcher.transfer.head)):
             self._give_up(now_us)
-        if peers and (fetching.source is None or fetching.wake_us <= now_us):
-            self._request(fetching.ask(now_us, peers))
-            if fetching.is_stalled(now_us):
+        if peers and (fetcher.source is None or fetcher.wake_us <= now_us):
+            self._request(fetcher.ask(now_us, peers))
+            if fetcher.is_stalled(now_us):
                 advice = "peers may still write one" if checkpoints.has_state else UNDO
                 self._report("fetch_stalled", f"no usable snapshot yet: {advice}", now_us)
         self._tell_protocol(now_us)
 
     def _tell_protocol(self, now_us: int) -> None:
         """Pause the protocol's catch-up, except during a stall: a peer without a snapshot to send may have the log."""
-        is_active = self._fetching.source is not None and not self._fetching.is_stalled(now_us)
+        is_active = self._fetcher.source is not None and not self._fetcher.is_stalled(now_us)
         if is_active != self._is_fetching:
             self._is_fetching = is_active
             self._step(Fetches(is_active=is_active))
 
     def _consider(self, peer: PeerId, offer: Part, now_us: int) -> None:
         """Begin the transfer of an offered snapshot, if it is of use."""
-        checkpoints, fetching = self._checkpoints, self._fetching
+        checkpoints, fetcher = self._checkpoints, self._fetcher
         try:
             (head,) = read_heads(offer.data)
             is_useful = head.number == offer.number and head.parts < offer.parts and checkpoints.can_use(head)
         except (cbor2.CBORDecodeError, ProtocolError, StorageError, ValueError, TypeError, IndexError):
             self._report("fetch_failed", "an unreadable snapshot head", now_us, peer)
             return
-        if head.version > checkpoints.snapshot_version and not fetching.is_stalled(now_us):
+        if head.version > checkpoints.snapshot_version and not fetcher.is_stalled(now_us):
             return  # a last resort: its additions may make this state differ from others of the own version
-        if not (is_useful and fetching.accepts(peer, head, now_us)):
+        if not (is_useful and fetcher.accepts(peer, head, now_us)):
             return
         self._drop_transfer(now_us)
         checkpoints.snapshots.abandon()
-        fetching.offered_bytes = head.size_bytes
+        fetcher.offered_bytes = head.size_bytes
         if head.size_bytes > checkpoints.room.free_bytes:
             self._report("fetch_failed", f"the snapshot needs {head.size_bytes / 1e6:.0f} MB of free space", now_us)
             return
-        fetching.source, fetching.transfer = peer, Transfer(head, offer, now_us)
+        fetcher.source, fetcher.transfer = peer, Transfer(head, offer, now_us)
         self._said_us.clear()
-        self._proceed(fetching.transfer, now_us)
+        self._proceed(fetcher.transfer, now_us)
 
     def _take(self, peer: PeerId, message: Part, now_us: int) -> None:
-        transfer = self._fetching.transfer
-        if transfer is not None and peer == self._fetching.source and transfer.take(message, now_us):
+        transfer = self._fetcher.transfer
+        if transfer is not None and peer == self._fetcher.source and transfer.take(message, now_us):
             if message.part <= transfer.head.parts:
                 self._save(self._checkpoints.snapshots.put(message.number, message.part - 1, message.data))
             self._proceed(transfer, now_us)
 
     def _proceed(self, transfer: Transfer, now_us: int) -> None:
-        self._request(self._fetching.proceed(now_us, self._checkpoints.snapshots.unsynced_bytes))
-        if self._report("fetching", transfer.progress, now_us, self._fetching.source):
+        self._request(self._fetcher.proceed(now_us, self._checkpoints.snapshots.unsynced_bytes))
+        if self._report("fetching", transfer.progress, now_us, self._fetcher.source):
             self._send(self._peers.others, Retain(number=transfer.head.number))
 
     def _request(self, requests: Requests) -> None:
@@ -206,21 +206,21 @@ class Exchange:
         return True
 
     def _drop_transfer(self, now_us: int) -> None:
-        if self._fetching.transfer is not None:
-            head = self._fetching.transfer.head
-            self._fetching.retry(now_us)
+        if self._fetcher.transfer is not None:
+            head = self._fetcher.transfer.head
+            self._fetcher.retry(now_us)
             self._checkpoints.snapshots.outdate(head.number, head.parts)
 
     def _give_up(self, now_us: int) -> None:
         self._drop_transfer(now_us)
-        self._fetching.stop()
+        self._fetcher.stop()
 
     def install(self, now_us: int) -> bool:
         """Install a snapshot that has arrived whole, and return True: the next incarnation begins with it.
 
         Call it in every turn of a transfer. It resumes one that has waited for the disk.
         """
-        checkpoints, transfer, source = self._checkpoints, self._fetching.transfer, self._fetching.source
+        checkpoints, transfer, source = self._checkpoints, self._fetcher.transfer, self._fetcher.source
         if transfer is None or not transfer.is_idle or checkpoints.snapshots.condition is Condition.DIVERGED:
             return False
         if not transfer.is_complete:

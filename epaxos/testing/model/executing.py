@@ -17,7 +17,7 @@ from epaxos.engine.epochs.history import Epoch, History
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Snapshots
-from epaxos.engine.snapshot.transfer import ITS_MESSAGES, Exchange
+from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId
@@ -91,7 +91,7 @@ class ExecutingSite(Site):
             note=self._note,
         )
         self.checkpoints.version = NEWEST_VERSION
-        self._exchange = Exchange(
+        self._exchange = SnapshotTransfer(
             checkpoints=self.checkpoints,
             send=self._send,
             step=self._step,
@@ -131,7 +131,7 @@ class ExecutingSite(Site):
         if isinstance(event, Resend):
             self._exchange.tell(self._fetch_us)
             if self.fetches:
-                self._fetch_us = self.checkpoints.fetching.wake_us
+                self._fetch_us = self.checkpoints.fetcher.wake_us
                 self._exchange.seek(self._fetch_us)
         return said + self._left()
 
@@ -170,7 +170,7 @@ class ExecutingSite(Site):
     @property
     def fetches(self) -> bool:
         """True while this replica needs the state of a peer."""
-        return self.checkpoints.fetching.wake_us != NEVER
+        return self.checkpoints.fetcher.wake_us != NEVER
 
     def _write(self) -> list[Said]:
         """Write a snapshot, or begin the next life with the state that was fetched. Returns what leaves then."""

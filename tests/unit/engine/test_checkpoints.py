@@ -128,7 +128,7 @@ def test_a_state_that_is_no_newer_leaves_the_own_one(protocol: str) -> None:
     checkpoints = cluster.sites[2].engine.checkpoints
     own = checkpoints.snapshots.head
     assert own is not None
-    checkpoints.fetching.ask(cluster.now_us, [0])
+    checkpoints.fetcher.ask(cluster.now_us, [0])
     offer = Part(number=own.number, part=0, parts=1 + own.parts, data=heads_record([own]))
     cluster.turn(2, Receive(peer=0, message=offer))
     cluster.heal(10_000_000)

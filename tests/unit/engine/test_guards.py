@@ -88,13 +88,13 @@ def test_the_pieces_of_two_answers_to_one_pull_are_not_mixed() -> None:
 
 def test_a_part_of_another_snapshot_is_not_taken() -> None:
     cluster = half_fetched("epaxos")
-    fetching = cluster.sites[2].engine.checkpoints.fetching
-    assert fetching.transfer is not None and fetching.source is not None
-    head, before = fetching.transfer.head, fetching.transfer.size_bytes
+    fetcher = cluster.sites[2].engine.checkpoints.fetcher
+    assert fetcher.transfer is not None and fetcher.source is not None
+    head, before = fetcher.transfer.head, fetcher.transfer.size_bytes
     for part in range(1, head.parts + 1):
         other = Part(number=head.number + 1, part=part, parts=head.parts + 1, data=b"of another snapshot")
-        cluster.turn(2, Receive(peer=fetching.source, message=other))
-    assert fetching.transfer.size_bytes == before
+        cluster.turn(2, Receive(peer=fetcher.source, message=other))
+    assert fetcher.transfer.size_bytes == before
     run(cluster, 20)
     assert balance(cluster, 2) == SOUND
 
