@@ -199,8 +199,8 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.snapshot.checkpoints",
-                    "        common = self._keepers.common()\n",
-                    "        common = max(self._keepers.numbers)\n",
+                    "        common = self._holders.common()\n",
+                    "        common = max(self._holders.numbers)\n",
                 ),
             ),
         ),

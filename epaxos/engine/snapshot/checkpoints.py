@@ -29,7 +29,7 @@ from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.position import Mark, executed_at, floor_of
 from epaxos.engine.epochs.stretch import Base
 from epaxos.engine.snapshot.fetch import SnapshotFetcher
-from epaxos.engine.snapshot.holders import NO_STATE, Keepers, version_of
+from epaxos.engine.snapshot.holders import NO_STATE, SnapshotHolders, version_of
 from epaxos.engine.snapshot.install import head_records, voter_records
 from epaxos.engine.snapshot.leases import Leases
 from epaxos.engine.snapshot.pace import Pace
@@ -123,7 +123,7 @@ class Checkpoints:
         epoch = self.history.current
         self.peers.enter(epoch.configuration, epoch.lane)
         self._me, self._n = epoch.lane, max(1, epoch.configuration.n)
-        self._keepers = Keepers(self._me, self._n)
+        self._holders = SnapshotHolders(self._me, self._n)
         self.offering: set[PeerId] = set()
         """The peers that have answered a Pull with `Compacted`."""
 
@@ -134,7 +134,7 @@ class Checkpoints:
 
     def _count_own(self) -> None:
         for each in self.snapshots.heads:
-            self._keepers.take(self._me, self._kept(each))
+            self._holders.take(self._me, self._kept(each))
         self._compare(is_withdrawal=False)  # a sole voter is a majority
 
     def _is_present(self, mark: Mark) -> bool:
@@ -190,7 +190,7 @@ class Checkpoints:
     @property
     def lags(self) -> bool:
         """True if a peer holds the snapshot of a checkpoint that has not executed here."""
-        return max(self._keepers.numbers) > self.number
+        return max(self._holders.numbers) > self.number
 
     @property
     def needs_snapshot(self) -> bool:
@@ -332,17 +332,17 @@ class Checkpoints:
 
     def keeps(self, replica: PeerId, kept: Kept) -> int:
         """Record the snapshot of a replica. Return how many others have another state than this one there."""
-        keepers = self._keepers
+        holders = self._holders
         self._held[replica] = max(self._held.get(replica, 0), kept.number)
         if replica != self.peers.me and replica not in self.peers.lanes:
             return 0
-        keepers.take(self.peers.lanes.get(replica, self._me), kept)
+        holders.take(self.peers.lanes.get(replica, self._me), kept)
         if version_of(kept) != NO_STATE:
             self.sent.release(replica, kept.number)
             self.retained.advance(replica, kept.number)
         self._compare(is_withdrawal=version_of(kept) == NO_STATE)
-        differ = keepers.differing(kept.number)
-        if keepers.is_outvoted(kept.number):
+        differ = holders.differing(kept.number)
+        if holders.is_outvoted(kept.number):
             self.has_state = False
             self.snapshots.declare(Condition.DIVERGED)
             self.failure = _diverged(f"{differ} others after the same {kept.number} checkpoints")
@@ -352,9 +352,9 @@ class Checkpoints:
         """Store what the voters have said of the own hashes. Only a majority or a peer's reset ends a dispute."""
         for head in self.snapshots.heads if self.has_state else ():
             verdict = self.snapshots.verdict(head)
-            if verdict.comparison is Comparison.AGREED or self._keepers.is_agreed(head.number):
+            if verdict.comparison is Comparison.AGREED or self._holders.is_agreed(head.number):
                 found = Comparison.AGREED
-            elif self._keepers.differing(head.number):
+            elif self._holders.differing(head.number):
                 found = Comparison.DISPUTED
             else:
                 found = Comparison.OPEN if is_withdrawal else verdict.comparison
@@ -362,7 +362,7 @@ class Checkpoints:
 
     def left_behind(self) -> list[PeerId]:
         """Return the peers that may lack commands which are compacted here."""
-        return [peer for peer, lane in self.peers.lanes.items() if self._keepers.numbers[lane] < self.deleted]
+        return [peer for peer, lane in self.peers.lanes.items() if self._holders.numbers[lane] < self.deleted]
 
     def confirmed(self) -> Head | None:
         """Return the newest snapshot that may replace the log, here and at a peer."""
@@ -376,15 +376,15 @@ class Checkpoints:
         self.snapshots.judge(head, self.snapshots.verdict(head)._replace(is_confirmed=True))
 
     def _is_held(self, head: Head) -> bool:
-        """True if enough voters hold this snapshot or a later one (`Keepers.common`), also after its epoch has ended.
+        """True if enough voters hold this snapshot or a later one (`SnapshotHolders.common`), also after its epoch has ended.
 
         Only the voters of its own epoch count: a voter that installs it may go on to vote there (S58).
         """
         if self._is_present(head.marks[-1]):
-            return head.number <= self._keepers.common()
+            return head.number <= self._holders.common()
         voters = self.peers.voters_of(self.history.at(head.marks[-1].groups).configuration)
         holders = sum(voter == self.peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
-        is_disputed = self._keepers.is_disputed() or self.snapshots.verdict(head).comparison is Comparison.DISPUTED
+        is_disputed = self._holders.is_disputed() or self.snapshots.verdict(head).comparison is Comparison.DISPUTED
         return holders >= (len(voters) if is_disputed else quorums(len(voters)).majority)
 
     def agreed(self) -> Head | None:
@@ -396,7 +396,7 @@ class Checkpoints:
 
     def want_agreed(self) -> None:
         """Have the voters write a snapshot that they can compare, unless their states are known to differ."""
-        self.is_wanted = not (self.snapshots.is_writing or self._keepers.is_disputed())
+        self.is_wanted = not (self.snapshots.is_writing or self._holders.is_disputed())
 
     def outdated(self, now_us: int) -> Iterator[Forget | Delete]:
         """Yield what the protocol can forget and delete now. Apply marks and the older snapshot are deleted too."""
@@ -405,7 +405,7 @@ class Checkpoints:
         heads, confirmed = self.snapshots.heads, self.confirmed()
         if len(heads) > 1 and confirmed is heads[-1] and heads[0].number not in self._leased(self.sent, now_us):
             self.snapshots.drop(heads[0])
-        common = self._keepers.common()
+        common = self._holders.common()
         kept = [mark for mark in self.marks if mark.number <= common]
         if kept and kept[-1].number > self._forgotten and self._is_present(kept[-1]):
             self._forgotten = kept[-1].number
@@ -437,7 +437,7 @@ class Checkpoints:
 
     def _deletable(self, kept: list[Mark], upto: int) -> Mark | None:
         """Return the newest mark up to checkpoint `upto` whose records the limits do not retain."""
-        logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._keepers.numbers), None
+        logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._holders.numbers), None
         for mark in kept:
             room_bytes = self._limits.log_bytes
             if mark.number > everywhere:
@@ -462,18 +462,18 @@ class Checkpoints:
 
         There are none unless the state is discarded, or a peer has compacted commands that have not executed here.
         """
-        keepers = self._keepers
+        holders = self._holders
         if self._finishes_alone:
             return []
         offering = sorted(self.offering) if self.has_state else self.peers.later(self.history.current.number)
         if self._me is None and self.peers.source is not None and (offering or not self.has_state):
             return [self.peers.source]
-        if self.has_state and (self._me is None or max(keepers.deleted) <= self.number):
+        if self.has_state and (self._me is None or max(holders.deleted) <= self.number):
             return offering
         least = min(self._frontiers, default=self.number + 1)
         lanes = self.peers.lanes
-        peers = [peer for peer, lane in lanes.items() if keepers.numbers[lane] >= least]
-        peers.sort(key=lambda peer: keepers.versions[lanes[peer]] != self.snapshot_version)
+        peers = [peer for peer, lane in lanes.items() if holders.numbers[lane] >= least]
+        peers.sort(key=lambda peer: holders.versions[lanes[peer]] != self.snapshot_version)
         return list(dict.fromkeys(peers + offering))
 
     def can_use(self, head: Head) -> bool:
@@ -509,13 +509,13 @@ class Checkpoints:
         names = self.history.current.configuration.names
         return {
             "executed": self.number,
-            "kept": self._keepers.own,
-            "kept_everywhere": min(self._keepers.numbers),
+            "kept": self._holders.own,
+            "kept_everywhere": min(self._holders.numbers),
             "compacted": self.deleted,
             "snapshot_bytes": self._snapshot_bytes(),
             "fetched_bytes": 0 if transfer is None else transfer.size_bytes,
             "fetch_bytes": 0 if transfer is None else transfer.head.size_bytes,
-            "differs_from": [names[lane] for lane in self._keepers.dissenters()],
+            "differs_from": [names[lane] for lane in self._holders.dissenters()],
             "snapshot_failure": why if needs_bytes is None or self._is_full(needs_bytes) else "",
         }
 

@@ -24,7 +24,7 @@ def version_of(kept: Kept) -> int:
     return kept.version if isinstance(kept, KeptAs) else 0
 
 
-class Keepers:
+class SnapshotHolders:
     """The voters of one epoch, as a replica knows them. A learner is `None` to itself, and has no vote."""
 
     def __init__(self, me: ReplicaId | None, n: int) -> None:

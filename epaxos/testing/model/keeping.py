@@ -25,17 +25,17 @@ KEPT = Kept(number=1, digest=0, deleted=0)
 class KeepingSite(Site):
     """One replica in a scope with one checkpoint."""
 
-    __slots__ = ("floor", "keepers")
+    __slots__ = ("floor", "holders")
 
     def __init__(self, me: ReplicaId, n: int) -> None:
         self.floor: Vector | None = None
         """That of the checkpoint, once it has executed here."""
-        self.keepers: frozenset[ReplicaId] = frozenset()
+        self.holders: frozenset[ReplicaId] = frozenset()
         """The replicas that have executed it, as far as this one knows. It stays empty once it has forgotten."""
         super().__init__(me, n, slow_disk=False, mortal=False, asked=True)
 
     def digest(self) -> bytes:
-        return super().digest() + bytes(sorted(self.keepers))
+        return super().digest() + bytes(sorted(self.holders))
 
     def take(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and event.message == KEPT:
@@ -59,10 +59,10 @@ class KeepingSite(Site):
         """Take note that a replica keeps the state, and forget what is up to the floor once a majority does."""
         if self.protocol.state.forgotten == self.floor:
             return []
-        self.keepers |= {replica}
-        if self.floor is None or len(self.keepers) < quorums(self.n).majority:
+        self.holders |= {replica}
+        if self.floor is None or len(self.holders) < quorums(self.n).majority:
             return []
-        self.keepers = frozenset()
+        self.holders = frozenset()
         return self._carry_out(self.protocol.step(NOW, Forget(floor=self.floor)))
 
 

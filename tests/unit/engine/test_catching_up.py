@@ -10,7 +10,7 @@ import pytest
 
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
-from epaxos.engine.snapshot.holders import Keepers
+from epaxos.engine.snapshot.holders import SnapshotHolders
 from epaxos.engine.snapshot.leases import LEASE_US
 from epaxos.engine.snapshot.store import HEADS, PARTS_END
 from epaxos.errors import MachineError, Rejected, StorageError
@@ -315,8 +315,8 @@ def test_a_cursor_beyond_64_bits_survives_compaction_and_a_restart() -> None:
 
 
 def test_hashes_of_different_snapshot_versions_are_not_compared() -> None:
-    keepers = Keepers(0, 3)
-    keepers.take(0, KeptAs(number=1, digest=7, deleted=0, version=2))
+    holders = SnapshotHolders(0, 3)
+    holders.take(0, KeptAs(number=1, digest=7, deleted=0, version=2))
     for peer in 1, 2:
-        keepers.take(peer, Kept(number=1, digest=8, deleted=0))
-        assert (keepers.differing(1), keepers.is_outvoted(1), keepers.common()) == (0, False, 1)
+        holders.take(peer, Kept(number=1, digest=8, deleted=0))
+        assert (holders.differing(1), holders.is_outvoted(1), holders.common()) == (0, False, 1)

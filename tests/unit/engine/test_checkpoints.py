@@ -9,7 +9,7 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.engine.epochs.position import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
 from epaxos.engine.snapshot import checkpoints
-from epaxos.engine.snapshot.holders import Keepers
+from epaxos.engine.snapshot.holders import SnapshotHolders
 from epaxos.engine.snapshot.parts import PART_BYTES
 from epaxos.engine.snapshot.store import (
     CONDITION,
@@ -300,13 +300,13 @@ def test_the_status_blames_a_full_disk_until_a_snapshot_fits() -> None:
 
 
 def test_a_slower_replica_is_compared_later() -> None:
-    keepers = Keepers(0, 3)
+    holders = SnapshotHolders(0, 3)
     for peer in 1, 2:
-        keepers.take(peer, Kept(number=5, digest=1, deleted=0))
-    assert not keepers.is_outvoted(5)
-    keepers.take(0, Kept(number=5, digest=2, deleted=0))
-    assert keepers.is_outvoted(5)
-    assert keepers.numbers == [5, 5, 5]
+        holders.take(peer, Kept(number=5, digest=1, deleted=0))
+    assert not holders.is_outvoted(5)
+    holders.take(0, Kept(number=5, digest=2, deleted=0))
+    assert holders.is_outvoted(5)
+    assert holders.numbers == [5, 5, 5]
 
 
 # ------------------------------------------------------------------------------------------------------------ snapshots

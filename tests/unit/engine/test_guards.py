@@ -13,7 +13,7 @@ from epaxos.engine.epochs.keys import EPOCHS, epoch_key
 from epaxos.engine.epochs.stretch import LogSegment, Scc
 from epaxos.engine.gate import Gate
 from epaxos.engine.learner.staging import Staged, staged_records
-from epaxos.engine.snapshot.holders import Keepers
+from epaxos.engine.snapshot.holders import SnapshotHolders
 from epaxos.engine.snapshot.parts import checksum
 from epaxos.engine.snapshot.store import HEADS
 from epaxos.engine.snapshot.verdicts import VERDICTS
@@ -167,9 +167,9 @@ def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path:
 @pytest.mark.parametrize("n", range(2, 8))
 @pytest.mark.parametrize("me", [0, None], ids=["voter", "learner"])
 def test_a_state_is_agreed_or_outvoted_by_exactly_a_majority_of_the_voters(n: int, me: int | None) -> None:
-    same, other = Keepers(me, n), Keepers(me, n)
-    for keepers in (same, other):
-        keepers.take(me, Kept(number=1, digest=1, deleted=0))
+    same, other = SnapshotHolders(me, n), SnapshotHolders(me, n)
+    for holders in (same, other):
+        holders.take(me, Kept(number=1, digest=1, deleted=0))
     for count, lane in enumerate(range(me is not None, n), 1):
         same.take(lane, Kept(number=1, digest=1, deleted=0))
         other.take(lane, Kept(number=1, digest=2, deleted=0))
