@@ -28,7 +28,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 from epaxos._version import VERSION
 from epaxos.command import HEADER, Batch
 from epaxos.engine.epochs.configuration import Configuration, is_stop
-from epaxos.engine.epochs.position import Mark, is_checkpoint
+from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.engine.snapshot.store import Head
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import Frontier
@@ -113,7 +113,7 @@ class Manifest:
         """The snapshot, at the start of a log with one lane."""
         if self.snapshot is None:
             return None
-        mark = Mark(self.snapshot["number"], 0, 0, 0, 0, self.snapshot["newest_ms"])
+        mark = CheckpointPosition(self.snapshot["number"], 0, 0, 0, 0, self.snapshot["newest_ms"])
         kept = {name: value for name, value in self.snapshot.items() if name in Head._fields}
         return Head(executed=Frontier((0,), frozenset()), marks=[mark], **kept)
 

@@ -18,7 +18,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import HEADER, READ, SESSION_OPEN_OP, Batch, Command, Payload
-from epaxos.engine.epochs.position import Mark
+from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.errors import LogTruncated
 from epaxos.execution.interface import Group
 from epaxos.ids import InstanceId
@@ -156,13 +156,13 @@ class ExecutedLog:
             raise damaged(f"instance {id_} was executed, and its decision is not in the log")
         return recalled
 
-    def cursor_of(self, checkpoint: int, marks: Sequence[Mark]) -> int | None:
+    def cursor_of(self, checkpoint: int, marks: Sequence[CheckpointPosition]) -> int | None:
         """Return the cursor of a checkpoint, or None if it has not executed here. Raises LogTruncated."""
         if marks and checkpoint < marks[0].number:
             raise LogTruncated(0, self.gone.cursor)
         return next((mark.cursor for mark in marks if mark.number == checkpoint), None)
 
-    def entries(self, after: int, limit: int, marks: Sequence[Mark]) -> list[LogEntry]:
+    def entries(self, after: int, limit: int, marks: Sequence[CheckpointPosition]) -> list[LogEntry]:
         """Return at most `limit` executed commands after cursor `after`, oldest first. Queries have no id.
 
         `marks` are the checkpoints in the log. Raises LogTruncated if some of the commands are deleted.

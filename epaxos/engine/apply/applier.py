@@ -25,7 +25,7 @@ from epaxos import cbor
 from epaxos.command import HEADER, Batch, Payload
 from epaxos.engine.apply.applied_log import GROUP_BITS, RESULTS, RESULTS_END, VERSION, ExecutedLog, Recall, group_key
 from epaxos.engine.epochs.configuration import Configuration, is_stop, stop_of
-from epaxos.engine.epochs.position import Mark, is_checkpoint
+from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import Group
 from epaxos.ids import BatchNumber, InstanceId
@@ -269,7 +269,7 @@ class Applier:
         """Return the state of this moment: the session table, then the machine. Raises what the machine raises."""
         return _FrozenState(self.sessions, self._machine.freeze())
 
-    def load(self, chunks: Iterator[bytes], commands: int, mark: Mark) -> None:
+    def load(self, chunks: Iterator[bytes], commands: int, mark: CheckpointPosition) -> None:
         """Continue from the snapshot of a checkpoint. A database that is further keeps what it has."""
         self._look_at_database()
         self.sessions.load(next(chunks))

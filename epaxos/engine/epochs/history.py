@@ -16,7 +16,7 @@ from epaxos.command import Payload
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.keys import EPOCHS, EPOCHS_END, Records, epoch_key, protocol_log, pulled_key
 from epaxos.engine.epochs.learner import NoProtocol, Position
-from epaxos.engine.epochs.position import Mark
+from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.epochs.stretch import Base, payload_of
 from epaxos.engine.submission import Limits
 from epaxos.execution.interface import Executor
@@ -173,7 +173,7 @@ class History:
             raise damaged(f"the base of the checkpoint in SCC {scc} is missing")
         return Base.decode(data)
 
-    def base(self, mark: Mark, executed: Frontier) -> Base:
+    def base(self, mark: CheckpointPosition, executed: Frontier) -> Base:
         """Return the base of a durable checkpoint, whose state has the ids `executed`."""
         found = self.pulled_base(mark.groups)
         if found is not None:

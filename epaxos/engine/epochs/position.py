@@ -20,7 +20,7 @@ def is_checkpoint(batch: Batch) -> bool:
     return batch.engine_entries == 1 and batch.is_barrier and batch.barrier_payload == PAYLOAD
 
 
-class Mark(NamedTuple):
+class CheckpointPosition(NamedTuple):
     """A checkpoint that has executed here."""
 
     number: int

@@ -26,7 +26,7 @@ from epaxos.engine.batching.pressure import Shortage, advice, shortage
 from epaxos.engine.epochs.history import UNKNOWN, Epoch, History
 from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.epochs.position import Mark, executed_at, floor_of
+from epaxos.engine.epochs.position import CheckpointPosition, executed_at, floor_of
 from epaxos.engine.epochs.stretch import Base
 from epaxos.engine.snapshot.fetch import SnapshotFetcher
 from epaxos.engine.snapshot.holders import NO_STATE, SnapshotHolders, version_of
@@ -93,7 +93,7 @@ class Checkpoints:
         self.snapshots = snapshots
         self.pace = Pace(limits.snapshot_step_bytes)
         self.fetcher = SnapshotFetcher()
-        self.marks: deque[Mark] = deque()
+        self.marks: deque[CheckpointPosition] = deque()
         """Those that have executed here and whose records are not deleted, and always the newest one."""
         self._proposed_bytes = 0
         """The size of the log when one was last proposed here, or 0 if one has executed since."""
@@ -137,7 +137,7 @@ class Checkpoints:
             self._holders.take(self._me, self._kept(each))
         self._compare(is_withdrawal=False)  # a sole voter is a majority
 
-    def _is_present(self, mark: Mark) -> bool:
+    def _is_present(self, mark: CheckpointPosition) -> bool:
         """True if a checkpoint is of the present epoch."""
         return mark.groups > self.history.current.after
 
@@ -241,13 +241,13 @@ class Checkpoints:
         applier = self._applier
         floor = self._recall_floor() if floor is None else floor
         size, newest, newest_ms = applier.logged_bytes, applier.newest, applier.newest_ms
-        self.marks.append(Mark(self.number + 1, floor, applier.groups, size, newest, newest_ms))
+        self.marks.append(CheckpointPosition(self.number + 1, floor, applier.groups, size, newest, newest_ms))
         self._proposed_bytes = 0
         self.is_wanted = False
         if not self.has_state:
             self._frontiers[self.number] = self._executed_at(self.marks[-1])
 
-    def _executed_at(self, mark: Mark) -> Frontier:
+    def _executed_at(self, mark: CheckpointPosition) -> Frontier:
         if self._is_present(mark):
             return self.history.executor.executed()
         _, groups, _ = next(self._applier.executed.groups(mark.groups))
@@ -435,7 +435,7 @@ class Checkpoints:
             if number >= self.deleted and logged_bytes - positions.get(number, logged_bytes) <= most_bytes
         ]
 
-    def _deletable(self, kept: list[Mark], upto: int) -> Mark | None:
+    def _deletable(self, kept: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
         """Return the newest mark up to checkpoint `upto` whose records the limits do not retain."""
         logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._holders.numbers), None
         for mark in kept:

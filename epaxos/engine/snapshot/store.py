@@ -19,7 +19,7 @@ import cbor2
 from epaxos import cbor
 from epaxos.engine.apply.applied_log import RESULTS, RESULTS_END
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.position import Mark
+from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.snapshot.parts import Cut, checksum, chunks_of, packed_parts, plain_parts
 from epaxos.engine.snapshot.verdicts import VERDICTS, Comparison, Verdict, read_verdicts, verdicts_record
 from epaxos.errors import Rejected
@@ -80,7 +80,7 @@ class Head(NamedTuple):
     """The commands in the state."""
     executed: Frontier
     """The ids in the state."""
-    marks: list[Mark]
+    marks: list[CheckpointPosition]
     """The checkpoints whose records may still be there, and last that of the snapshot."""
     checksum: int | None = None
     """That of the parts. A snapshot from below cluster version 3 has none."""
@@ -112,9 +112,9 @@ class Head(NamedTuple):
         return cls(parts, size_bytes, digest, commands, executed, [_mark(mark) for mark in marks], *later)
 
 
-def _mark(row: list[Any]) -> Mark:
+def _mark(row: list[Any]) -> CheckpointPosition:
     number, floor, *rest = row
-    return Mark(number, tuple(floor) if isinstance(floor, list) else floor, *rest)
+    return CheckpointPosition(number, tuple(floor) if isinstance(floor, list) else floor, *rest)
 
 
 def part_key(number: int, part: int) -> bytes:
@@ -264,7 +264,12 @@ class Snapshots:
         return self._unwritten_bytes + sum(size_bytes for _, size_bytes in self._unsynced)
 
     def begin(
-        self, frozen: Frozen, commands: int, executed: Frontier, marks: Iterable[Mark], version: int | None = None
+        self,
+        frozen: Frozen,
+        commands: int,
+        executed: Frontier,
+        marks: Iterable[CheckpointPosition],
+        version: int | None = None,
     ) -> None:
         """Begin to write a state. Without the machine's snapshot `version`, use the format of cluster version 2."""
         head = Head(0, 0, 0, commands, executed, list(marks))

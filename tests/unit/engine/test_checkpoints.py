@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import pytest
 
 from epaxos.command import NOP, Batch
-from epaxos.engine.epochs.position import CHECKPOINT_RUN, Mark, floor_of, is_checkpoint
+from epaxos.engine.epochs.position import CHECKPOINT_RUN, CheckpointPosition, floor_of, is_checkpoint
 from epaxos.engine.snapshot import checkpoints
 from epaxos.engine.snapshot.holders import SnapshotHolders
 from epaxos.engine.snapshot.parts import PART_BYTES
@@ -326,7 +326,7 @@ def write(disk: MemoryDisk, snapshots: Snapshots, groups: int = 1_000) -> None:
 
 
 def begin(snapshots: Snapshots, number: int, chunks: list[bytes], version: int | None = None) -> None:
-    mark = Mark(number, (1, 2, 3), 4, 5, 6)
+    mark = CheckpointPosition(number, (1, 2, 3), 4, 5, 6)
     snapshots.begin(FrozenChunks(chunks), 7, Frontier((1, 2, 3), frozenset()), [mark], version)
 
 
