@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.staged import StagedStore
 from epaxos.terminal.tables import Column, ms, render
 
@@ -76,7 +76,7 @@ def measure(path: Path, records: int, value_bytes: int, outstanding: int, second
             puts = tuple((b"record/%08d" % ((first + number) % KEYS), value) for number in range(records))
             mark += 1
             written.append(time.perf_counter_ns())
-            store.write(WriteGroup(puts, (), mark))
+            store.write(WriteBatch(puts, (), mark))
         select.select([store], [], [])
         durable = store.acknowledge()
         woken_ns = time.perf_counter_ns()

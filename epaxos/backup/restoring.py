@@ -36,7 +36,7 @@ from epaxos.peers.hello import fingerprint
 from epaxos.sessions.stamps import END_ALL
 from epaxos.storage.directory import RECORDS
 from epaxos.storage.identity import Owner
-from epaxos.storage.interface import LiveStore, Pollable, WriteGroup
+from epaxos.storage.interface import LiveStore, Pollable, WriteBatch
 from epaxos.storage.syncs import sync_directory
 from epaxos.storage.volume import DirectoryVolume
 
@@ -149,7 +149,7 @@ def _write(store: LiveStore, groups: Iterator[Records]) -> Iterator[int]:
     poll.register(store.fileno(), select.POLLIN)
     for mark, records in enumerate(groups, 1):
         puts = tuple((key, value) for key, value in records.items() if value is not None)
-        store.write(WriteGroup(puts, (), mark))
+        store.write(WriteBatch(puts, (), mark))
         done_bytes += sum(len(value) for _, value in puts)
         while store.backlog_bytes > BACKLOG_BYTES and store.failure is None:
             if not poll.poll(SYNC_WITHIN_S * 1_000):

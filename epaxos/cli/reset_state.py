@@ -18,7 +18,7 @@ from epaxos.errors import ConfigError
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at
 from epaxos.storage.identity import Owner
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.staged import StoredRecords
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.terminal.console import Console
@@ -53,7 +53,7 @@ def undo(path: Path, console: Console) -> None:
     console.result({"replica": identity.replica, "reset": False}, text)
 
 
-def _write(path: Path, identity: Identity, used_bytes: int, records: Callable[[LogView], WriteGroup]) -> None:
+def _write(path: Path, identity: Identity, used_bytes: int, records: Callable[[LogView], WriteBatch]) -> None:
     owner = Owner(**{each.name: getattr(identity, each.name) for each in fields(Owner)})
     with DirectoryVolume(path).open(owner, map_bytes=used_bytes + LimitsConfig().map_bytes) as mounted:
         mounted.store.write(records(mounted.store))

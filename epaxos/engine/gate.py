@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import cast
 
 from epaxos.protocols.interface import NEVER, NEWEST, Decide, Save, Send, Timer
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 
 
 class Gate:
@@ -106,7 +106,7 @@ class Gate:
         self._durable = mark
         return mark
 
-    def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteGroup | None:
+    def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteBatch | None:
         """Return the records as one group to write, or None while only lazy records wait and their timer runs.
 
         `cursor` is how far the user's log goes with these records. With `at_once` no record is lazy.
@@ -125,7 +125,7 @@ class Gate:
         drops = tuple([key for key, value in records.items() if value is None]) if None in records.values() else ()
         for key in drops:
             del records[key]
-        return WriteGroup(puts=tuple(cast("dict[bytes, bytes]", records).items()), drops=drops, mark=self._group)
+        return WriteBatch(puts=tuple(cast("dict[bytes, bytes]", records).items()), drops=drops, mark=self._group)
 
 
 class Timers:

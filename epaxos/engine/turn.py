@@ -27,7 +27,7 @@ from epaxos.protocols.interface import (
     Receive,
     Rtt,
 )
-from epaxos.storage.interface import Room, WriteGroup
+from epaxos.storage.interface import Room, WriteBatch
 
 Input = (
     Submit
@@ -53,7 +53,7 @@ Input = (
 class Turn:
     """What the shell does after a turn, in any order. The gate has held back what must wait."""
 
-    write: WriteGroup | None = None
+    write: WriteBatch | None = None
     sends: list[tuple[tuple[PeerId, ...], Message]] = field(default_factory=list)
     epoch: int = 0
     """The epoch of all `sends`."""

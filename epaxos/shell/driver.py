@@ -50,7 +50,7 @@ from epaxos.shell.pools import Pools
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.interface import Mounted, Pollable, Room, WriteGroup
+from epaxos.storage.interface import Mounted, Pollable, Room, WriteBatch
 from epaxos.storage.lives import KEY as LIVES
 from epaxos.storage.records import END_OF_KEYS
 
@@ -280,7 +280,7 @@ class Driver:
             raise StateFetched("this replica fetched a snapshot: its peers had compacted the commands that it missed")
         return wake_us
 
-    def _write(self, group: WriteGroup) -> None:
+    def _write(self, group: WriteBatch) -> None:
         try:
             self.store.write(group)
         except StorageError:

@@ -26,7 +26,7 @@ from epaxos.accel import choose, quick
 from epaxos.checksum import crc32
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.records import group_bytes
 
 PAGE_BYTES: Final = 4096
@@ -113,7 +113,7 @@ class GroupLog:
         self._kept: deque[_Kept] = deque()
         """The groups that may not be written over, the oldest first."""
 
-    def place(self, group: WriteGroup, sequence: int, synced: int) -> Placed | None:
+    def place(self, group: WriteBatch, sequence: int, synced: int) -> Placed | None:
         """Return the group with its place; None while there is no room."""
         used_bytes = _HEAD.size + _ENTRY.size * (len(group.puts) + len(group.drops)) + group_bytes(group)
         pages = -(-used_bytes // self._page_bytes)
@@ -155,7 +155,7 @@ class GroupLog:
 
 
 def py_encode_group(
-    group: WriteGroup, size_bytes: int, pages: int, life: int, sequence: int, synced: int
+    group: WriteBatch, size_bytes: int, pages: int, life: int, sequence: int, synced: int
 ) -> list[bytes]:
     """Return `Placed.parts` of a group that takes `size_bytes` in the log."""
     parts = [_HEAD.pack(0, pages, life, sequence, synced)[_CRC_BYTES:]]

@@ -28,7 +28,7 @@ from epaxos.storage.identity import Acquaintances, Owner, Past
 
 @quick
 @dataclass(frozen=True, slots=True)
-class WriteGroup:
+class WriteBatch:
     """Records to put and keys to delete (deletions after puts), and the mark that stands for them."""
 
     puts: tuple[tuple[bytes, bytes], ...]
@@ -68,7 +68,7 @@ class Store(abc.ABC):
     """One replica's disk. Not thread-safe: one owner calls it."""
 
     @abc.abstractmethod
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         """Queue `group`. Marks grow from group to group. Raises StorageError when the store has failed or is closed."""
 
     @property

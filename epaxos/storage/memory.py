@@ -18,7 +18,7 @@ from typing import Final
 
 from epaxos.errors import StorageError
 from epaxos.storage.grouplog import GroupLog, Placed, Position, Records, unapplied
-from epaxos.storage.interface import Store, WriteGroup
+from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_group, check_key, spoiled
 from epaxos.storage.stages import POSITION, Stages
 
@@ -63,7 +63,7 @@ class MemoryDisk(Store):
 
     # -- the store
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         self._check_open()
         if self._failure is not None:
             raise StorageError(str(self._failure)) from self._failure

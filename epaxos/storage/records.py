@@ -15,7 +15,7 @@ from epaxos.accel import choose
 from epaxos.checksum import crc32
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 
 KEY_BYTES_MAX: Final = 511
 """The longest key that LMDB takes, so the longest that any store takes. An empty key is none."""
@@ -32,7 +32,7 @@ def check_key(key: bytes) -> None:
         raise ValueError(f"a key of {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
 
 
-def check_group(group: WriteGroup, newest_mark: int) -> int:
+def check_group(group: WriteBatch, newest_mark: int) -> int:
     """The size of `group` in bytes, keys and values.
 
     Raises ValueError when its mark is not above `newest_mark`, or a key is out of bounds: found here, at the caller
@@ -43,7 +43,7 @@ def check_group(group: WriteGroup, newest_mark: int) -> int:
     return group_bytes(group)
 
 
-def py_group_bytes(group: WriteGroup) -> int:
+def py_group_bytes(group: WriteBatch) -> int:
     """Return the size of the keys and values of `group`. Raises ValueError for a key that is out of bounds."""
     size_bytes = 0
     for key, value in group.puts:

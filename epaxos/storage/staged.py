@@ -28,7 +28,7 @@ import trio
 from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.grouplog import GroupLog, Position, Records
-from epaxos.storage.interface import LiveStore, Room, SyncCounters, WriteGroup
+from epaxos.storage.interface import LiveStore, Room, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_group, check_key, frame, unframe
 from epaxos.storage.recovery import LOG_FILE, missing
@@ -164,7 +164,7 @@ class StagedStore(LiveStore):
 
     # -- the store
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         """As `Store.write`. Raises ValueError when the mark does not grow or a key is out of bounds."""
         self._check_open()
         if self._failure is not None:

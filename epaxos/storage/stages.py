@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Final
 
 from epaxos.storage.grouplog import GroupLog, Placed, Position, Records
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 
 POSITION: Final = b"disk/log"
 """The key of the table's record that says what it has of the log. No reader sees it."""
@@ -88,9 +88,9 @@ class Stages:
         self.durable = applied
         """The sequence of the newest durable one."""
         self._applied = applied
-        self._held: deque[tuple[int, WriteGroup]] = deque()
+        self._held: deque[tuple[int, WriteBatch]] = deque()
         """(sequence, group) of those that have no place in the log yet, the oldest first."""
-        self._placed: deque[tuple[int, WriteGroup]] = deque()
+        self._placed: deque[tuple[int, WriteBatch]] = deque()
         """Those that have one and are not durable."""
         self._recent = Layer()
         self._taking = Layer()
@@ -98,7 +98,7 @@ class Stages:
 
     def open(self) -> Placed:
         """Return the first group of the life, an empty one. It has to be durable before `position` is in the table."""
-        placed = self.log.place(WriteGroup((), (), 0), self._applied, self._applied)
+        placed = self.log.place(WriteBatch((), (), 0), self._applied, self._applied)
         assert placed is not None, "the log has no page"
         return placed
 
@@ -113,7 +113,7 @@ class Stages:
         assert self._applied == self.newest, "the log has what the table lacks"
         return Position(0, self._applied)
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         """Take a group."""
         self.newest += 1
         self._held.append((self.newest, group))

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from epaxos.errors import StorageError
-from epaxos.storage.interface import Store, WriteGroup
+from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import END_OF_KEYS, KEY_BYTES_MAX
 
 
@@ -52,9 +52,9 @@ class StoreBench(abc.ABC):
 Check = Callable[[StoreBench], None]
 
 
-def group(mark: int, puts: Iterable[tuple[bytes, bytes]] = (), drops: Iterable[bytes] = ()) -> WriteGroup:
-    """Return a `WriteGroup`."""
-    return WriteGroup(tuple(puts), tuple(drops), mark)
+def group(mark: int, puts: Iterable[tuple[bytes, bytes]] = (), drops: Iterable[bytes] = ()) -> WriteBatch:
+    """Return a `WriteBatch`."""
+    return WriteBatch(tuple(puts), tuple(drops), mark)
 
 
 def check_store(make: Callable[[], StoreBench]) -> None:

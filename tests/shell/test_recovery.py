@@ -26,7 +26,7 @@ from epaxos.messages import Kept
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.quorums import commit_options
 from epaxos.storage.identity import Acquaintance, Owner
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.testing.byhand import LETTERS, ByHand, Waiter, append, set_
@@ -73,7 +73,7 @@ def stopped(cluster: ByHand) -> ByHand:
 
 def rewrite(cluster: ByHand, i: int, key: bytes, value: bytes | None) -> None:
     disk = cluster.sites[i].disk
-    disk.write(WriteGroup(((key, value),) if value else (), () if value else (key,), disk.newest + 1))
+    disk.write(WriteBatch(((key, value),) if value else (), () if value else (key,), disk.newest + 1))
     disk.sync()
     cluster.crash(i)
 
@@ -221,7 +221,7 @@ class Directories:
         voters = tuple(Member(lane, each[0], self.disks.get(each, "")) for lane, each in enumerate(founders))
         records = Epoch(Configuration(0, "epaxos", voters, len(voters)), None).record()
         with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
-            mounted.store.write(WriteGroup(tuple(records.items()), (), 1))
+            mounted.store.write(WriteBatch(tuple(records.items()), (), 1))
 
     def recover(self, *places: str) -> dict[str, Any]:
         return epaxos.recover([self._folder / place for place in places], self._folder / "backup")

@@ -27,7 +27,7 @@ from epaxos.ids import Frontier, InstanceId
 from epaxos.machines.interface import Frozen
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged, newer
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 
 HEADS: Final = b"s"
 """Key of the heads. Value: CBOR [version, head, …], the newest last, each as `Head.row`."""
@@ -136,11 +136,11 @@ def read_heads(record: bytes) -> list[Head]:
     return [Head.of(row) for row in rows]
 
 
-def reset_records(log: LogView) -> WriteGroup:
+def reset_records(log: LogView) -> WriteBatch:
     """Return the write that discards the state of a stopped replica, with the results that it gave to sessions."""
     snapshots, results = Snapshots(log, 1), tuple(key for key, _ in log.scan(RESULTS, RESULTS_END))
     verdicts = verdicts_record({(head.number, head.digest): snapshots.verdict(head) for head in snapshots.heads})
-    return WriteGroup(puts=((CONDITION, Condition.RESET.value), (VERDICTS, verdicts)), drops=results, mark=1)
+    return WriteBatch(puts=((CONDITION, Condition.RESET.value), (VERDICTS, verdicts)), drops=results, mark=1)
 
 
 def fetched_records(head: Head) -> dict[bytes, bytes | None]:

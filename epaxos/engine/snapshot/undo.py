@@ -6,10 +6,10 @@ from epaxos.engine.snapshot.store import CONDITION, Condition, Snapshots
 from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.errors import ConfigError
 from epaxos.protocols.interface import LogView
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 
 
-def undo_records(log: LogView) -> WriteGroup:
+def undo_records(log: LogView) -> WriteBatch:
     """Return the write that gives a stopped replica its discarded state back. Raises ConfigError if that is unsound."""
     snapshots = Snapshots(log, 1)
     remedy = "Undo the reset of another replica, or run `epaxos recover` on all directories"
@@ -19,4 +19,4 @@ def undo_records(log: LogView) -> WriteGroup:
         raise ConfigError(f"the discarded state had diverged from that of a majority. {remedy}")
     if not all(map(snapshots.is_intact, snapshots.heads)):
         raise ConfigError(f"a fetch has begun to overwrite the discarded snapshot, or it has no checksum. {remedy}")
-    return WriteGroup(puts=(), drops=(CONDITION,), mark=1)
+    return WriteBatch(puts=(), drops=(CONDITION,), mark=1)

@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.testing.operations.hosts import Host, Process
 from epaxos.testing.operations.mishaps import break_links, hang_disk
 from epaxos.testing.operations.world import World
@@ -24,7 +24,7 @@ class _Accident(trio.abc.Instrument):
         self._steps = round(2 ** world.rng.uniform(4, 11))
         self._writes = world.rng.choice([1, 1, 1, 2, 2, 3, 5, 8, 100])
 
-    def written(self, host: Host, group: WriteGroup) -> None:
+    def written(self, host: Host, group: WriteBatch) -> None:
         """Count the records that have addresses. Few steps fall between the proposal of a Stop and its epoch."""
         if self._steps > 0 and any(b":%d" % host.peer.port in value for _, value in group.puts):
             self._writes -= 1

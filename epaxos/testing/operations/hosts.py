@@ -15,7 +15,7 @@ import trio
 
 from epaxos.config import Address
 from epaxos.kv.machine import PyKv
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.testing.virtual.disk import VirtualDisk
 
 
@@ -35,7 +35,7 @@ class Host:
     is_memory_full: bool = False
     drive: VirtualDisk = field(default_factory=lambda: VirtualDisk(sync_us=5_000))
     """The speed and the free space of its disk."""
-    on_write: Callable[[WriteGroup], object] | None = None
+    on_write: Callable[[WriteBatch], object] | None = None
     """Gets each group of records that its replica writes."""
     replica: Process | None = None
     """The latest `epaxos replica`."""

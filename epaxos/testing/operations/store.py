@@ -13,7 +13,7 @@ from pathlib import Path
 import lmdb
 
 from epaxos.storage.grouplog import Position
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.recovery import commit_all
@@ -32,7 +32,7 @@ class DirectoryStore(VirtualStore):
         with closing(StoredRecords(path)) as stored:
             self._loaded, reached = dict(stored.scan(b"", END_OF_KEYS)), stored.reached
         disk = MemoryDisk()
-        disk.write(WriteGroup(tuple(self._loaded.items()), (), 1))
+        disk.write(WriteBatch(tuple(self._loaded.items()), (), 1))
         super().__init__(self._process.host.drive, disk.crash(keep=1), map_bytes)
         self._earlier = reached - self._disk.reached
         """The commits of the directory that the disk in memory has not counted."""
@@ -42,7 +42,7 @@ class DirectoryStore(VirtualStore):
         """As `LiveStore.reached`."""
         return self._earlier + self._disk.reached
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         """As `Store.write`."""
         super().write(group)
         if self._process.host.on_write is not None:

@@ -23,7 +23,7 @@ from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Durable, LogView, Now, PeerDown, Protocol, Receive
 from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import LETTERS, SECRET, site_of
 from epaxos.testing.checkers.record import Life, Record
@@ -422,7 +422,7 @@ class Node:
             hook(self.life, room)
         self.put(room)
 
-    def _write(self, group: WriteGroup) -> None:
+    def _write(self, group: WriteBatch) -> None:
         try:
             self.disk.write(group)
         except StorageError:

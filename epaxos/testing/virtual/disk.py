@@ -21,7 +21,7 @@ from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import DISK_ID_BYTES, FIRST_VERSION, JOINING_VERSION, Acquaintance, Life, Owner, Past
-from epaxos.storage.interface import LiveStore, Mounted, Room, SyncCounters, WriteGroup
+from epaxos.storage.interface import LiveStore, Mounted, Room, SyncCounters, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 
 BACKLOG_BYTES_MAX: Final = 1 << 28
@@ -199,7 +199,7 @@ class VirtualStore(LiveStore):
 
     # -- the store
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         """As `Store.write`."""
         size_bytes = sum(len(key) + len(value) for key, value in group.puts) + sum(map(len, group.drops))
         if self._disk.failure is None and self._backlog_bytes + size_bytes > self.backlog_bytes_max:

@@ -31,7 +31,7 @@ from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Install, Now, Receive, Save
 from epaxos.sessions.stamps import Ended, SessionId, end_run
-from epaxos.storage.interface import Room, WriteGroup
+from epaxos.storage.interface import Room, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import SECRET, ByHand, append, set_
 
@@ -157,7 +157,7 @@ def test_a_fetched_state_leaves_what_a_replica_has_registered() -> None:
     event = Install(floor=floor, memory=source.protocol.memory(floor, source.executor.executed()))
     saves = [effect for effect in site.protocol.step(Now(0, 0), event) if isinstance(effect, Save)]
     puts = tuple(put for save in saves for put in save.puts)
-    site.disk.write(WriteGroup(puts=puts, drops=(), mark=site.disk.newest + 1))
+    site.disk.write(WriteBatch(puts=puts, drops=(), mark=site.disk.newest + 1))
     site.disk.sync()
     cluster.crash(2)
     protocol = cluster.restart(2).protocol
@@ -319,7 +319,7 @@ def write(disk: MemoryDisk, snapshots: Snapshots, groups: int = 1_000) -> None:
         steps = snapshots.step()
         puts = tuple((key, value) for key, value in steps.items() if value is not None)
         drops = tuple(key for key, value in steps.items() if value is None)
-        disk.write(WriteGroup(mark=disk.newest + 1, puts=puts, drops=drops))
+        disk.write(WriteBatch(mark=disk.newest + 1, puts=puts, drops=drops))
         snapshots.written(disk.newest)
         if snapshots.durable(disk.sync()):
             return
@@ -369,7 +369,7 @@ def test_a_snapshot_without_one_of_its_parts_is_refused() -> None:
     snapshots = Snapshots(disk, 1)
     begin(snapshots, 1, [b"one", b"two"])
     write(disk, snapshots)
-    disk.write(WriteGroup(mark=disk.newest + 1, puts=(), drops=(part_key(1, 0),)))
+    disk.write(WriteBatch(mark=disk.newest + 1, puts=(), drops=(part_key(1, 0),)))
     disk.sync()
     with pytest.raises(StorageError, match="part 0 of 2"):
         list(Snapshots(disk, 1).load())
@@ -399,7 +399,7 @@ def test_a_compacted_log_proves_a_snapshot_confirmed_that_has_no_stored_verdict(
     cluster.heal()
     cluster.crash(0)
     disk = cluster.sites[0].disk
-    disk.write(WriteGroup(mark=disk.newest + 1, puts=(), drops=(VERDICTS,)))  # as 0.2.0 leaves it
+    disk.write(WriteBatch(mark=disk.newest + 1, puts=(), drops=(VERDICTS,)))  # as 0.2.0 leaves it
     disk.sync()
     cluster.crash(0)
     assert cluster.restart(0, alone=True).engine.checkpoints.confirmed() is not None
@@ -428,7 +428,7 @@ def test_a_reset_is_not_undone_once_a_fetch_has_overwritten_a_part() -> None:
     (disk := disk.crash()).write(reset_records(disk))
     disk.sync()
     assert undo_records(disk).drops == (CONDITION,)
-    disk.write(WriteGroup(mark=2, puts=((part_key(1, 0), b"\1other"),), drops=()))
+    disk.write(WriteBatch(mark=2, puts=((part_key(1, 0), b"\1other"),), drops=()))
     disk.sync()
     with pytest.raises(ConfigError, match="begun to overwrite"):
         undo_records(disk)

@@ -24,7 +24,7 @@ from epaxos.packing import encode_run
 from epaxos.protocols.interface import Blocked, Now, PeerDown, Receive, Reconfigure
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.sessions.stamps import open_run
-from epaxos.storage.interface import Room, WriteGroup
+from epaxos.storage.interface import Room, WriteBatch
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
 
 A, B, C, D, E = range(5)
@@ -318,7 +318,7 @@ def test_a_directory_of_staged_segments_enters_its_last_epoch_without_peers() ->
     records = seed_records(FOUNDING)
     for number, epoch, scc in [*source.pull_server.sccs(0), (99, 1, stop)]:
         records |= staged_records(LogSegment(epoch, [scc]), number)
-    cluster.sites[D].disk.write(WriteGroup(tuple((key, value or b"") for key, value in records.items()), (), 1))
+    cluster.sites[D].disk.write(WriteBatch(tuple((key, value or b"") for key, value in records.items()), (), 1))
     cluster.crash(D, keep=1)
     engine = cluster.restart(D, alone=True).engine
     assert outcome(cluster, cluster.submit(D, get("k"))) == b"$1\r\nx\r\n"

@@ -12,7 +12,7 @@ from epaxos.protocols.leader.log import Entry, encode_entry, entry_key
 from epaxos.protocols.leader.member import Role
 from epaxos.protocols.raft.protocol import Raft
 from epaxos.protocols.raft.state import RECORD_VERSION, TERM_KEY, TERM_RECORD
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.testing.byhand import SECRET, ByHand, append
 
 
@@ -75,7 +75,7 @@ def with_logs(logs: Mapping[ReplicaId, Sequence[int]], n: int, term: int) -> ByH
             (entry_key(index), encode_entry(entry(each, index))) for index, each in enumerate(logs.get(i, ()), start=1)
         ]
         disk = cluster.sites[i].disk
-        disk.write(WriteGroup(tuple(puts), (), 1))
+        disk.write(WriteBatch(tuple(puts), (), 1))
         disk.sync()
         cluster.sites[i].disk = disk.crash()
     for i in range(n):

@@ -17,7 +17,7 @@ from epaxos.protocols.leader.log import entry_key
 from epaxos.protocols.leader.member import ERASED_FOR_EACH, index_id
 from epaxos.protocols.leader.protocol import TICK
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.mutants import MUTANTS, Mutant
@@ -199,15 +199,15 @@ def test_a_leader_does_not_return_to_what_it_has_deleted() -> None:
 
 def test_records_that_do_not_fit_together_are_refused() -> None:
     disk = MemoryDisk()
-    disk.write(WriteGroup(((BASE_KEY, cbor.dumps([2, 0, 0, []])),), (), 1))
+    disk.write(WriteBatch(((BASE_KEY, cbor.dumps([2, 0, 0, []])),), (), 1))
     disk.sync()
     with pytest.raises(StorageError, match="where the log begins"):
         Replica(Chance(0), 0, disk, 2)
-    disk.write(WriteGroup(((BASE_KEY, encode_base(Base(5, 1))), (entry_key(7), b"")), (), 2))
+    disk.write(WriteBatch(((BASE_KEY, encode_base(Base(5, 1))), (entry_key(7), b"")), (), 2))
     disk.sync()
     with pytest.raises(StorageError, match="entry 7 after entry 5"):
         Replica(Chance(0), 0, disk, 2)
-    disk.write(WriteGroup((), (entry_key(7),), 3))
+    disk.write(WriteBatch((), (entry_key(7),), 3))
     disk.sync()
     with pytest.raises(StorageError, match="0 entries have executed, and the log begins after entry 5"):
         Replica(Chance(0), 0, disk, 2)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.errors import StorageError
-from epaxos.storage.interface import Store, WriteGroup
+from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS, frame, unframe
 from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, check_store, group
@@ -64,7 +64,7 @@ class Delegate(Store):
     def __init__(self, disk: MemoryDisk) -> None:
         self.disk = disk
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         self.disk.write(group)
 
     @property
@@ -86,10 +86,10 @@ class Delegate(Store):
 
 
 class TearsGroups(Delegate):
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         for put in group.puts[:1]:
-            super().write(WriteGroup((put,), (), group.mark * 2 - 1))
-        super().write(WriteGroup(group.puts[1:], group.drops, group.mark * 2))
+            super().write(WriteBatch((put,), (), group.mark * 2 - 1))
+        super().write(WriteBatch(group.puts[1:], group.drops, group.mark * 2))
 
     @property
     def durable(self) -> int:
@@ -97,20 +97,20 @@ class TearsGroups(Delegate):
 
 
 class DropsFirst(Delegate):
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         put = {key for key, _ in group.puts}
-        super().write(WriteGroup(group.puts, tuple(key for key in group.drops if key not in put), group.mark))
+        super().write(WriteBatch(group.puts, tuple(key for key in group.drops if key not in put), group.mark))
 
 
 class ForgetsDrops(Delegate):
-    def write(self, group: WriteGroup) -> None:
-        super().write(WriteGroup(group.puts, (), group.mark))
+    def write(self, group: WriteBatch) -> None:
+        super().write(WriteBatch(group.puts, (), group.mark))
 
 
 class AcknowledgesEarly(Delegate):
     newest = 0
 
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         super().write(group)
         self.newest = group.mark
 
@@ -144,8 +144,8 @@ class HidesDamage(Delegate):
 
 
 class TakesEmptyKeys(Delegate):
-    def write(self, group: WriteGroup) -> None:
-        super().write(WriteGroup(tuple(put for put in group.puts if put[0]), group.drops, group.mark))
+    def write(self, group: WriteBatch) -> None:
+        super().write(WriteBatch(tuple(put for put in group.puts if put[0]), group.drops, group.mark))
 
 
 class ClosesWithoutSync(Delegate):
@@ -154,7 +154,7 @@ class ClosesWithoutSync(Delegate):
 
 
 class ForgivesFailure(Delegate):
-    def write(self, group: WriteGroup) -> None:
+    def write(self, group: WriteBatch) -> None:
         if self.failure is None:
             super().write(group)
 

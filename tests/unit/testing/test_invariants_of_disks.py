@@ -19,7 +19,7 @@ from epaxos.protocols.leader.log import Entry as LogEntry, encode_entry, entry_k
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK, Vote
 from epaxos.protocols.raft.state import RECORD_VERSION, TERM_KEY, TERM_RECORD
 from epaxos.protocols.registry import EPAXOS, RAFT, ProtocolSpec
-from epaxos.storage.interface import WriteGroup
+from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Life, Record, Violation
@@ -64,7 +64,7 @@ class Three:
 
     def put(self, replica: ReplicaId, *puts: tuple[bytes, bytes], synced: bool = True) -> None:
         disk = self.replicas[replica].disk
-        disk.write(WriteGroup(puts=puts, drops=(), mark=disk.newest + 1))
+        disk.write(WriteBatch(puts=puts, drops=(), mark=disk.newest + 1))
         if synced:
             disk.sync()
 
