@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from epaxos.storage.interface import WriteBatch
-from epaxos.storage.staged import StagedStore
+from epaxos.storage.staged import WalStore
 from epaxos.terminal.tables import Column, ms, render
 
 SHAPES: Final = ((1, 64), (1, 1024), (3, 200), (3, 20_000), (30, 200))
@@ -64,7 +64,7 @@ class Row(NamedTuple):
 
 def measure(path: Path, records: int, value_bytes: int, outstanding: int, seconds: float) -> Row:
     """Keep `outstanding` groups in flight for `seconds`, on a new store in `path`."""
-    store = StagedStore.open(path)
+    store = WalStore.open(path)
     value = bytes(value_bytes)
     written: deque[int] = deque()
     latencies_us: list[float] = []

@@ -28,7 +28,7 @@ from epaxos.protocols.interface import NEVER, Durable, LogView, Now, PeerUp, Rec
 from epaxos.protocols.registry import spec_of
 from epaxos.sessions.table import Sessions
 from epaxos.storage.identity import NEWEST_VERSION
-from epaxos.storage.stages import Layer
+from epaxos.storage.stages import Memtable
 
 STEP_US: Final = 1_000
 """The virtual time of a message, and of a sync."""
@@ -49,7 +49,7 @@ class _Disk:
 
     def __init__(self, log: LogView) -> None:
         self._log = log
-        self.changes = Layer()
+        self.changes = Memtable()
         ((size_bytes, part),) = plain_parts([Sessions().save()])
         assert part is not None
         heads = [

@@ -222,7 +222,7 @@ class DataDirectory:
 
     @property
     def records(self) -> Path:
-        """Where the store lives: `StagedStore.open(directory.records)`. Close the store before the directory."""
+        """Where the store lives: `WalStore.open(directory.records)`. Close the store before the directory."""
         return self.path / RECORDS
 
     def close(self) -> None:

@@ -97,7 +97,7 @@ class _Kept(NamedTuple):
     size_bytes: int
 
 
-class GroupLog:
+class Wal:
     """Where the groups of one life go. A group keeps its place until `free`."""
 
     def __init__(self, life: int, size_bytes: int, *, page_bytes: int = PAGE_BYTES) -> None:
@@ -135,7 +135,7 @@ class GroupLog:
             self.used_bytes -= kept.popleft().size_bytes
         self.size_bytes = self._ring_bytes(max([group.size_bytes for group in kept], default=0))
 
-    def copy(self) -> GroupLog:
+    def copy(self) -> Wal:
         """Return a log with the same groups in their places."""
         twin = copy.copy(self)
         twin._kept = self._kept.copy()

@@ -110,7 +110,7 @@ class Table:
     ) -> Self:
         """Open the table in directory `path`, creating it if needed; `map_bytes` is the most it may hold.
 
-        It takes over what a `StagedStore` left in its log. With `readonly` nothing is created or changed, and no other
+        It takes over what a `WalStore` left in its log. With `readonly` nothing is created or changed, and no other
         process may have it open. The committer's thread calls `on_lost_writes` when the kernel has lost writes.
         It calls `wake` after each commit and at a failure. Raises StorageError when the directory cannot be used.
         """

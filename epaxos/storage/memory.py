@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from epaxos.errors import StorageError
-from epaxos.storage.grouplog import GroupLog, Placed, Position, Records, unapplied
+from epaxos.storage.grouplog import Placed, Position, Records, Wal, unapplied
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_group, check_key, spoiled
 from epaxos.storage.stages import POSITION, Stages
@@ -48,7 +48,7 @@ class MemoryDisk(Store):
     def _begin(self, applied: int) -> None:
         """Begin a life on a table that has everything up to sequence `applied`."""
         self._life += 1
-        self._stages = Stages(GroupLog(self._life, LOG_BYTES, page_bytes=PAGE_BYTES), applied)
+        self._stages = Stages(Wal(self._life, LOG_BYTES, page_bytes=PAGE_BYTES), applied)
         self._queue: deque[Placed] = deque()
         """What is to be written to the log."""
         self._committing: Records | None = None

@@ -27,12 +27,12 @@ import trio
 
 from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
-from epaxos.storage.grouplog import GroupLog, Position, Records
+from epaxos.storage.grouplog import Position, Records, Wal
 from epaxos.storage.interface import LiveStore, Room, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_group, check_key, frame, unframe
 from epaxos.storage.recovery import LOG_FILE, missing
-from epaxos.storage.stages import HIDDEN, POSITION, Layer, Stages
+from epaxos.storage.stages import HIDDEN, POSITION, Memtable, Stages
 from epaxos.storage.syncs import sync_directory
 from epaxos.storage.wal import WalFile
 
@@ -60,7 +60,7 @@ class _Waiting(NamedTuple):
     size_bytes: int
 
 
-class StagedStore(LiveStore):
+class WalStore(LiveStore):
     """A store in one directory. Made by `open`.
 
     **Backpressure.** `write` takes what it is given, and `backlog_bytes` says how much is not durable yet: the owner
@@ -102,7 +102,7 @@ class StagedStore(LiveStore):
         position = table.get(POSITION)
         self._applied = table.reached if position is None else Position.decode(position).applied
         """The newest sequence of earlier lives."""
-        self._ring = GroupLog(1 + secrets.randbelow((1 << 64) - 1), log_bytes)
+        self._ring = Wal(1 + secrets.randbelow((1 << 64) - 1), log_bytes)
         self._stages = Stages(self._ring, self._applied)
         self._fit_ring()
         self._waiting: deque[_Waiting] = deque()
@@ -380,7 +380,7 @@ class StoredRecords:
         except BaseException:
             self._table.close()
             raise
-        self._framed = Layer({key: None if value is None else frame(key, value) for key, value in records.items()})
+        self._framed = Memtable({key: None if value is None else frame(key, value) for key, value in records.items()})
 
     def get(self, key: bytes) -> bytes | None:
         """As `LogView.get`."""
@@ -403,7 +403,7 @@ class StoredRecords:
 
     @property
     def used_bytes(self) -> int:
-        """As `StagedStore.used_bytes`."""
+        """As `WalStore.used_bytes`."""
         return self._table.used_bytes
 
     def close(self) -> None:

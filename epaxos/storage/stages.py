@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from epaxos.storage.grouplog import GroupLog, Placed, Position, Records
+from epaxos.storage.grouplog import Placed, Position, Records, Wal
 from epaxos.storage.interface import WriteBatch
 
 POSITION: Final = b"disk/log"
@@ -34,7 +34,7 @@ FEW_KEYS: Final = 100
 """So many new keys are put in order one by one. A log that is followed is scanned again and again."""
 
 
-class Layer:
+class Memtable:
     """Records that lie over those of a table: in their places, or between them. They may grow, and never shrink."""
 
     def __init__(self, records: Records | None = None) -> None:
@@ -73,14 +73,14 @@ class Layer:
             yield key, value
 
 
-HIDDEN: Final = Layer({POSITION: None})
+HIDDEN: Final = Memtable({POSITION: None})
 """What no reader sees."""
 
 
 class Stages:
     """The groups of one life that the table does not have yet."""
 
-    def __init__(self, log: GroupLog, applied: int) -> None:
+    def __init__(self, log: Wal, applied: int) -> None:
         """The log is empty, and the table has everything up to sequence `applied`."""
         self.log = log
         self.newest = applied
@@ -92,8 +92,8 @@ class Stages:
         """(sequence, group) of those that have no place in the log yet, the oldest first."""
         self._placed: deque[tuple[int, WriteBatch]] = deque()
         """Those that have one and are not durable."""
-        self._recent = Layer()
-        self._taking = Layer()
+        self._recent = Memtable()
+        self._taking = Memtable()
         self._taking_upto: int | None = None
 
     def open(self) -> Placed:
@@ -143,7 +143,7 @@ class Stages:
         """
         if self.is_taking or self.durable == self._applied or not (at_once or self.is_waiting):
             return None
-        self._taking, self._recent = self._recent, Layer()
+        self._taking, self._recent = self._recent, Memtable()
         self._taking_upto = self.durable
         self._taking.records[POSITION] = self.position.encode()
         return self._taking.records
@@ -152,7 +152,7 @@ class Stages:
         """The commit that `take` returned is durable."""
         assert self._taking_upto is not None
         self._applied, self._taking_upto = self._taking_upto, None
-        self._taking = Layer()
+        self._taking = Memtable()
         self.log.free(self._applied)
 
     @property
@@ -170,20 +170,20 @@ class Stages:
         twin = copy.copy(self)
         twin.log = self.log.copy()
         twin._held, twin._placed = self._held.copy(), self._placed.copy()
-        twin._recent = Layer(self._recent.records.copy())
+        twin._recent = Memtable(self._recent.records.copy())
         return twin
 
     # -- reading
 
     def get(self, key: bytes) -> tuple[bytes | None] | None:
         """Return (value,) of a durable record that the table may lack, or (None,) for a deletion; None: ask it."""
-        for layer in (self._recent, self._taking):
-            if key in layer.records:
-                return (layer.records[key],)
+        for memtable in (self._recent, self._taking):
+            if key in memtable.records:
+                return (memtable.records[key],)
         return None
 
     def scan(self, table: Iterator[tuple[bytes, bytes]], first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield what such a scan of the table gives, with what it may lack."""
-        for layer in (self._taking, self._recent, HIDDEN):
-            table = layer.over(table, first, last)
+        for memtable in (self._taking, self._recent, HIDDEN):
+            table = memtable.over(table, first, last)
         return table

@@ -1,4 +1,4 @@
-"""The volume of a real replica: its data directory, with the records in a `StagedStore`."""
+"""The volume of a real replica: its data directory, with the records in a `WalStore`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from epaxos._version import VERSION
 from epaxos.storage.directory import DataDirectory, mark_unusable
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Mounted
-from epaxos.storage.staged import StagedStore
+from epaxos.storage.staged import WalStore
 from epaxos.storage.syncs import LOST_WRITES
 
 
@@ -25,7 +25,7 @@ class DirectoryVolume:
     def open(self, owner: Owner, *, map_bytes: int) -> Iterator[Mounted]:
         """As `Volume.open`; see `DataDirectory.open`."""
         with DataDirectory.open(self._path, owner, release=VERSION) as directory:
-            store = StagedStore.open(
+            store = WalStore.open(
                 directory.records,
                 map_bytes=map_bytes,
                 on_lost_writes=partial(mark_unusable, self._path, LOST_WRITES),

@@ -137,9 +137,9 @@ HUNG = """
 import threading
 from epaxos.cli import main
 from epaxos.shell import watchdog
-from epaxos.storage.staged import StagedStore
+from epaxos.storage.staged import WalStore
 watchdog.SHUTDOWN_S = 0.1
-StagedStore.close = lambda self: threading.Event().wait()
+WalStore.close = lambda self: threading.Event().wait()
 main()
 """
 

@@ -25,7 +25,7 @@ from epaxos.storage.identity import LIVES_KEPT, NEWEST_VERSION, Acquaintance, Li
 from epaxos.storage.interface import Mounted
 from epaxos.storage.lmdb import Table
 from epaxos.storage.recovery import LOG_FILE
-from epaxos.storage.staged import LOG_BYTES, StagedStore
+from epaxos.storage.staged import LOG_BYTES, WalStore
 from epaxos.storage.syncs import SyncWatch
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.testing.conformance import group
@@ -422,7 +422,7 @@ class BrokenDisk:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, sync_error: int | None, log_of: Mounted | None = None) -> None:
         if log_of is not None:
-            assert isinstance(log_of.store, StagedStore)
+            assert isinstance(log_of.store, WalStore)
             unwritable = os.open(os.devnull, os.O_RDONLY)
             os.dup2(unwritable, log_of.store._wal._fd)
             os.close(unwritable)

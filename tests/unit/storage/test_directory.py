@@ -17,7 +17,7 @@ import trio
 from epaxos.errors import StorageError
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
 from epaxos.storage.identity import Acquaintance, Owner, is_disk
-from epaxos.storage.staged import StagedStore
+from epaxos.storage.staged import WalStore
 from epaxos.testing.conformance import group
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")
@@ -108,7 +108,7 @@ def test_a_peer_that_cannot_be_written_down_stays_unknown(tmp_path: Path) -> Non
 def test_records_live_beside_the_identity(tmp_path: Path) -> None:
     for start in range(1, 3):
         with opened(tmp_path) as directory:
-            store = StagedStore.open(directory.records)
+            store = WalStore.open(directory.records)
             store.write(group(1, [(b"%d" % start, b"")]))
             store.close()
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["identity", "lock", "records"]
@@ -146,7 +146,7 @@ def test_a_directory_of_somebody_else_is_refused(tmp_path: Path, changes: dict[s
 def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo: dict[str, Any]) -> None:
     with opened(tmp_path, replace(OURS, **typo)) as directory:
         wrong = directory.identity
-        store = StagedStore.open(directory.records)
+        store = WalStore.open(directory.records)
         store.write(group(1, [(b"i%d" % number, bytes(1000)) for number in range(100)]))
         store.close()
     with opened(tmp_path) as directory:
@@ -154,7 +154,7 @@ def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo
         # A peer may know the disk already, and would refuse another one.
         assert (right.disk, right.incarnation) == (wrong.disk, wrong.incarnation + 1)
         assert not right.objection(OURS)
-        store = StagedStore.open(directory.records)
+        store = WalStore.open(directory.records)
         assert list(store.scan(b"i", b"j")) == []
         store.close()
 
@@ -162,12 +162,12 @@ def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo
 def test_a_member_that_was_never_met_can_be_renamed(tmp_path: Path) -> None:
     with opened(tmp_path, replace(OURS, members=("CA", "VX", "IR"))) as directory:
         meet(directory, "IR")
-        store = StagedStore.open(directory.records)
+        store = WalStore.open(directory.records)
         store.write(group(1, [(b"i", b"vote")]))
         store.close()
     with opened(tmp_path) as directory:
         assert directory.identity.members == OURS.members
-        store = StagedStore.open(directory.records)
+        store = WalStore.open(directory.records)
         assert store.get(b"i") == b"vote"
         store.close()
 
@@ -188,7 +188,7 @@ def test_a_newer_schema_is_refused_whatever_its_fields(tmp_path: Path) -> None:
 
 def test_records_without_an_identity_are_refused(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        StagedStore.open(directory.records).close()
+        WalStore.open(directory.records).close()
     (tmp_path / "identity").unlink()
     with pytest.raises(StorageError, match=r"holds records but no 'identity' file.* move the directory aside"):
         opened(tmp_path)

@@ -27,26 +27,26 @@ from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Store
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
-from epaxos.storage.staged import StagedStore, StoredRecords
+from epaxos.storage.staged import StoredRecords, WalStore
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, group
 
 
 class StagedBench(StoreBench):
-    store = StagedStore
+    store = WalStore
 
     def __init__(self, path: Path, log_bytes: int) -> None:
         self.path = path
         self.log_bytes = log_bytes
         self.limits = resource.getrlimit(resource.RLIMIT_FSIZE)
 
-    def open(self) -> StagedStore:
+    def open(self) -> WalStore:
         self.mend()
         return self.store.open(self.path, log_bytes=self.log_bytes)
 
     def settle(self, store: Store) -> None:
-        settle(cast(StagedStore, store))
+        settle(cast(WalStore, store))
 
     def cut_power(self, store: Store) -> None:
         store.close()
@@ -64,7 +64,7 @@ class StagedBench(StoreBench):
             transaction.put(key, bytes(framed))
 
 
-def settle(store: StagedStore) -> None:
+def settle(store: WalStore) -> None:
     while store.backlog_bytes and store.failure is None:
         select.select([store], [], [])
         store.acknowledge()
@@ -88,11 +88,11 @@ def test_the_staged_store_conforms_without_a_compiler(
     test_the_staged_store_conforms(check, 1 << 16, tmp_path)
 
 
-def contents(store: StagedStore | Table | StoredRecords) -> dict[bytes, bytes]:
+def contents(store: WalStore | Table | StoredRecords) -> dict[bytes, bytes]:
     return dict(store.scan(b"", END_OF_KEYS))
 
 
-def crashed(path: Path, store: StagedStore, copy: Path) -> Path:
+def crashed(path: Path, store: WalStore, copy: Path) -> Path:
     """What a power cut would leave now, when all is synced: a copy. LMDB is at rest, or its copy would be none."""
     settle(store)
     shutil.copytree(path, copy)
@@ -100,9 +100,9 @@ def crashed(path: Path, store: StagedStore, copy: Path) -> Path:
     return copy
 
 
-def written(path: Path, groups: int, value: bytes = b"x" * 100) -> tuple[StagedStore, dict[bytes, bytes]]:
+def written(path: Path, groups: int, value: bytes = b"x" * 100) -> tuple[WalStore, dict[bytes, bytes]]:
     """A store in which the log alone has the last groups."""
-    store = StagedStore.open(path, log_bytes=1 << 20)
+    store = WalStore.open(path, log_bytes=1 << 20)
     expected = {b"%03d" % mark: value for mark in range(1, groups + 1)}
     for mark, key in enumerate(expected, 1):
         store.write(group(mark, [(key, value)]))
@@ -122,7 +122,7 @@ def test_what_only_the_log_has_survives_a_crash_and_can_be_looked_at(tmp_path: P
     assert [key for key, _ in seen.framed(b"", END_OF_KEYS)] == sorted(expected)
     seen.close()
     for _ in range(3):
-        again = StagedStore.open(copy)
+        again = WalStore.open(copy)
         assert contents(again) == expected
         again.close()
 
@@ -131,7 +131,7 @@ def test_a_directory_without_a_log_is_opened_and_left_as_it_was(tmp_path: Path) 
     older = Table.open(tmp_path / "records")
     older.take({b"i": b"old"})
     older.close()
-    store = StagedStore.open(tmp_path / "records")
+    store = WalStore.open(tmp_path / "records")
     assert contents(store) == {b"i": b"old"}
     store.write(group(1, [(b"j", b"new")]))
     store.close()
@@ -155,15 +155,15 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
         (copy / "log").unlink()
         if wrong is not None:
             (copy / "log").write_bytes(wrong)
-        for look in (StagedStore.open, Table.open, StoredRecords):
+        for look in (WalStore.open, Table.open, StoredRecords):
             with pytest.raises(StorageError, match="not the write-ahead log"):
                 look(copy)
         (copy / "log").write_bytes(right)
-    store = StagedStore.open(copy)
+    store = WalStore.open(copy)
     assert contents(store) == expected
     store.close()
     (copy / "log").unlink()  # after a clean end the table needs no log
-    store = StagedStore.open(copy)
+    store = WalStore.open(copy)
     assert contents(store) == expected
     store.close()
 
@@ -176,7 +176,7 @@ def test_a_durable_group_that_the_disk_damaged_is_missed(tmp_path: Path) -> None
     data[data.index(b"005") + 20] ^= 1
     (copy / "log").write_bytes(data)
     with pytest.raises(StorageError, match=r"group 5 was on this disk and is damaged.* move the directory aside"):
-        StagedStore.open(copy)
+        WalStore.open(copy)
 
 
 @pytest.mark.parametrize("room_bytes", [0, (1 << 20) + 10_000], ids=["nothing fits", "a write is cut short"])
@@ -199,7 +199,7 @@ def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path
     store.close()
 
 
-def fill(store: StagedStore, value_bytes: int) -> int:
+def fill(store: WalStore, value_bytes: int) -> int:
     """Write until the store fails; return the newest durable mark."""
     mark = 0
     while store.failure is None:
@@ -210,7 +210,7 @@ def fill(store: StagedStore, value_bytes: int) -> int:
 
 
 def test_a_full_table_holds_the_store_up_and_the_next_start_has_what_was_in_the_log(tmp_path: Path) -> None:
-    store = StagedStore.open(tmp_path / "records", map_bytes=1 << 20, log_bytes=1 << 18)
+    store = WalStore.open(tmp_path / "records", map_bytes=1 << 20, log_bytes=1 << 18)
     for mark in range(1, 700):
         store.write(group(mark, [(b"%06d" % mark, bytes(3_000))]))
     while store.room.map_bytes > 1 << 18:
@@ -222,7 +222,7 @@ def test_a_full_table_holds_the_store_up_and_the_next_start_has_what_was_in_the_
     assert 100 < acknowledged < 600
     assert "raise limits.map_bytes" in str(store.failure)
     for map_bytes in (1 << 20, 1 << 24):
-        store = StagedStore.open(tmp_path / "records", map_bytes=map_bytes)
+        store = WalStore.open(tmp_path / "records", map_bytes=map_bytes)
         found = list(contents(store))
         assert acknowledged <= len(found) < 600
         assert found == [b"%06d" % mark for mark in range(1, len(found) + 1)]
@@ -257,7 +257,7 @@ def test_a_store_goes_on_when_the_disk_has_room_again(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr("epaxos.storage.lmdb.commit", partial(or_full, records.commit))
     monkeypatch.setattr("epaxos.storage.lmdb.RETRY_S", 0.001)
-    store = StagedStore.open(tmp_path / "records", log_bytes=1 << 18)
+    store = WalStore.open(tmp_path / "records", log_bytes=1 << 18)
     full.set()
     for mark in range(1, 200):
         store.write(group(mark, [(b"%03d" % mark, bytes(3_000))]))
@@ -277,7 +277,7 @@ def test_a_store_goes_on_when_the_disk_has_room_again(tmp_path: Path, monkeypatc
     assert store.failure is None
 
 
-def point_log_at(store: StagedStore, file: str | Path) -> None:
+def point_log_at(store: WalStore, file: str | Path) -> None:
     with open(file, "r+b") as opened:
         os.dup2(opened.fileno(), store._wal._fd)
 
@@ -314,7 +314,7 @@ def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monke
         store.write(group(4, [(b"k", b"v")]))
     store.close()
     assert "out of memory" in str(store.failure)
-    with contextlib.closing(StagedStore.open(tmp_path)) as store:
+    with contextlib.closing(WalStore.open(tmp_path)) as store:
         assert contents(store) == expected
 
 
@@ -324,14 +324,14 @@ def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(tmp_path: 
     store.write(group(10, [(b"large", bytes(1 << 22))]))
     store.close()
     assert "free some space" in str(store.failure)
-    store = StagedStore.open(tmp_path / "records")
+    store = WalStore.open(tmp_path / "records")
     assert contents(store) == expected
     store.close()
 
 
 def test_the_room_of_a_large_group_is_given_back_at_the_next_start(tmp_path: Path) -> None:
     for value_bytes in (1 << 23, 1):
-        store = StagedStore.open(tmp_path)
+        store = WalStore.open(tmp_path)
         store.write(group(1, [(b"i", bytes(value_bytes))]))
         store.close()
         assert store.failure is None
@@ -341,11 +341,11 @@ def test_the_room_of_a_large_group_is_given_back_at_the_next_start(tmp_path: Pat
 WRITER = """
 import sys
 from pathlib import Path
-from epaxos.storage.staged import StagedStore
+from epaxos.storage.staged import WalStore
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.testing.conformance import group
 import select
-store = StagedStore.open(Path(sys.argv[1]), log_bytes=1 << 18)
+store = WalStore.open(Path(sys.argv[1]), log_bytes=1 << 18)
 mark = 0
 while True:
     for _ in range(7):
@@ -371,7 +371,7 @@ def test_a_killed_process_leaves_a_prefix_of_whole_groups_with_all_it_acknowledg
         process.kill()
         acknowledged = max([acknowledged, *map(int, process.stdout.read().split()[:-1])])
 
-    store = StagedStore.open(path)
+    store = WalStore.open(path)
     found = contents(store)
     newest = int(found.pop(b"newest"))
     assert newest >= acknowledged
@@ -419,14 +419,14 @@ def test_a_program_with_many_open_files_can_open_a_store(tmp_path: Path) -> None
         while fd < 1024:
             fd = os.open(os.devnull, os.O_RDONLY)
             files.callback(os.close, fd)
-        store = StagedStore.open(tmp_path / "records")
+        store = WalStore.open(tmp_path / "records")
         store.write(group(1, [(b"i", b"1")]))
         store.close()
         assert store.failure is None and store.durable == 1
 
 
 def test_a_closed_store_cannot_be_waited_for(tmp_path: Path) -> None:
-    store = StagedStore.open(tmp_path / "records")
+    store = WalStore.open(tmp_path / "records")
     store.close()
     for call in (store.fileno, store.acknowledge):
         with pytest.raises(StorageError, match="closed"):
@@ -434,7 +434,7 @@ def test_a_closed_store_cannot_be_waited_for(tmp_path: Path) -> None:
 
 
 def test_what_waits_for_the_disk_is_bounded(tmp_path: Path) -> None:
-    store = StagedStore.open(tmp_path / "records", backlog_bytes_max=1000)
+    store = WalStore.open(tmp_path / "records", backlog_bytes_max=1000)
     with pytest.raises(StorageError, match="bytes wait for the disk and 1000 are allowed"):
         store.write(group(1, [(b"k", b"x" * 1000)]))
     assert store.failure is not None
@@ -445,7 +445,7 @@ def test_what_waits_for_the_disk_is_bounded(tmp_path: Path) -> None:
 
 
 def test_the_counters_add_up(tmp_path: Path) -> None:
-    store = StagedStore.open(tmp_path / "records")
+    store = WalStore.open(tmp_path / "records")
     store.write(group(1, [(b"a", b"123"), (b"b", b"4")]))
     settle(store)
     store.write(group(2, [(b"c", b"5")], drops=[b"a", b"b"]))
@@ -463,14 +463,14 @@ def test_what_is_not_a_store_is_refused(tmp_path: Path) -> None:
     (tmp_path / "garbage" / "data.mdb").write_bytes(random.Random(1).randbytes(1 << 14))
     for name in ("file", "garbage", "no/such/parent"):
         with pytest.raises(StorageError, match="cannot open the store"):
-            StagedStore.open(tmp_path / name)
+            WalStore.open(tmp_path / name)
     with pytest.raises(StorageError, match="The files are damaged, and this replica is lost"):
-        StagedStore.open(tmp_path / "garbage")
+        WalStore.open(tmp_path / "garbage")
 
 
 @pytest.mark.parametrize(("map_bytes", "is_large"), [(1 << 27, False), (1 << 30, True)])
 def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, is_large):
-    store = StagedStore.open(tmp_path, map_bytes=map_bytes)
+    store = WalStore.open(tmp_path, map_bytes=map_bytes)
     for mark in range(1, 21):
         store.write(group(mark, [(b"k", bytes(500_000))]))
     store.close()

@@ -10,9 +10,9 @@ from hypothesis import given, strategies as st
 from epaxos.errors import StorageError
 from epaxos.storage.grouplog import (
     LARGE_BYTES,
-    GroupLog,
     Placed,
     Position,
+    Wal,
     encode_group,
     groups,
     py_encode_group,
@@ -20,7 +20,7 @@ from epaxos.storage.grouplog import (
 )
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS, group_bytes, py_group_bytes
-from epaxos.storage.stages import FEW_KEYS, POSITION, Layer
+from epaxos.storage.stages import FEW_KEYS, POSITION, Memtable
 from epaxos.testing.conformance import group
 
 PAGE = 256
@@ -70,13 +70,13 @@ def test_both_twins_encode_a_group_alike_and_copy_no_large_value(sizes: list[int
     assert {id(value) for _, value in puts if len(value) >= LARGE_BYTES} <= set(map(id, parts))
 
 
-def placed(log: GroupLog, number: int, synced: int = 0, size_bytes: int = 10) -> Placed:
+def placed(log: Wal, number: int, synced: int = 0, size_bytes: int = 10) -> Placed:
     found = log.place(group(number, [(b"k%d" % number, bytes(size_bytes))], [b"gone"]), number, synced)
     assert found is not None
     return found
 
 
-def written(log: GroupLog, data: bytearray, *numbers: int, synced: int = 0, size_bytes: int = 10) -> list[Placed]:
+def written(log: Wal, data: bytearray, *numbers: int, synced: int = 0, size_bytes: int = 10) -> list[Placed]:
     """Write groups into the log `data`."""
     found = [placed(log, number, synced, size_bytes) for number in numbers]
     for each in found:
@@ -86,7 +86,7 @@ def written(log: GroupLog, data: bytearray, *numbers: int, synced: int = 0, size
 
 def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_ones() -> None:
     rng = random.Random(1)
-    log, kept = GroupLog(7, 64 * PAGE, page_bytes=PAGE), list[Placed]()
+    log, kept = Wal(7, 64 * PAGE, page_bytes=PAGE), list[Placed]()
     for number in range(1, 3_000):
         found = log.place(group(number, [(b"k", bytes(rng.randrange(20 * PAGE)))]), number, 0)
         if found is not None:
@@ -104,7 +104,7 @@ def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_o
 
 @pytest.mark.parametrize(("pages", "ring_pages"), [(4, 64), (10, 160), (100, 512), (200, 800)])
 def test_the_ring_holds_sixteen_large_groups_or_four_huge_ones(pages, ring_pages):
-    log = GroupLog(7, 64 * PAGE, page_bytes=PAGE)
+    log = Wal(7, 64 * PAGE, page_bytes=PAGE)
     placed(log, 1, size_bytes=pages * PAGE - 100)
     assert log.size_bytes == ring_pages * PAGE
     log.free(1)
@@ -113,7 +113,7 @@ def test_the_ring_holds_sixteen_large_groups_or_four_huge_ones(pages, ring_pages
 
 def test_the_log_is_as_small_as_before_once_a_large_group_is_in_the_table() -> None:
     """A larger one would keep more in memory, and have the table take more at once, for as long as the life lasts."""
-    log = GroupLog(7, 64 * PAGE, page_bytes=PAGE)
+    log = Wal(7, 64 * PAGE, page_bytes=PAGE)
     placed(log, 1)
     placed(log, 2, size_bytes=200 * PAGE)
     assert log.size_bytes > 800 * PAGE
@@ -129,15 +129,15 @@ def test_the_log_is_as_small_as_before_once_a_large_group_is_in_the_table() -> N
 
 def test_old_groups_behind_the_tail_are_never_taken_for_new_ones() -> None:
     data = bytearray(16 * PAGE)
-    written(GroupLog(3, len(data), page_bytes=PAGE), data, *range(1, 9))
-    written(GroupLog(4, len(data), page_bytes=PAGE), data, *range(1, 4))
+    written(Wal(3, len(data), page_bytes=PAGE), data, *range(1, 9))
+    written(Wal(4, len(data), page_bytes=PAGE), data, *range(1, 4))
     assert unapplied("log", data, Position(4, 0), PAGE)[1] == 3
     assert sorted(each.sequence for each in groups(data, 3, PAGE)) == [4, 5, 6, 7, 8]
 
 
 @pytest.mark.parametrize("behind", [b"\0", b"\xff"])
 def test_a_log_torn_at_any_byte_keeps_the_whole_groups_before_it(behind: bytes) -> None:
-    log, data = GroupLog(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
+    log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
     ends = [each.offset + len(each.data) for each in written(log, data, 1, 2, 3, size_bytes=PAGE)]
     assert ends[-1] == 6 * PAGE
     whole = bytes(data)
@@ -154,7 +154,7 @@ def test_a_log_torn_at_any_byte_keeps_the_whole_groups_before_it(behind: bytes) 
 
 
 def test_any_flipped_bit_of_a_group_that_was_durable_is_missed() -> None:
-    log, data = GroupLog(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
+    log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
     _, second = written(log, data, 1, 2)
     written(log, data, 3, synced=2)
     assert unapplied("log", data, Position(3, 1), PAGE)[1] == 3
@@ -178,11 +178,11 @@ def test_what_the_table_says_of_the_log_is_no_record() -> None:
 def test_a_layer_over_a_table_is_scanned_in_order_while_it_grows() -> None:
     rng = random.Random(2)
     table = {b"%04d" % rng.randrange(2_000): b"old" for _ in range(500)}
-    layer = Layer()
+    memtable = Memtable()
     for _ in range(60):
         for _ in range(rng.choice((1, 5, 2 * FEW_KEYS))):
-            layer.records[b"%04d" % rng.randrange(2_000)] = rng.choice((None, b"new"))
+            memtable.records[b"%04d" % rng.randrange(2_000)] = rng.choice((None, b"new"))
         first, last = sorted(b"%04d" % rng.randrange(2_100) for _ in range(2))
         below = ((key, table[key]) for key in sorted(table) if first <= key < last)
-        merged = {key: value for key, value in {**table, **layer.records}.items() if value and first <= key < last}
-        assert list(layer.over(below, first, last)) == sorted(merged.items())
+        merged = {key: value for key, value in {**table, **memtable.records}.items() if value and first <= key < last}
+        assert list(memtable.over(below, first, last)) == sorted(merged.items())
