@@ -14,7 +14,7 @@ from epaxos.command import HEADER, Batch
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pieces import Outstanding
+from epaxos.engine.batching.pieces import ProposedBatch
 from epaxos.engine.epochs.configuration import is_stop
 from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.keys import protocol_prefix, pulled_key
@@ -150,7 +150,7 @@ class ProtocolRunner:
             for released in self._gate.release():
                 self._release(released)
 
-    def propose(self, batches: list[Outstanding]) -> None:
+    def propose(self, batches: list[ProposedBatch]) -> None:
         """Give the protocol batches of this replica's clients."""
         for outstanding in batches:
             deadlines_us = [piece.deadline_us for piece in outstanding.pieces]
@@ -228,7 +228,7 @@ class ProtocolRunner:
             for piece in outstanding.pieces:
                 piece.fail(effect.outcome)
 
-    def _measure(self, samples: list[tuple[int, int]], outstanding: Outstanding) -> None:
+    def _measure(self, samples: list[tuple[int, int]], outstanding: ProposedBatch) -> None:
         for at_us, count in outstanding.submitted.items():
             samples.append((self._out.now.mono_us - at_us, count))
 

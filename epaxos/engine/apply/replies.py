@@ -7,7 +7,7 @@ from itertools import islice
 
 from epaxos.command import HEADER, Batch, Footprint
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.batching.pieces import Outstanding, Piece
+from epaxos.engine.batching.pieces import CommandSlice, ProposedBatch
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import MachineError, Unknown
@@ -26,18 +26,18 @@ class Answers:
         self._queue = queue
         self._applier = applier
 
-    def apply(self, outstanding: Outstanding, batch: Batch) -> None:
+    def apply(self, outstanding: ProposedBatch, batch: Batch) -> None:
         """Apply a batch. Raises MachineError if the state machine does; the clients are told first."""
         if batch.engine_entries:
             self._answer_each(outstanding.pieces, batch)
         else:
             self._answer(outstanding.pieces, batch, self._applier.apply)
 
-    def read(self, outstanding: Outstanding) -> None:
+    def read(self, outstanding: ProposedBatch) -> None:
         """Answer a batch of reads from the state as it is. Raises as `apply`."""
         self._answer(outstanding.pieces, outstanding.batch, self._applier.read)
 
-    def read_stale(self, outstanding: Outstanding) -> None:
+    def read_stale(self, outstanding: ProposedBatch) -> None:
         """Answer the one piece of a batch of stale reads. Ended keys count as absent, and stay. Raises as `apply`."""
         (piece,), batch = outstanding.pieces, outstanding.batch
         try:
@@ -54,8 +54,8 @@ class Answers:
         assert piece.waiter is not None, "a stale read has neither a deadline of its own nor a way to cancel it"
         piece.waiter.reply(0, piece.count, b"".join((*parts, data[start:])))
 
-    def _answer(self, pieces: list[Piece], batch: Batch, run: Callable[[Batch, list[int]], list[bytes]]) -> None:
-        spans = list(map(Piece.spans, pieces))
+    def _answer(self, pieces: list[CommandSlice], batch: Batch, run: Callable[[Batch, list[int]], list[bytes]]) -> None:
+        spans = list(map(CommandSlice.spans, pieces))
         counts: list[int] = []
         for _, of_piece in spans:
             counts += of_piece
@@ -84,7 +84,7 @@ class Answers:
                 reply(first, count, next(each))
             piece.waiter = None
 
-    def _answer_partly(self, pieces: list[Piece], batch: Batch, replies: list[bytes]) -> None:
+    def _answer_partly(self, pieces: list[CommandSlice], batch: Batch, replies: list[bytes]) -> None:
         """Answer the commands that have a reply, and queue the others again."""
         spans = [(piece, *span) for piece in pieces for span in zip(*piece.spans(), strict=True)]
         unanswered = {(each.span, each.at): each.offset for each in self._applier.unanswered}
@@ -104,7 +104,7 @@ class Answers:
         for piece in pieces:
             piece.waiter = None
 
-    def _answer_each(self, pieces: list[Piece], batch: Batch) -> None:
+    def _answer_each(self, pieces: list[CommandSlice], batch: Batch) -> None:
         """Answer the commands one by one: the session table may have refused some."""
         try:
             outcomes = self._applier.apply_judged(batch)
@@ -113,7 +113,7 @@ class Answers:
             raise
         self._deliver(pieces, batch, outcomes)
 
-    def _deliver(self, pieces: list[Piece], batch: Batch, outcomes: Sequence[Outcome | None]) -> None:
+    def _deliver(self, pieces: list[CommandSlice], batch: Batch, outcomes: Sequence[Outcome | None]) -> None:
         """Give each command its outcome. Queue those with None again, and the reads that would overtake them."""
         each = enumerate(outcomes)
         requeued: dict[int, _Keys] = {}
@@ -160,7 +160,7 @@ def _command(batch: Batch, number: int) -> bytes:
     return cut_run(batch.data, number, 1, HEADER.size)
 
 
-def _tell_unknown(pieces: Sequence[Piece]) -> None:
+def _tell_unknown(pieces: Sequence[CommandSlice]) -> None:
     """Tell these waiters that the state machine has raised. They are no longer among those that `shut` tells."""
     for piece in pieces:
         piece.fail(Unknown("the state machine raised on a command of the same batch"))

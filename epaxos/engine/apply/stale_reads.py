@@ -10,7 +10,7 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.hot_keys import NO_KEYS
-from epaxos.engine.batching.pieces import READS, Outstanding, Piece
+from epaxos.engine.batching.pieces import READS, CommandSlice, ProposedBatch
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.output import Output
 from epaxos.engine.submission import StaleRead
@@ -30,7 +30,7 @@ class StaleReads:
         self, out: Output, admission: Admission, applier: Applier, freshness: Freshness, time_ms: Callable[[], int]
     ) -> None:
         """`time_ms` returns the time by which keys expire."""
-        self.deferred: list[tuple[StaleRead, Outstanding]] = []
+        self.deferred: list[tuple[StaleRead, ProposedBatch]] = []
         """The deferred reads, the oldest first. Later commands of their streams find them in `Flight.streams`."""
         self._out = out
         self._admission = admission
@@ -43,10 +43,10 @@ class StaleReads:
     def take(self, read: StaleRead) -> None:
         """Answer a stale read, or defer it."""
         self._freshness.used(self._out.now)
-        piece = Piece(read, self._out.now.mono_us, next(self._queue.orders))
+        piece = CommandSlice(read, self._out.now.mono_us, next(self._queue.orders))
         name = BatchNumber(0, 0, next(self._numbers))  # no proposal has this name, which seeds random replies
         batch = Batch.of(name, read.run, time_ms=self._time_ms(), version=self._admission.version)
-        outstanding = Outstanding(batch, [piece], READS, NO_KEYS, {})
+        outstanding = ProposedBatch(batch, [piece], READS, NO_KEYS, {})
         if self._streams.is_behind(piece):
             self._streams.enter(outstanding)
             self.deferred.append((read, outstanding))
@@ -70,6 +70,6 @@ class StaleReads:
         for _, outstanding in self.deferred:
             outstanding.pieces[0].fail(Rejected("closed", "the replica is shutting down"))
 
-    def _answer(self, read: StaleRead, outstanding: Outstanding) -> None:
+    def _answer(self, read: StaleRead, outstanding: ProposedBatch) -> None:
         read.aged(self._freshness.age_ms(self._out.now))
         self._answers.read_stale(outstanding)

@@ -20,9 +20,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from epaxos.command import MAX_ENTRIES, Batch, count_entries, is_barrier, operations
-from epaxos.engine.batching.flight import Flight
+from epaxos.engine.batching.flight import InFlight
 from epaxos.engine.batching.hot_keys import NO_KEYS, keys_of
-from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece, submission_times
+from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
 from epaxos.engine.batching.streams import firm, overlaps
@@ -45,14 +45,14 @@ class _Closing:
         self.now_us = now_us
         self.age_us = age_us
         """How long an entangled command waits. It may be free in a moment, and a batch of its own is expensive."""
-        self.placed: dict[int, list[Piece]] = defaultdict(list)
+        self.placed: dict[int, list[CommandSlice]] = defaultdict(list)
         """Kind of batch, STAYS or PARKED -> pieces, in order."""
         self.ahead: dict[int, dict[int, list[bytes]]] = {}
         """The same for each stream, as runs."""
         self.commands = self.entries = self.bytes = 0
         self.full = False
 
-    def put(self, piece: Piece, place: int) -> None:
+    def put(self, piece: CommandSlice, place: int) -> None:
         """Give the next piece its place."""
         self.placed[place].append(piece)
         if piece.stream in self.ahead:
@@ -60,7 +60,7 @@ class _Closing:
         else:
             self.ahead[piece.stream] = {place: [piece.run]}
 
-    def entangles(self, piece: Piece) -> bool:
+    def entangles(self, piece: CommandSlice) -> bool:
         """True if the piece only reads, and shares a key with an entangled command of its stream that goes now.
 
         It joins that batch. Otherwise a pipeline that alternates between both kinds would take a round trip for each.
@@ -78,7 +78,7 @@ class Admission:
         """The engine sets `queue.stirred` when `entangled` may answer differently."""
         self.limits = limits
         self.queue = Queue(limits)
-        self.flight = Flight(self.queue, limits, me, incarnation)
+        self.flight = InFlight(self.queue, limits, me, incarnation)
         self.rounds = Rounds(limits)
         self.lacks = 0
         """See `Turn.lacks`."""
@@ -113,7 +113,7 @@ class Admission:
                     pieces[at] = self._without(piece, numbers)
         self.queue.stirred = True
 
-    def _without(self, piece: Piece, numbers: Collection[int | None]) -> Piece:
+    def _without(self, piece: CommandSlice, numbers: Collection[int | None]) -> CommandSlice:
         """Return what takes the place of a waiting piece, once the commands at these positions are withdrawn."""
         stays = bytes(number not in numbers for number in piece.numbers)
         if not any(stays):
@@ -131,7 +131,7 @@ class Admission:
             for piece in outstanding.pieces:
                 piece.fail(Unknown("proposed, and the replica is shutting down"))
 
-    def close(self, now_us: int, time_ms: int = 0) -> list[Outstanding]:
+    def close(self, now_us: int, time_ms: int = 0) -> list[ProposedBatch]:
         """Return the batches to propose now, in order. They carry `time_ms`, or no time if it is 0."""
         queue = self.queue
         queue.stirred = False  # until something leaves the queue: then the next pass may form another batch
@@ -142,7 +142,7 @@ class Admission:
         queue.wake_us = min(queue.wake_us, queue.deadline_us)
         return batches
 
-    def _close(self, now_us: int) -> list[Outstanding]:
+    def _close(self, now_us: int) -> list[ProposedBatch]:
         queue, limits = self.queue, self.limits
         in_rounds = self.rounds.applies(queue.commands, queue.bytes)
         if in_rounds:
@@ -167,7 +167,7 @@ class Admission:
             self.queue.wake_us = min(self.queue.wake_us, due_us)
         return due_us <= now_us
 
-    def _sort(self, closing: _Closing) -> dict[int, list[Piece]]:
+    def _sort(self, closing: _Closing) -> dict[int, list[CommandSlice]]:
         """Give each waiting piece its place."""
         keys_max = MAX_ENTRIES if self._reads_apart else int(self.version >= self.one_key_reads_since)
         logged = {piece.stream for piece in self.queue.pieces if not 0 < keys_read(piece.run) <= keys_max}
@@ -186,7 +186,7 @@ class Admission:
                     closing.put(part, self._place(closing, part, kind | reads))
         return closing.placed
 
-    def _parts(self, piece: Piece, reads: int) -> Sequence[tuple[Piece, int]]:
+    def _parts(self, piece: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
         """Separate the entangled commands of a piece from the others, and among them those with a full window."""
         if is_barrier(piece.run):
             return ((piece, BARRIER),)
@@ -199,7 +199,7 @@ class Admission:
             parts += [(each, kind) for each, _ in self._divide(part, busy.parked(part.run) if is_parked else b"\0")]
         return parts
 
-    def _divide(self, piece: Piece, mask: bytes) -> Sequence[tuple[Piece, int]]:
+    def _divide(self, piece: CommandSlice, mask: bytes) -> Sequence[tuple[CommandSlice, int]]:
         """Separate the commands with 0 from those with 1: in two parts, unless their order matters."""
         if 1 - mask[0] not in mask:
             return ((piece, mask[0]),)
@@ -209,7 +209,7 @@ class Admission:
         self.queue.replace(piece, [part for part, _ in parts])
         return parts
 
-    def _place(self, closing: _Closing, piece: Piece, kind: int) -> int:
+    def _place(self, closing: _Closing, piece: CommandSlice, kind: int) -> int:
         """Return `kind` if the piece joins that batch, or where it waits."""
         if kind & (ENTANGLED | BARRIER) and not self.flight.busy[kind & READS].has_room(piece.run):
             self.queue.stirred = True
@@ -244,11 +244,11 @@ class Admission:
             return self.flight.open[kind] < self.limits.window
         return self.flight.credit > len(closing.placed.keys() & (0, ENTANGLED, BARRIER))
 
-    def _tells(self, piece: Piece) -> bool:
+    def _tells(self, piece: CommandSlice) -> bool:
         found = operations(piece.run)
         return len(found.translate(None, self.telling)) < len(found)
 
-    def _seal(self, pieces: list[Piece], kind: int) -> Outstanding:
+    def _seal(self, pieces: list[CommandSlice], kind: int) -> ProposedBatch:
         run = merge_runs([piece.run for piece in pieces])
         if self._time_ms and not kind & READS and may_overtake(run):
             run = merge_runs(firm(pieces))
@@ -257,6 +257,6 @@ class Admission:
             piece.is_proposed = True
             self.queue.leave(piece)
         busy = keys_of(run) if kind & (ENTANGLED | BARRIER) else NO_KEYS
-        outstanding = Outstanding(batch, pieces, kind, busy, submission_times(pieces))
+        outstanding = ProposedBatch(batch, pieces, kind, busy, submission_times(pieces))
         self.flight.add(outstanding)
         return outstanding

@@ -6,7 +6,7 @@ from typing import Final
 
 from epaxos.command import HEADER, Batch
 from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, BusyKeys
-from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, Outstanding, Piece, submission_times
+from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.streams import Streams
 from epaxos.engine.submission import Limits
@@ -17,11 +17,11 @@ PAUSE_US: Final = 250
 """Entangled commands pause after a scheduled batch, this long for each unanswered one. The window then never fills."""
 
 
-class Flight:
+class InFlight:
     """The unanswered batches. Whatever makes room stirs the queue."""
 
     def __init__(self, queue: Queue, limits: Limits, me: int, incarnation: int) -> None:
-        self.batches: dict[BatchNumber, Outstanding] = {}
+        self.batches: dict[BatchNumber, ProposedBatch] = {}
         self.undecided = 0
         self.credit = 0
         """The logged batches that the protocol will take."""
@@ -49,7 +49,7 @@ class Flight:
         self._queue.stirred = True
         self.credit += batches
 
-    def add(self, outstanding: Outstanding) -> None:
+    def add(self, outstanding: ProposedBatch) -> None:
         """Take a batch that is proposed now."""
         self.batches[outstanding.batch.name] = outstanding
         self.busy[outstanding.kind & READS].enter(outstanding.busy)
@@ -68,7 +68,7 @@ class Flight:
             self.pause_until_us = now_us + PAUSE_US * min(self._scheduled, self._scheduled_max)
             self._scheduled += 1
 
-    def decided(self, name: BatchNumber) -> Outstanding | None:
+    def decided(self, name: BatchNumber) -> ProposedBatch | None:
         """Mark a batch as decided and return it, or None if it is not of this replica. Its streams may continue, except
         behind a read."""
         outstanding = self.batches.get(name)
@@ -78,7 +78,7 @@ class Flight:
         self.undecided -= 1
         return outstanding
 
-    def answered(self, name: BatchNumber) -> Outstanding | None:
+    def answered(self, name: BatchNumber) -> ProposedBatch | None:
         """Forget a batch that was executed or settled and return it, or None if it is not of this replica."""
         outstanding = self.batches.get(name)
         if outstanding is not None:
@@ -92,7 +92,7 @@ class Flight:
                 self._queue.unpark()
         return outstanding
 
-    def serve(self, outstanding: Outstanding) -> Outstanding | None:
+    def serve(self, outstanding: ProposedBatch) -> ProposedBatch | None:
         """Take the reads that may be answered now out of a batch of reads, and return them as a batch, if any.
 
         The deferred ones stay under its name, and count as entangled. So they hold up no read of another stream.
@@ -108,7 +108,7 @@ class Flight:
         ready = [piece for piece in outstanding.pieces if piece not in stays]
         if not ready:
             return None
-        served = Outstanding(_part(outstanding.batch, ready), ready, READS, NO_KEYS, submission_times(ready))
+        served = ProposedBatch(_part(outstanding.batch, ready), ready, READS, NO_KEYS, submission_times(ready))
         self.streams.leave(outstanding)
         outstanding.batch, outstanding.pieces = _part(outstanding.batch, deferred), deferred
         outstanding.submitted = submission_times(deferred)
@@ -116,7 +116,7 @@ class Flight:
         self._release(ready)
         return served
 
-    def _release(self, pieces: list[Piece]) -> None:
+    def _release(self, pieces: list[CommandSlice]) -> None:
         self._queue.stirred = True
         for piece in pieces:
             piece.run = b""  # its deadline may be watched for long
@@ -135,7 +135,7 @@ class Flight:
         self._queue.unpark()
 
 
-def _part(batch: Batch, pieces: list[Piece]) -> Batch:
+def _part(batch: Batch, pieces: list[CommandSlice]) -> Batch:
     """Return a batch of reads with only these pieces."""
     run = merge_runs([piece.run for piece in pieces])
     return Batch.of(batch.name, run, time_ms=batch.time_ms, version=batch.version)

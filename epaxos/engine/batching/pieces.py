@@ -22,7 +22,7 @@ BARRIER: Final = 4
 """The kinds of batches. The usual one is 0."""
 
 
-class Piece:
+class CommandSlice:
     """Commands of one submitted run, waiting or in a batch."""
 
     __slots__ = (
@@ -55,24 +55,24 @@ class Piece:
         self.growth = 0
         """The memory that it may need, if it is large."""
 
-    def part(self, run: bytes, numbers: Sequence[int]) -> Piece:
+    def part(self, run: bytes, numbers: Sequence[int]) -> CommandSlice:
         """Return some of its commands as a piece of the same submission."""
         assert self.waiter is not None
-        part = Piece(
+        part = CommandSlice(
             Submit(self.waiter, self.stream, run, len(numbers), self.deadline_us), self.submitted_us, self.order
         )
         part.numbers, part.singly, part.growth = numbers, self.singly, self.growth * part.count // self.count
         return part
 
-    def cut(self, first: int, count: int) -> Piece:
+    def cut(self, first: int, count: int) -> CommandSlice:
         """Return commands first … first+count-1 of this piece."""
         return self.part(cut_run(self.run, first, count), self.numbers[first : first + count])
 
-    def select(self, mask: bytes) -> Piece:
+    def select(self, mask: bytes) -> CommandSlice:
         """Return the commands whose byte is 1."""
         return self.part(select_run(self.run, mask), list(compress(self.numbers, mask)))
 
-    def split(self, kinds: bytes) -> Iterator[tuple[Piece, int]]:
+    def split(self, kinds: bytes) -> Iterator[tuple[CommandSlice, int]]:
         """Yield consecutive parts of one kind each, with their kinds. `kinds` has a byte for each command."""
         first = 0
         for kind, commands in groupby(kinds):
@@ -85,7 +85,7 @@ class Piece:
         """Its position among all submitted commands."""
         return self.order, self.numbers[0]
 
-    def precedes(self, other: Piece) -> bool:
+    def precedes(self, other: CommandSlice) -> bool:
         """True if it was submitted before `other`."""
         return self.order < other.order or (self.order == other.order and self.numbers[0] < other.numbers[0])
 
@@ -107,7 +107,7 @@ class Piece:
                 waiter.fail(first, count, error)
 
 
-def submission_times(pieces: Iterable[Piece]) -> dict[int, int]:
+def submission_times(pieces: Iterable[CommandSlice]) -> dict[int, int]:
     """Return the number of commands for each time of submission."""
     found: dict[int, int] = defaultdict(int)
     for piece in pieces:
@@ -117,11 +117,11 @@ def submission_times(pieces: Iterable[Piece]) -> dict[int, int]:
 
 @quick
 @dataclass(slots=True, eq=False)
-class Outstanding:
+class ProposedBatch:
     """A batch of this replica that has not been answered."""
 
     batch: Batch
-    pieces: list[Piece]
+    pieces: list[CommandSlice]
     kind: int
     busy: Keys
     """The keys in whose windows the batch counts."""

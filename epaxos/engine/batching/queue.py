@@ -11,7 +11,7 @@ from itertools import count
 from typing import Final
 
 from epaxos.command import is_barrier, operations
-from epaxos.engine.batching.pieces import Piece
+from epaxos.engine.batching.pieces import CommandSlice
 from epaxos.engine.submission import Limits, Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import read_mask
@@ -29,12 +29,12 @@ class Queue:
         """True if something happened that may let a waiting command go."""
         self.wake_us = NEVER
         """When the next command is old enough to go or reaches its deadline, if nothing else happens."""
-        self.pieces: list[Piece] = []
-        self.parked: list[Piece] = []
+        self.pieces: list[CommandSlice] = []
+        self.parked: list[CommandSlice] = []
         """Entangled commands whose key has no room in its window. They are not looked at until `unpark`."""
         self.commands = self.bytes = 0
         """Of both lists."""
-        self.streams: dict[int, dict[Piece, None]] = {}
+        self.streams: dict[int, dict[CommandSlice, None]] = {}
         """stream -> its pieces in both lists."""
         self.growth: Callable[[bytes], int] = lambda run: 0
         """See `BatchMachine.growth`."""
@@ -45,7 +45,7 @@ class Queue:
         self.orders = count()
         """Numbers the submissions, and the entries of `_deadlines`."""
         self._limits = limits
-        self._deadlines: list[tuple[int, int, Piece]] = []
+        self._deadlines: list[tuple[int, int, CommandSlice]] = []
         """Also of pieces that are proposed."""
         self._is_sorted = True
 
@@ -64,7 +64,7 @@ class Queue:
         With `writes` only Barriers and the commands that `passes` marks are queued. That is the outcome of the others.
         """
         self.stirred = True
-        piece = Piece(submit, now_us - submit.waited_us, next(self.orders))
+        piece = CommandSlice(submit, now_us - submit.waited_us, next(self.orders))
         limits = self._limits
         if submit.count > limits.batch_commands or len(submit.run) > limits.batch_bytes:
             size = f"{submit.count} commands, {len(submit.run)} bytes"
@@ -80,28 +80,28 @@ class Queue:
         else:
             self._sift(piece, writes, passes)
 
-    def again(self, piece: Piece, number: int, run: bytes) -> None:
+    def again(self, piece: CommandSlice, number: int, run: bytes) -> None:
         """Queue a read of an answered piece that got no reply, as this run. It keeps its place in its stream."""
         if piece.waiter is not None:
             self._enqueue(piece.part(run, [number]))
             self.wake_us = min(self.wake_us, piece.submitted_us)
             self.unpark()
 
-    def put_back(self, piece: Piece, run: bytes) -> None:
+    def put_back(self, piece: CommandSlice, run: bytes) -> None:
         """Queue a piece whose batch will never execute. It keeps its place, and its deadline is still watched."""
         piece.run, piece.is_proposed = run, False
         self.pieces.append(piece)
         self._enter(piece)
         self.unpark()
 
-    def _sift(self, piece: Piece, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+    def _sift(self, piece: CommandSlice, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
         for part, goes in piece.split(passes(piece.run)):
             if goes:
                 self._enqueue(part)
             else:
                 part.fail(refusal)
 
-    def _enqueue(self, piece: Piece) -> None:
+    def _enqueue(self, piece: CommandSlice) -> None:
         """Queue commands, and reject those that some member may not know."""
         version = max(self.newer.get(op, 0) for op in set(operations(piece.run))) if self.newer else 0
         growth = len(piece.run) + self.growth(piece.run) if self.growth_max else 0
@@ -116,11 +116,11 @@ class Queue:
         else:
             piece.fail(Rejected("too_new", f"it needs cluster version {version}: run `epaxos finish-upgrade`"))
 
-    def _count(self, piece: Piece) -> None:
+    def _count(self, piece: CommandSlice) -> None:
         heapq.heappush(self._deadlines, (piece.deadline_us, next(self.orders), piece))
         self._enter(piece)
 
-    def _enter(self, piece: Piece) -> None:
+    def _enter(self, piece: CommandSlice) -> None:
         if piece.stream in self.streams:
             self.streams[piece.stream][piece] = None
         else:
@@ -142,7 +142,7 @@ class Queue:
 
     # -- out
 
-    def leave(self, piece: Piece) -> None:
+    def leave(self, piece: CommandSlice) -> None:
         """Count a piece no more. The caller takes it out of its list."""
         self.stirred = True
         others = self.streams[piece.stream]
@@ -152,7 +152,7 @@ class Queue:
         self.commands -= piece.count
         self.bytes -= len(piece.run)
 
-    def replace(self, piece: Piece, parts: Iterable[Piece]) -> None:
+    def replace(self, piece: CommandSlice, parts: Iterable[CommandSlice]) -> None:
         """Count the parts of a piece in its place."""
         self.leave(piece)
         for part in parts:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.engine.batching.pieces import ENTANGLED, READS, Outstanding
+from epaxos.engine.batching.pieces import ENTANGLED, READS, ProposedBatch
 from epaxos.engine.submission import Limits
 
 CROWD_BYTES: Final = 1 << 18
@@ -27,7 +27,7 @@ class Rounds:
         self._rtts_us: dict[int, int] = {}
         """The shortest round trip of each link. Longer ones have waited in a queue."""
         self._is_near = False
-        self._undecided: list[Outstanding] = []
+        self._undecided: list[ProposedBatch] = []
         self._commands = self._bytes = 0
         self._expected = 0
         """The commands that wait once the clients have returned, or 0 before the decision."""
@@ -53,7 +53,7 @@ class Rounds:
         """Return when the next round begins, unless a decision or more commands arrive."""
         return self._until_us if self.lacks(waiting) > 0 and size_bytes < self._limits.batch_bytes else 0
 
-    def begin(self, now_us: int, batches: list[Outstanding]) -> None:
+    def begin(self, now_us: int, batches: list[ProposedBatch]) -> None:
         """Take note of batches that have closed."""
         if self._is_near:
             self._began_us = now_us

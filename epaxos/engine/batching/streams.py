@@ -19,20 +19,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from epaxos.command import HEADER
-from epaxos.engine.batching.pieces import READS, Outstanding, Piece
+from epaxos.engine.batching.pieces import READS, CommandSlice, ProposedBatch
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.packing import conflicting, exclusive_run, firm_reads, read_mask
 
 
-class Streams(dict[int, dict[Outstanding, list[Piece]]]):
+class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
     """stream -> unanswered batch -> the pieces of the stream in it, in order."""
 
-    def __init__(self, queued: Mapping[int, Collection[Piece]]) -> None:
+    def __init__(self, queued: Mapping[int, Collection[CommandSlice]]) -> None:
         """`queued` has the pieces of each stream that wait for a batch."""
         super().__init__()
         self._queued = queued
 
-    def enter(self, outstanding: Outstanding) -> None:
+    def enter(self, outstanding: ProposedBatch) -> None:
         """Add a batch that is proposed."""
         for piece in outstanding.pieces:
             if piece.stream in self:
@@ -40,7 +40,7 @@ class Streams(dict[int, dict[Outstanding, list[Piece]]]):
             else:
                 self[piece.stream] = {outstanding: [piece]}
 
-    def leave(self, outstanding: Outstanding) -> None:
+    def leave(self, outstanding: ProposedBatch) -> None:
         """Remove a batch that is answered."""
         for stream in {piece.stream for piece in outstanding.pieces}:
             if len(self[stream]) == 1:
@@ -48,7 +48,7 @@ class Streams(dict[int, dict[Outstanding, list[Piece]]]):
             else:
                 del self[stream][outstanding]
 
-    def must_wait(self, piece: Piece, kind: int, ahead: Mapping[int, list[bytes]], *, tells: bool) -> bool:
+    def must_wait(self, piece: CommandSlice, kind: int, ahead: Mapping[int, list[bytes]], *, tells: bool) -> bool:
         """True if a piece may not join the next batch of this kind.
 
         `ahead` has the earlier waiting runs of its stream, by where they go. `tells` is true if it has a message.
@@ -64,9 +64,9 @@ class Streams(dict[int, dict[Outstanding, list[Piece]]]):
                 return True
         return False
 
-    def deferred(self, outstanding: Outstanding) -> list[Piece]:
+    def deferred(self, outstanding: ProposedBatch) -> list[CommandSlice]:
         """Return the pieces of a batch of reads that may not read the state yet."""
-        found: list[Piece] = []
+        found: list[CommandSlice] = []
         for piece in outstanding.pieces:
             if piece.waiter is None or (len(self[piece.stream]) == 1 and piece.stream not in self._queued):
                 continue
@@ -74,7 +74,7 @@ class Streams(dict[int, dict[Outstanding, list[Piece]]]):
                 found.append(piece)
         return found
 
-    def is_behind(self, piece: Piece, own: Outstanding | None = None) -> bool:
+    def is_behind(self, piece: CommandSlice, own: ProposedBatch | None = None) -> bool:
         """True if a client awaits an earlier command of this stream on a key of this piece, outside the batch `own`."""
         for outstanding, pieces in self.get(piece.stream, {}).items():
             if outstanding is not own and pieces[0].order <= piece.order and _follows(piece, pieces):
@@ -88,12 +88,12 @@ def overlaps(runs: Iterable[bytes], run: bytes) -> bool:
     return any(conflicting(each, exclusive) for each in runs)
 
 
-def _follows(piece: Piece, others: Iterable[Piece]) -> bool:
+def _follows(piece: CommandSlice, others: Iterable[CommandSlice]) -> bool:
     earlier = (each for each in others if each.stream == piece.stream and each.precedes(piece))
     return overlaps((each.run for each in earlier if each.waiter not in (None, NO_CLIENT)), piece.run)
 
 
-def _blocks(outstanding: Outstanding, pieces: list[Piece], piece: Piece, run: bytes) -> bool:
+def _blocks(outstanding: ProposedBatch, pieces: list[CommandSlice], piece: CommandSlice, run: bytes) -> bool:
     if len(pieces) > 1 and not conflicting(outstanding.batch.data, run, HEADER.size):  # one call instead of many
         return False
     return any(
@@ -103,7 +103,7 @@ def _blocks(outstanding: Outstanding, pieces: list[Piece], piece: Piece, run: by
     )
 
 
-def firm(pieces: list[Piece]) -> list[bytes]:
+def firm(pieces: list[CommandSlice]) -> list[bytes]:
     """Return the runs of a batch, in which no write overtakes an earlier read of its stream."""
     written: dict[int, set[int]] = {}
     runs = [firm_reads(piece.run, written.setdefault(piece.stream, set())) for piece in reversed(pieces)]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from epaxos.command import HEADER, READ, WHOLE, Entry
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pieces import Outstanding
+from epaxos.engine.batching.pieces import ProposedBatch
 from epaxos.engine.batching.rounds import ROUND_MAX_US
 from epaxos.engine.submission import Cancel, Limits, Submit
 from epaxos.errors import Rejected, Unknown
@@ -76,7 +76,7 @@ def spans(outstanding):
     return [span for piece in outstanding.pieces for span in zip(*piece.spans(), strict=True)]
 
 
-def keys(outstanding: Outstanding) -> list[bytes]:
+def keys(outstanding: ProposedBatch) -> list[bytes]:
     return [entry.key for command in decode_run(outstanding.batch.data, HEADER.size) for entry in command]
 
 
@@ -320,7 +320,7 @@ def test_shutting_tells_everybody_what_is_known() -> None:
 # ------------------------------------------------------------------------------------------- the window of a busy key
 
 
-def close(adm: Admission) -> list[Outstanding]:
+def close(adm: Admission) -> list[ProposedBatch]:
     """One more batch, long after everything in it has arrived."""
     return adm.close(FAR_US // 2)
 
@@ -490,7 +490,7 @@ def test_a_run_is_cut_in_two_unless_the_halves_conflict() -> None:
     assert [keys(each) for each in adm.close(9)] == [[b"y"], [b"hot", b"x"]]
 
 
-def crowd(adm: Admission, stream: int, now_us: int) -> list[Outstanding]:
+def crowd(adm: Admission, stream: int, now_us: int) -> list[ProposedBatch]:
     submit(adm, *[write(b"cold")] * INTERNAL_LIMITS.round_commands, write(b"hot"), stream=stream, now_us=now_us)
     return adm.close(now_us)
 
