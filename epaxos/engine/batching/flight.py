@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.command import HEADER, Batch
-from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, BusyKeys
+from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, HotKeyWindow
 from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.streams import Streams
@@ -27,7 +27,7 @@ class InFlight:
         """The logged batches that the protocol will take."""
         self.open = [0] * (BARRIER + 1)
         """The number of batches of each kind."""
-        self.busy = {0: BusyKeys(limits.entangled_window), READS: BusyKeys(limits.entangled_window * WEIGHT)}
+        self.busy = {0: HotKeyWindow(limits.entangled_window), READS: HotKeyWindow(limits.entangled_window * WEIGHT)}
         """The windows of logged batches, and of reads. Those form no cycles, so theirs is larger."""
         self.streams = Streams(queue.streams)
         self.growing = 0

@@ -30,7 +30,7 @@ def keys_of(run: bytes) -> Keys:
     return frozenset(entry[0] for entry in walk(run))
 
 
-class BusyKeys:
+class HotKeyWindow:
     """For every key, the weight of own batches of entangled commands that are unexecuted here."""
 
     def __init__(self, size: int) -> None:
