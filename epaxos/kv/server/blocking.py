@@ -63,7 +63,9 @@ class Waiting(Pending):
     says_state = False  # messages do not wait as well
     __slots__ = ("attempt", "client", "command", "end", "found", "item", "queues", "room", "stream", "was_empty")
 
-    def __init__(self, room: Room, item: Blocking, outlet: Outlet, client: int, dialect: int, stream: int) -> None:
+    def __init__(
+        self, room: BlockedClients, item: Blocking, outlet: Outlet, client: int, dialect: int, stream: int
+    ) -> None:
         super().__init__(outlet, 1, dialect)
         self.room = room
         self.item = item
@@ -109,7 +111,7 @@ class Attempt:
 
     __slots__ = ("_room", "item", "owner", "queues")
 
-    def __init__(self, room: Room, owner: Waiting) -> None:
+    def __init__(self, room: BlockedClients, owner: Waiting) -> None:
         self.owner: Waiting | None = owner
         """The client that learns of a failure, unless it has its reply."""
         self.item = owner.item
@@ -128,7 +130,7 @@ class Attempt:
 class _Return:
     """The `Waiter` of a command that pushes an element back."""
 
-    def __init__(self, room: Room, command: Command) -> None:
+    def __init__(self, room: BlockedClients, command: Command) -> None:
         self._room = room
         self.command = command
 
@@ -143,7 +145,7 @@ class _Return:
             self._room.owe([self.command], RETRY_US)
 
 
-class Room:
+class BlockedClients:
     """The waiting clients of one replica. `run` wakes them."""
 
     def __init__(self, replica: Replica, timeout_us: int, news: News) -> None:

@@ -35,7 +35,7 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
 from epaxos.kv.parse.resp import Parser, halts
 from epaxos.kv.server import context, local, permissions, sessions, stale
-from epaxos.kv.server.blocking import Room, Waiting
+from epaxos.kv.server.blocking import BlockedClients, Waiting
 from epaxos.kv.server.pending import Pending
 from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.shares import Keeper, Shares, is_reader
@@ -97,7 +97,7 @@ class Shared(Interface):
     replica: Replica
     limits: LimitsConfig
     channels: Channels
-    room: Room
+    room: BlockedClients
     scripts: Scripts
     shares: Shares
     traffic: context.Traffic

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol as Interface
 
 from epaxos.config.security import UserConfig
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.server.blocking import Room
+from epaxos.kv.server.blocking import BlockedClients
 from epaxos.kv.server.shares import Shares
 from epaxos.security.users import Users
 from epaxos.shell.admin import Administered
@@ -114,7 +114,7 @@ class Server:
     port: int
     """The TCP port for clients, or 0 if there is none."""
     traffic: Traffic
-    room: Room
+    room: BlockedClients
     """The clients that wait for an element."""
     channels: Channels
     """The pub/sub subscribers at this replica."""

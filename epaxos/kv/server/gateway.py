@@ -18,7 +18,7 @@ from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.news import News
 from epaxos.kv.parse.items import Local, ParseLimits
 from epaxos.kv.server import context, local
-from epaxos.kv.server.blocking import Room
+from epaxos.kv.server.blocking import BlockedClients
 from epaxos.kv.server.connection import Connection, Replica
 from epaxos.kv.server.local import TOO_MANY_CLIENTS
 from epaxos.kv.server.scripts import Scripts
@@ -138,7 +138,7 @@ class Gateway:
         machine = replica.machine
         self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
         news = machine.news if isinstance(machine, Publisher) else News(lambda key: None)
-        self.room = Room(replica, limits.request_timeout_ms * 1_000, news)
+        self.room = BlockedClients(replica, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element."""
         if isinstance(machine, KeyCounter):
             count_keys = machine.__len__ if count_keys is _no_keys else count_keys

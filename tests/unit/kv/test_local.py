@@ -13,7 +13,7 @@ from epaxos.kv.keyspace.news import News
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Local, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE
-from epaxos.kv.server.blocking import Room
+from epaxos.kv.server.blocking import BlockedClients
 from epaxos.kv.server.context import Client, Context, Server, Traffic
 from epaxos.kv.server.local import answer
 from epaxos.kv.server.shares import Shares
@@ -64,7 +64,7 @@ class Conversation:
             lambda: (3, 8),
             6379,
             Traffic(),
-            Room(FakeReplica(), 1, News(lambda key: None)),
+            BlockedClients(FakeReplica(), 1, News(lambda key: None)),
             Channels(),
             Shares(FakeReplica(), LimitsConfig(), (), ()),
             {},
