@@ -21,7 +21,7 @@ from epaxos.engine.apply.key_expiry import Sweeper
 from epaxos.engine.apply.session_expiry import SessionExpiry
 from epaxos.engine.apply.stale_reads import StaleReads
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Shortage, refusal, shortage
+from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Pressure, refusal, shortage
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.fitness import PeerFitness
@@ -75,7 +75,7 @@ from epaxos.protocols.interface import (
 )
 from epaxos.sessions.stamps import SessionId
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 
 CHECKPOINT_US: Final = 60_000_000
 """How long a proposed checkpoint may wait for its turn."""
@@ -254,7 +254,7 @@ class Engine:
             Rtt: self._take_rtt,
             Clock: self._hear_clock,
             Backlog: self._take_backlog,
-            Room: self._take_room,
+            FreeSpace: self._take_room,
             MemoryFull: self._memory.take,
             Version: self._take_version,
         }
@@ -370,9 +370,9 @@ class Engine:
     def _take_backlog(self, item: Backlog) -> None:
         self._backlog_percent = item.percent
 
-    def _take_room(self, item: Room) -> None:
+    def _take_room(self, item: FreeSpace) -> None:
         self.checkpoints.room = item
-        is_full = shortage(item, self.limits.reserve_bytes) is Shortage.FULL
+        is_full = shortage(item, self.limits.reserve_bytes) is Pressure.FULL
         self._no_room = refusal(item) if is_full else None
 
     def _hear_clock(self, item: Clock) -> None:

@@ -27,7 +27,7 @@ from epaxos.protocols.interface import (
     Receive,
     Rtt,
 )
-from epaxos.storage.interface import Room, WriteBatch
+from epaxos.storage.interface import FreeSpace, WriteBatch
 
 Input = (
     Submit
@@ -39,7 +39,7 @@ Input = (
     | Rtt
     | Clock
     | Backlog
-    | Room
+    | FreeSpace
     | MemoryFull
     | Version
     | Change

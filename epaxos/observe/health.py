@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-from epaxos.engine.batching.pressure import Shortage
+from epaxos.engine.batching.pressure import Pressure
 from epaxos.quorums import quorums
 
 NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"
@@ -190,7 +190,7 @@ def _is_read_replica(status: Status) -> bool:
 
 
 def _is_full(status: Status, space: str) -> bool:
-    return bool(status.get(space, {}).get("shortage") == Shortage.FULL)
+    return bool(status.get(space, {}).get("shortage") == Pressure.FULL)
 
 
 def _is_up(status: Status, peer: str) -> bool:

@@ -17,7 +17,7 @@ import trio
 from epaxos import accel
 from epaxos.backup.export import Exports
 from epaxos.config import Config
-from epaxos.engine.batching.pressure import MemoryFull, Shortage, advice, shortage
+from epaxos.engine.batching.pressure import MemoryFull, Pressure, advice, shortage
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder
@@ -50,7 +50,7 @@ from epaxos.shell.pools import Pools
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.interface import Mounted, Pollable, Room, WriteBatch
+from epaxos.storage.interface import FreeSpace, Mounted, Pollable, WriteBatch
 from epaxos.storage.lives import KEY as LIVES
 from epaxos.storage.records import END_OF_KEYS
 
@@ -173,7 +173,7 @@ class Driver:
         """True if commands wait for the next turn, or for the next round."""
         self._backlog_percent = 0
         """As the engine was last told."""
-        self._room: Room | None = None
+        self._room: FreeSpace | None = None
         """The same."""
         self._cluster_version = FIRST_VERSION
         """The same."""
@@ -301,7 +301,7 @@ class Driver:
 
     def _memory_news(self) -> MemoryFull:
         """Tell the peers of a change in memory pressure, and return it for the engine."""
-        is_full = self.memory.shortage is Shortage.FULL
+        is_full = self.memory.shortage is Pressure.FULL
         self.links.tell_memory(is_full)
         return MemoryFull(self.engine.me, self.memory.advice if is_full else "", self.memory.limit_bytes)
 
@@ -317,18 +317,18 @@ class Driver:
                 self.readers.unpark_all()
 
     @property
-    def shortage(self) -> Shortage:
+    def shortage(self) -> Pressure:
         """The disk pressure."""
         return shortage(self.store.room, self.config.limits.reserve_bytes)
 
     async def _watch_room(self) -> None:
         """Measure the free space of the disk: other programs use it, too. Tell the log when it runs short."""
-        told = Shortage.NONE
+        told = Pressure.NONE
         while True:
             if self.shortage is not told:
                 told = self.shortage
                 if told:
-                    self.log.event("disk_full" if told is Shortage.FULL else "disk_low", advice(self.store.room))
+                    self.log.event("disk_full" if told is Pressure.FULL else "disk_low", advice(self.store.room))
                 else:
                     self.log.event("disk_has_room")
             await trio.sleep(ROOM_EVERY_S)

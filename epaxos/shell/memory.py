@@ -7,7 +7,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from epaxos.engine.batching.pressure import Shortage
+from epaxos.engine.batching.pressure import Pressure
 from epaxos.observe.log import Log
 from epaxos.shell import heap
 
@@ -33,7 +33,7 @@ class MemoryLimit:
 
     def __init__(self, setting_bytes: int, log: Log, *, has_default: bool) -> None:
         """`setting_bytes` is `limits.memory_bytes`. If that is 0, there is a limit only with `has_default`."""
-        self.shortage = Shortage.NONE
+        self.shortage = Pressure.NONE
         self._setting_bytes = setting_bytes
         self._is_on = has_default or setting_bytes > 0
         self._log = log
@@ -70,7 +70,7 @@ class MemoryLimit:
         if self.shortage is before:
             return self.limit_bytes != limit_before
         if self.shortage:
-            self._log.event("memory_full" if self.shortage is Shortage.FULL else "memory_low", self.advice)
+            self._log.event("memory_full" if self.shortage is Pressure.FULL else "memory_low", self.advice)
         else:
             self._log.event("memory_ok")
         return True
@@ -90,11 +90,11 @@ class MemoryLimit:
     def _is_at_ceiling(self) -> bool:
         return self._resident_bytes >= RESIDENT_SHARE * self._allowed_bytes
 
-    def _level(self) -> Shortage:
+    def _level(self) -> Pressure:
         share = self._used_bytes / self.limit_bytes
-        if self._is_at_ceiling or share >= 1 - HYSTERESIS * (self.shortage is Shortage.FULL):
-            return Shortage.FULL
-        return Shortage.LOW if share >= WARNING_SHARE - HYSTERESIS * bool(self.shortage) else Shortage.NONE
+        if self._is_at_ceiling or share >= 1 - HYSTERESIS * (self.shortage is Pressure.FULL):
+            return Pressure.FULL
+        return Pressure.LOW if share >= WARNING_SHARE - HYSTERESIS * bool(self.shortage) else Pressure.NONE
 
     @property
     def advice(self) -> str:

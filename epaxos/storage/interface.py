@@ -48,7 +48,7 @@ class SyncCounters(NamedTuple):
     """The longest, from the begin of the transaction to durable."""
 
 
-class Room(NamedTuple):
+class FreeSpace(NamedTuple):
     """How much more a store can take."""
 
     disk_bytes: int
@@ -122,10 +122,10 @@ class LiveStore(Store):
         """The most that they may take."""
 
     @property
-    def room(self) -> Room:
+    def room(self) -> FreeSpace:
         """How much more it can take, as of the last sync or `look_for_room`."""
         left_bytes = max(0, self.max_bytes - self.used_bytes)
-        return Room(left_bytes, left_bytes, self.max_bytes)
+        return FreeSpace(left_bytes, left_bytes, self.max_bytes)
 
     def look_for_room(self) -> None:
         """Measure `room` again, and go on with what waited for some. The owner calls this now and then."""

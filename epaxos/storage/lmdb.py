@@ -32,7 +32,7 @@ from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.damage import damaged
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import LOST
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 from epaxos.storage.records import check_key, commit, unframe
 from epaxos.storage.recovery import recover
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch, sync_directory
@@ -191,9 +191,9 @@ class Table:
         with contextlib.suppress(OSError):  # a write will tell what is wrong
             self.room = self._measure()
 
-    def _measure(self) -> Room:
+    def _measure(self) -> FreeSpace:
         found = os.statvfs(self._path)
-        return Room(
+        return FreeSpace(
             disk_bytes=found.f_bavail * found.f_frsize + self._free_bytes,
             map_bytes=max(0, self.max_bytes - self.used_bytes) + self._free_bytes,
             size_bytes=min(found.f_blocks * found.f_frsize, self.max_bytes),

@@ -28,7 +28,7 @@ import trio
 from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.grouplog import Position, Records, Wal
-from epaxos.storage.interface import LiveStore, Room, SyncCounters, WriteBatch
+from epaxos.storage.interface import FreeSpace, LiveStore, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_group, check_key, frame, unframe
 from epaxos.storage.recovery import LOG_FILE, missing
@@ -262,7 +262,7 @@ class WalStore(LiveStore):
         return self._table.max_bytes
 
     @property
-    def room(self) -> Room:
+    def room(self) -> FreeSpace:
         return self._table.room
 
     def look_for_room(self) -> None:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import Timer
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 
 
 class Submit(NamedTuple):
@@ -87,9 +87,9 @@ class DiskRoom(NamedTuple):
     site: ReplicaId
     megabytes: int
 
-    def measured(self) -> Room:
+    def measured(self) -> FreeSpace:
         """Return what the store reports."""
-        return Room(self.megabytes * 10**6, 1 << 36, 1 << 36)
+        return FreeSpace(self.megabytes * 10**6, 1 << 36, 1 << 36)
 
 
 class Crash(NamedTuple):

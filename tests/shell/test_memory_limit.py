@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config import Config
-from epaxos.engine.batching.pressure import Shortage
+from epaxos.engine.batching.pressure import Pressure
 from epaxos.observe.log import Log
 from epaxos.shell import heap, memory
 from epaxos.testing.virtual.cluster import open_cluster
@@ -72,7 +72,7 @@ async def test_a_full_replica_blocks_writes_at_its_peers_for_as_long_as_it_is_up
     config = Config.parse(cluster_text(3), overrides=[f"limits.memory_bytes={1 << 45}"])
     async with open_cluster(config, History) as cluster:
         await cluster.start("VA", "IR")
-        monkeypatch.setattr(cluster.replicas["IR"]._driver.memory, "_level", lambda: Shortage.FULL)
+        monkeypatch.setattr(cluster.replicas["IR"]._driver.memory, "_level", lambda: Pressure.FULL)
         await trio.sleep(2)
         await cluster.start("CA")  # it hears of it on a new link
         await linked(cluster)

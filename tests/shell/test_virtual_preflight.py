@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.batching.pressure import Shortage
+from epaxos.engine.batching.pressure import Pressure
 from epaxos.membership.role import Membership
 from epaxos.peers.report import Report
 from epaxos.runtime.clock import WALL, now_us
@@ -137,7 +137,7 @@ async def test_a_learner_at_its_memory_limit_is_refused(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def look(self: MemoryLimit) -> bool:
-        before, self.shortage = self.shortage, Shortage.FULL if self._setting_bytes else Shortage.NONE
+        before, self.shortage = self.shortage, Pressure.FULL if self._setting_bytes else Pressure.NONE
         return before is not self.shortage
 
     monkeypatch.setattr(MemoryLimit, "look", look)

@@ -18,10 +18,10 @@ from epaxos.errors import Rejected
 from epaxos.ids import PeerId
 from epaxos.machines.interface import BatchMachine
 from epaxos.packing import decode_run
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 
 
-class Shortage(IntEnum):
+class Pressure(IntEnum):
     """How short of room a replica is."""
 
     NONE = 0
@@ -31,22 +31,22 @@ class Shortage(IntEnum):
     """Less is left than the reserve: `limits.reserve_bytes`, or a quarter of the whole. No client may write."""
 
 
-def shortage(room: Room, reserve_bytes: int) -> Shortage:
+def shortage(room: FreeSpace, reserve_bytes: int) -> Pressure:
     """Return how short this room is. `reserve_bytes` is the limit of that name."""
     reserve_bytes = min(reserve_bytes, room.size_bytes // 4)
     if room.free_bytes < reserve_bytes:
-        return Shortage.FULL
-    return Shortage.LOW if room.free_bytes < max(2 * reserve_bytes, room.size_bytes // 10) else Shortage.NONE
+        return Pressure.FULL
+    return Pressure.LOW if room.free_bytes < max(2 * reserve_bytes, room.size_bytes // 10) else Pressure.NONE
 
 
-def advice(room: Room) -> str:
+def advice(room: FreeSpace) -> str:
     """Return what is left, and how to get more."""
     if room.map_bytes < room.disk_bytes:
         return f"{room.map_bytes / 1e6:.0f} MB are left of limits.map_bytes: raise it, then restart the replica"
     return f"{room.disk_bytes / 1e6:.0f} MB are left on the disk: delete other files there, or enlarge it"
 
 
-def refusal(room: Room) -> Rejected:
+def refusal(room: FreeSpace) -> Rejected:
     """Return the outcome of a command that would write."""
     return Rejected("no_room", f"this replica takes no writes: {advice(room)}")
 

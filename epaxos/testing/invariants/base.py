@@ -13,7 +13,7 @@ from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Order
 from epaxos.protocols.leader.view import Holds, Leads
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 from epaxos.testing.checkers.record import Applied, Call, Life, Record, Violation
 
 
@@ -118,7 +118,7 @@ class Invariant:
     def delivered(self, life: Life, cursor: int, payload: tuple[int, tuple[bytes, ...], bytes]) -> None:
         """The consumer of this replica's log got one more entry: cursor, (operation, keys, payload)."""
 
-    def measured(self, life: Life, room: Room) -> None:
+    def measured(self, life: Life, room: FreeSpace) -> None:
         """This replica is about to be told how much room its disk has. Commands asked later find that."""
 
     def truncated(self, life: Life, cursor: int) -> None:

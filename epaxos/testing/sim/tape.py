@@ -13,7 +13,7 @@ from epaxos.engine.submission import Backlog, Cancel, StaleRead, Submit
 from epaxos.engine.turn import Input
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import Durable, Now, PeerDown, PeerUp, Receive, Rtt, Timer
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 from epaxos.testing import events
 from epaxos.testing.checkers.record import Call, Life
 from epaxos.testing.events import Event
@@ -97,7 +97,7 @@ class Tape:
                     yield events.Sync(me, groups)
             case Backlog(percent):
                 yield events.DiskBehind(me, percent)
-            case Room(disk_bytes=disk_bytes):
+            case FreeSpace(disk_bytes=disk_bytes):
                 yield events.DiskRoom(me, disk_bytes // 10**6)
             case PeerUp(peer=peer):
                 yield events.LinkUp(me, peer)

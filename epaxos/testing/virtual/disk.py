@@ -21,7 +21,7 @@ from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import DISK_ID_BYTES, FIRST_VERSION, JOINING_VERSION, Acquaintance, Life, Owner, Past
-from epaxos.storage.interface import LiveStore, Mounted, Room, SyncCounters, WriteBatch
+from epaxos.storage.interface import FreeSpace, LiveStore, Mounted, SyncCounters, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 
 BACKLOG_BYTES_MAX: Final = 1 << 28
@@ -256,10 +256,10 @@ class VirtualStore(LiveStore):
         return self._max_bytes
 
     @property
-    def room(self) -> Room:
+    def room(self) -> FreeSpace:
         """As `LiveStore.room`."""
         room_bytes = self._volume.room_bytes
-        return Room(self._max_bytes if room_bytes is None else room_bytes, self._max_bytes, self._max_bytes)
+        return FreeSpace(self._max_bytes if room_bytes is None else room_bytes, self._max_bytes, self._max_bytes)
 
     def look_for_room(self) -> None:
         """As `LiveStore.look_for_room`."""

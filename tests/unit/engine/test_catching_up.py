@@ -17,7 +17,7 @@ from epaxos.errors import MachineError, Rejected, StorageError
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import encode_run
 from epaxos.protocols.interface import Receive
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
 from tests.unit.engine.test_databases import Kept as Committed
 
@@ -113,10 +113,10 @@ def test_a_snapshot_is_complete_before_the_log_has_grown_by_its_size() -> None:
 def test_a_snapshot_gives_way_to_the_reserve_and_a_later_one_succeeds() -> None:
     cluster = writing()
     cluster.wait(40_000)
-    cluster.turn(0, Room(1 << 20, 1 << 40, 1 << 40))
+    cluster.turn(0, FreeSpace(1 << 20, 1 << 40, 1 << 40))
     run(cluster, 1)
     assert "snapshot_failed" in cluster.events(0) and not list(cluster.sites[0].disk.scan(HEADS, PARTS_END))
-    cluster.turn(0, Room(1 << 40, 1 << 40, 1 << 40))
+    cluster.turn(0, FreeSpace(1 << 40, 1 << 40, 1 << 40))
     checkpoint(cluster)
     assert status(cluster, 0)["kept"] == 2
 

@@ -31,7 +31,7 @@ from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Install, Now, Receive, Save
 from epaxos.sessions.stamps import Ended, SessionId, end_run
-from epaxos.storage.interface import Room, WriteBatch
+from epaxos.storage.interface import FreeSpace, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import SECRET, ByHand, append, set_
 
@@ -294,7 +294,7 @@ def test_the_status_blames_a_full_disk_until_a_snapshot_fits() -> None:
     checkpoints = cluster.sites[0].engine.checkpoints
     checkpoints.is_wanted = True
     for free_bytes, fails in (0, True), (1 << 20, True), (2 << 20, False):
-        cluster.turn(0, Room(free_bytes, 1 << 30, 1 << 30))
+        cluster.turn(0, FreeSpace(free_bytes, 1 << 30, 1 << 30))
         cluster.heal()
         assert ("limits.reserve_bytes" in checkpoints.status()["snapshot_failure"]) == fails
 

@@ -44,7 +44,7 @@ from epaxos.protocols.interface import (
     Wake,
 )
 from epaxos.protocols.leader.messages import TimeoutNow
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 from epaxos.storage.memory import MemoryDisk
 
 SECRET = bytes(16)
@@ -281,7 +281,7 @@ def test_a_disk_that_is_behind_holds_up_peers_first_and_then_clients() -> None:
 def test_a_full_disk_refuses_writes_of_clients_until_there_is_room() -> None:
     rig = Rig()
     rig.turn()
-    full, roomy = Room(10**6, 1 << 36, 1 << 36), Room(1 << 36, 1 << 36, 1 << 36)
+    full, roomy = FreeSpace(10**6, 1 << 36, 1 << 36), FreeSpace(1 << 36, 1 << 36, 1 << 36)
     writer, reader, waiter = Waiter(), Waiter(), Waiter()
     rig.turn(full, submit(writer), submit(reader, run(flags=READ), stream=2), submit(waiter, barrier_run(), stream=3))
     rig.turn(submit(NO_CLIENT, stream=4))

@@ -24,7 +24,7 @@ from epaxos.packing import encode_run
 from epaxos.protocols.interface import Blocked, Now, PeerDown, Receive, Reconfigure
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.sessions.stamps import open_run
-from epaxos.storage.interface import Room, WriteBatch
+from epaxos.storage.interface import FreeSpace, WriteBatch
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
 
 A, B, C, D, E = range(5)
@@ -233,7 +233,7 @@ def test_a_change_needs_cluster_version_3_and_passes_a_full_disk() -> None:
     cluster = ByHand()
     cluster.turn(A, Version(2))
     assert outcome(cluster, cluster.change(A)) == "too_new"
-    cluster.turn(A, Version(3), Room(0, 0, 1 << 30))
+    cluster.turn(A, Version(3), FreeSpace(0, 0, 1 << 30))
     assert outcome(cluster, cluster.submit(A, set_("k", "1"))) == "no_room"
     assert outcome(cluster, cluster.change(A)) == b""
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.batching.pressure import Shortage, advice, refusal, shortage
-from epaxos.storage.interface import Room
+from epaxos.engine.batching.pressure import Pressure, advice, refusal, shortage
+from epaxos.storage.interface import FreeSpace
 
 GB = 10**9
 MB = 10**6
@@ -22,18 +22,18 @@ MB = 10**6
 )
 def test_a_replica_warns_before_it_refuses_writes(size_bytes: int, low_bytes: int, full_bytes: int) -> None:
     for left_bytes, expected in [
-        (size_bytes, Shortage.NONE),
-        (low_bytes, Shortage.NONE),
-        (low_bytes - 1, Shortage.LOW),
-        (full_bytes, Shortage.LOW),
-        (full_bytes - 1, Shortage.FULL),
-        (0, Shortage.FULL),
+        (size_bytes, Pressure.NONE),
+        (low_bytes, Pressure.NONE),
+        (low_bytes - 1, Pressure.LOW),
+        (full_bytes, Pressure.LOW),
+        (full_bytes - 1, Pressure.FULL),
+        (0, Pressure.FULL),
     ]:
-        assert shortage(Room(left_bytes, size_bytes, size_bytes), GB) is expected
-        assert shortage(Room(size_bytes, left_bytes, size_bytes), GB) is expected
+        assert shortage(FreeSpace(left_bytes, size_bytes, size_bytes), GB) is expected
+        assert shortage(FreeSpace(size_bytes, left_bytes, size_bytes), GB) is expected
 
 
 def test_a_refusal_says_what_to_do() -> None:
-    assert refusal(Room(5 * MB, GB, GB)).reason == "no_room"
-    assert "5 MB are left on the disk: delete other files" in str(refusal(Room(5 * MB, GB, GB)))
-    assert "6 MB are left of limits.map_bytes: raise it" in advice(Room(GB, 6 * MB, GB))
+    assert refusal(FreeSpace(5 * MB, GB, GB)).reason == "no_room"
+    assert "5 MB are left on the disk: delete other files" in str(refusal(FreeSpace(5 * MB, GB, GB)))
+    assert "6 MB are left of limits.map_bytes: raise it" in advice(FreeSpace(GB, 6 * MB, GB))

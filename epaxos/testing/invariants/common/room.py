@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.storage.interface import Room
+from epaxos.storage.interface import FreeSpace
 from epaxos.testing.checkers.record import Call, Life, Record
 from epaxos.testing.invariants.base import Final, Invariant
 
@@ -19,7 +19,7 @@ class RefusedForRoom(Invariant):
         self._hopeless: set[int] = set()
         """The numbers of the calls that found a full disk."""
 
-    def measured(self, life: Life, room: Room) -> None:
+    def measured(self, life: Life, room: FreeSpace) -> None:
         if room.disk_bytes:
             self._full.discard(life)
         else:
