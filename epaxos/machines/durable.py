@@ -14,7 +14,7 @@ from epaxos import cbor
 from epaxos.errors import MachineError, ProtocolError, StorageError
 from epaxos.machines.interface import Database, DurableStateMachine
 from epaxos.storage.damage import newer
-from epaxos.storage.identity import Acquaintance, Past
+from epaxos.storage.identity import Acquaintance, DiskHistory
 
 VERSION: Final = 1
 
@@ -30,7 +30,7 @@ _REPAIR: Final = "Correct that, then restart: nothing is lost"
 class MachineDatabase(Database):
     """The database of a machine that runs on one data directory."""
 
-    def __init__(self, machine: DurableStateMachine, past: Past, reached: Callable[[], int]) -> None:
+    def __init__(self, machine: DurableStateMachine, past: DiskHistory, reached: Callable[[], int]) -> None:
         """`past` is that of the directory, this life included. `reached` counts the commits that it has synced."""
         self._machine = machine
         self._past = past

@@ -34,7 +34,15 @@ from epaxos.ids import ReplicaId
 from epaxos.messages import MAX_U64, WIRE_VERSION
 from epaxos.net.frames import CHECKSUM_BYTES, verify, with_checksum
 from epaxos.quorums import MAX_REPLICAS
-from epaxos.storage.identity import FIRST_VERSION, LOST, MACHINE_KEY_VALUE, MACHINE_UNNAMED, Acquaintance, Past, is_disk
+from epaxos.storage.identity import (
+    FIRST_VERSION,
+    LOST,
+    MACHINE_KEY_VALUE,
+    MACHINE_UNNAMED,
+    Acquaintance,
+    DiskHistory,
+    is_disk,
+)
 
 MAGIC: Final = b"EPaxos\r\n"
 PREFIX: Final = struct.Struct("<8sHHH")
@@ -201,7 +209,7 @@ def encode_met(met: Iterable[Acquaintance]) -> bytes:
     return b"".join(_MET.pack(bytes.fromhex(each.disk), each.life, each.incarnation, each.reached) for each in met)
 
 
-def _seen_of(theirs: Hello, past: Past, me: ReplicaId | None) -> Acquaintance | None:
+def _seen_of(theirs: Hello, past: DiskHistory, me: ReplicaId | None) -> Acquaintance | None:
     """How `theirs` has seen replica `me`; None when it never did. A disk other than `past.disk` has a short id."""
     for disk, life, incarnation, reached in _MET.iter_unpack(theirs.met):
         if disk.hex() == past.disk:
@@ -353,7 +361,7 @@ def _with_joined(mine: Hello, theirs: Hello) -> str:
     return ""
 
 
-def is_founded(mine: Hello, theirs: Hello, past: Past, names: tuple[str, ...]) -> bool:
+def is_founded(mine: Hello, theirs: Hello, past: DiskHistory, names: tuple[str, ...]) -> bool:
     """True if `theirs` shows that the cluster exists, and that the empty directory of `mine` is none of its voters."""
     if foreign(mine, theirs):
         return False
@@ -373,7 +381,7 @@ def other_disk(peer: str, disk: str) -> str:
     )
 
 
-def outdated(past: Past, reached: int, theirs: Hello, me: ReplicaId | None) -> str:
+def outdated(past: DiskHistory, reached: int, theirs: Hello, me: ReplicaId | None) -> str:
     """Why this replica must stop, although nothing is wrong with `theirs`; empty when it may go on.
 
     `past` and `reached` are those of its own disk. A peer that has seen more of this disk proves that votes were cast

@@ -33,7 +33,7 @@ from epaxos.peers.handshake import Refused
 from epaxos.peers.hello import Hello, disks_of, encode_met, encode_seen, is_founded, objection, other_disk, outdated
 from epaxos.peers.roster import LEARNERS_MAX, Roster
 from epaxos.runtime.clock import wall_us
-from epaxos.storage.identity import JOINING_VERSION, Acquaintance, Acquaintances, Past
+from epaxos.storage.identity import JOINING_VERSION, Acquaintance, Acquaintances, DiskHistory
 
 INTRODUCE_US: Final = 1_000_000
 """How long a start waits for peers. Too short: a distant peer learns of the life after votes were cast in it. Too long:
@@ -62,7 +62,7 @@ class Witness:
         hello: Hello,
         names: Sequence[str],
         roster: Roster,
-        past: Past,
+        past: DiskHistory,
         reached: Callable[[], int],
         acquaintances: Acquaintances,
         has_records: bool = True,

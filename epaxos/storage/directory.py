@@ -39,8 +39,8 @@ from epaxos.storage.identity import (
     LOST,
     NEWEST_VERSION,
     Acquaintance,
+    DiskHistory,
     Owner,
-    Past,
     is_disk,
 )
 from epaxos.storage.lives import begin_life
@@ -99,7 +99,7 @@ class Identity(Owner):
 class DataDirectory:
     """An open data directory: a context manager, made by `open`. Closing it lets another process have it."""
 
-    def __init__(self, path: Path, identity: Identity, past: Past, lock_fd: int) -> None:
+    def __init__(self, path: Path, identity: Identity, past: DiskHistory, lock_fd: int) -> None:
         self.path = path
         self.identity = identity
         self.past = past
@@ -410,7 +410,7 @@ def _parse(path: Path, text: bytes) -> Identity:
     return identity
 
 
-def _begin_life(path: Path, identity: Identity) -> tuple[Past, int]:
+def _begin_life(path: Path, identity: Identity) -> tuple[DiskHistory, int]:
     """Begin a life on the records. When writes to them were lost, no start may follow this one."""
     try:
         return begin_life(path / RECORDS, identity.seen, may_lack=identity.may_lack_records)

@@ -1,9 +1,9 @@
 """Who a replica is, and how far its disk has got: what its data and its peers remember of it.
 
 One rule finds a disk that lost its memory. Each start on a disk is a life, with a random token. The disk keeps the
-list of its lives (`Past`) and counts its commits. A witness is anything that saw the disk earlier: the file `identity`
+list of its lives (`DiskHistory`) and counts its commits. A witness is anything that saw the disk earlier: the file `identity`
 beside the records, and every peer. What a witness saw was durable before. So it stands in the disk's past, or the disk
-is an older copy, or another one (`Past.holds`).
+is an older copy, or another one (`DiskHistory.holds`).
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class Life(NamedTuple):
     """The commits that the disk had counted when the life began."""
 
 
-class Past(NamedTuple):
+class DiskHistory(NamedTuple):
     """What a disk knows of itself."""
 
     disk: str
@@ -148,16 +148,16 @@ class Past(NamedTuple):
         """That of the newest life; 0 before the first."""
         return self.lives[-1].incarnation if self.lives else 0
 
-    def begin(self, life: Life) -> Past:
+    def begin(self, life: Life) -> DiskHistory:
         """The past once `life` has begun."""
-        return Past(self.disk, (*self.lives, life)[-LIVES_KEPT:])
+        return DiskHistory(self.disk, (*self.lives, life)[-LIVES_KEPT:])
 
     def seen(self, reached: int) -> Acquaintance:
         """How the disk is seen when it has counted `reached` commits."""
         return Acquaintance(self.disk, self.incarnation, self.lives[-1].token if self.lives else 0, reached)
 
 
-def records_objection(identity: Acquaintance, past: Past | None, reached: int) -> str:
+def records_objection(identity: Acquaintance, past: DiskHistory | None, reached: int) -> str:
     """Why these records are not those that the identity file belongs to; empty when they are.
 
     `past` is what the records say of themselves, and None when they say nothing. Records that are ahead are accepted:

@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol as Interface, runtime_checkable
 
 from epaxos.accel import quick
 from epaxos.errors import StorageError
-from epaxos.storage.identity import Acquaintances, Owner, Past
+from epaxos.storage.identity import Acquaintances, DiskHistory, Owner
 
 
 @quick
@@ -156,7 +156,7 @@ class Mounted(NamedTuple):
     """A volume in use."""
 
     store: LiveStore
-    past: Past
+    past: DiskHistory
     """What the volume knows of itself, this life included; durable before anything is said under it."""
     acquaintances: Acquaintances
     """The peers that were met with this volume; to be used no longer than it is open."""

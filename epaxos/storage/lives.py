@@ -16,7 +16,7 @@ import lmdb
 from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
-from epaxos.storage.identity import LOST, Acquaintance, Life, Past, records_objection
+from epaxos.storage.identity import LOST, Acquaintance, DiskHistory, Life, records_objection
 from epaxos.storage.records import unframe
 from epaxos.storage.recovery import commit_all, recover
 from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
@@ -29,7 +29,7 @@ _ROOM_BYTES: Final = 1 << 20
 """How far the file may grow by one life."""
 
 
-def begin_life(path: Path, identity: Acquaintance, *, may_lack: bool) -> tuple[Past, int]:
+def begin_life(path: Path, identity: Acquaintance, *, may_lack: bool) -> tuple[DiskHistory, int]:
     """Begin a life on the records in `path`, durably; their past, and the commits that they have counted.
 
     `identity` is what the file beside them says. With `may_lack`, there need not be any records yet. Raises
@@ -56,7 +56,7 @@ def begin_life(path: Path, identity: Acquaintance, *, may_lack: bool) -> tuple[P
     return began
 
 
-def check_past(path: Path, identity: Acquaintance, stored: bytes | None, reached: int) -> Past | None:
+def check_past(path: Path, identity: Acquaintance, stored: bytes | None, reached: int) -> DiskHistory | None:
     """Return the past that the record `KEY` holds, if there is one, as it is stored.
 
     Raises StorageError when the records are not those that belong to `identity`.
@@ -68,11 +68,11 @@ def check_past(path: Path, identity: Acquaintance, stored: bytes | None, reached
     return past
 
 
-def _begin(path: Path, env: lmdb.Environment, identity: Acquaintance) -> tuple[Past, int]:
+def _begin(path: Path, env: lmdb.Environment, identity: Acquaintance) -> tuple[DiskHistory, int]:
     reached = recover(path, env)
     with env.begin() as transaction:
         stored = transaction.get(KEY)
-    past = check_past(path, identity, stored, reached) or Past(identity.disk, ())
+    past = check_past(path, identity, stored, reached) or DiskHistory(identity.disk, ())
     incarnation = max(identity.incarnation, past.incarnation) + 1
     past = past.begin(Life(incarnation, 1 + secrets.randbelow(TOKEN_MAX), reached))
     commit_all(env, {KEY: _encode(past)})
@@ -107,13 +107,13 @@ def _refusal(path: Path, objection: str) -> StorageError:
     )
 
 
-def _encode(past: Past) -> bytes:
+def _encode(past: DiskHistory) -> bytes:
     return cbor.dumps([past.disk, [list(life) for life in past.lives]])
 
 
-def _decode(path: Path, stored: bytes) -> Past:
+def _decode(path: Path, stored: bytes) -> DiskHistory:
     try:
         disk, lives = cbor.loads(unframe(KEY, stored))
-        return Past(disk, tuple(Life(*life) for life in lives))
+        return DiskHistory(disk, tuple(Life(*life) for life in lives))
     except (ProtocolError, ValueError, TypeError) as error:
         raise _refusal(path, f"are damaged ({error})") from error

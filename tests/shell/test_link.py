@@ -36,7 +36,7 @@ from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
-from epaxos.storage.identity import Acquaintance, Life, Past
+from epaxos.storage.identity import Acquaintance, DiskHistory, Life
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.shell.network import LinkNetwork
 
@@ -109,7 +109,7 @@ class Node:
             hello=mine,
             roster=roster,
             names=NAMES,
-            past=Past(mine.disk, (Life(mine.incarnation, 1 + me, 0),)),
+            past=DiskHistory(mine.disk, (Life(mine.incarnation, 1 + me, 0),)),
             reached=lambda: 0,
             acquaintances=disk,
         )

@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from epaxos.ids import ReplicaId
 from epaxos.peers.hello import Hello, encode_seen, outdated
-from epaxos.storage.identity import Acquaintance, Life, Past, records_objection
+from epaxos.storage.identity import Acquaintance, DiskHistory, Life, records_objection
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Violation
@@ -29,7 +29,7 @@ class Directory:
     """A data directory: the records, what they know of themselves, and the file `identity`."""
 
     disk: MemoryDisk
-    past: Past | None
+    past: DiskHistory | None
     identity: Acquaintance
 
     @property
@@ -42,7 +42,7 @@ class Disks:
     """The data directories of all replicas except their records, and what replicas have seen of each other's."""
 
     def __init__(self, n: int) -> None:
-        self._pasts = [Past(f"{me + 1:08x}".ljust(32, "0"), ()) for me in range(n)]
+        self._pasts = [DiskHistory(f"{me + 1:08x}".ljust(32, "0"), ()) for me in range(n)]
         self._identities = [past.seen(0) for past in self._pasts]
         self._met: list[list[Acquaintance | None]] = [[None] * n for _ in range(n)]
         self._lives = 0
@@ -94,7 +94,7 @@ class Disks:
 
     def put_back(self, me: ReplicaId, found: Directory) -> None:
         """Let replica `me` continue with what it finds."""
-        self._pasts[me] = found.past or Past(found.identity.disk, ())
+        self._pasts[me] = found.past or DiskHistory(found.identity.disk, ())
         self._identities[me] = self._pasts[me].seen(found.disk.reached)
         for met in self._met:
             met[me] = None

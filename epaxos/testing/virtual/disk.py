@@ -20,7 +20,15 @@ from epaxos.errors import StorageError
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
-from epaxos.storage.identity import DISK_ID_BYTES, FIRST_VERSION, JOINING_VERSION, Acquaintance, Life, Owner, Past
+from epaxos.storage.identity import (
+    DISK_ID_BYTES,
+    FIRST_VERSION,
+    JOINING_VERSION,
+    Acquaintance,
+    DiskHistory,
+    Life,
+    Owner,
+)
 from epaxos.storage.interface import FreeSpace, LiveStore, Mounted, SyncCounters, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 
@@ -37,7 +45,7 @@ class VirtualDisk:
         self.sync_us = sync_us
         """The duration of a sync."""
         self.backlog_bytes_max = backlog_bytes_max
-        self.past = Past(f"{next(_IDS):08x}".ljust(2 * DISK_ID_BYTES, "0"), ())
+        self.past = DiskHistory(f"{next(_IDS):08x}".ljust(2 * DISK_ID_BYTES, "0"), ())
         self.unusable = ""
         """Why no replica may start on it any more, or an empty text."""
         self.stuck = False

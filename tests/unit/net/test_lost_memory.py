@@ -21,7 +21,15 @@ import trio
 from epaxos import cli
 from epaxos.errors import StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
-from epaxos.storage.identity import LIVES_KEPT, NEWEST_VERSION, Acquaintance, Life, Owner, Past, records_objection
+from epaxos.storage.identity import (
+    LIVES_KEPT,
+    NEWEST_VERSION,
+    Acquaintance,
+    DiskHistory,
+    Life,
+    Owner,
+    records_objection,
+)
 from epaxos.storage.interface import Mounted
 from epaxos.storage.lmdb import Table
 from epaxos.storage.recovery import LOG_FILE
@@ -69,7 +77,7 @@ def stopped(tmp_path: Path) -> Path:
 # --------------------------------------------------------------------------------------------------- the rule itself
 
 
-PAST = Past("d", (Life(3, 33, 10), Life(4, 44, 20), Life(6, 66, 30)))
+PAST = DiskHistory("d", (Life(3, 33, 10), Life(4, 44, 20), Life(6, 66, 30)))
 
 
 @pytest.mark.parametrize(
@@ -95,7 +103,7 @@ def test_what_was_seen_of_a_disk_is_in_its_past(seen: Acquaintance, held: bool) 
 
 
 def test_a_past_lists_the_last_lives_and_is_seen_by_the_newest() -> None:
-    past = Past("d", ())
+    past = DiskHistory("d", ())
     for number in range(1, 2 * LIVES_KEPT):
         past = past.begin(Life(number, number, number))
     assert (len(past.lives), past.incarnation) == (LIVES_KEPT, 2 * LIVES_KEPT - 1)
