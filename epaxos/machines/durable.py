@@ -14,7 +14,7 @@ from epaxos import cbor
 from epaxos.errors import MachineError, ProtocolError, StorageError
 from epaxos.machines.interface import Database, DurableStateMachine
 from epaxos.storage.damage import newer
-from epaxos.storage.identity import Acquaintance, DiskHistory
+from epaxos.storage.identity import DiskHistory, PeerRecord
 
 VERSION: Final = 1
 
@@ -53,7 +53,7 @@ class MachineDatabase(Database):
         if version != VERSION:
             raise newer("the position in the state machine's database", version, VERSION)
         groups, *seen = rest
-        if not self._past.holds(Acquaintance(*seen), self._reached()):
+        if not self._past.holds(PeerRecord(*seen), self._reached()):
             raise StorageError(
                 "the state machine's database was used with another data directory, or with a newer state of this one. "
                 "Restore the one that belongs to it, or start with an empty database: the log fills it"

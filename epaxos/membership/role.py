@@ -16,7 +16,7 @@ from epaxos.membership.settings import SharedSettings
 from epaxos.observe.health import RESTORING
 from epaxos.observe.log import Log
 from epaxos.peers.report import Report
-from epaxos.peers.rollback_check import Witness
+from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import Peer
 from epaxos.protocols.registry import spec_of
 from epaxos.runtime.clock import now_us
@@ -43,7 +43,7 @@ class Joining(NamedTuple):
 class Membership:
     """Follows the epochs of one incarnation."""
 
-    def __init__(self, engine: Engine, witness: Witness, joining: Joining, log: Log) -> None:
+    def __init__(self, engine: Engine, witness: RollbackCheck, joining: Joining, log: Log) -> None:
         self.engine = engine
         self.roster = witness.roster
         self.witness = witness

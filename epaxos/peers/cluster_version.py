@@ -24,13 +24,13 @@ from collections.abc import Callable, Collection, Mapping
 
 from epaxos.quorums import quorums
 from epaxos.runtime.signal import Signal
-from epaxos.storage.identity import FIRST_VERSION, Acquaintances
+from epaxos.storage.identity import FIRST_VERSION, PeerRecords
 
 
 class ClusterVersion:
     """The cluster version as one replica knows it. Its witness writes down what changes."""
 
-    def __init__(self, peers: Mapping[str, str], newest: int, acquaintances: Acquaintances) -> None:
+    def __init__(self, peers: Mapping[str, str], newest: int, acquaintances: PeerRecords) -> None:
         """`peers` are as for `follow`. `newest` is the highest version that this release knows."""
         self.newest = newest
         self._peers = peers

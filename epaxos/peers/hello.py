@@ -39,8 +39,8 @@ from epaxos.storage.identity import (
     LOST,
     MACHINE_KEY_VALUE,
     MACHINE_UNNAMED,
-    Acquaintance,
     DiskHistory,
+    PeerRecord,
     is_disk,
 )
 
@@ -80,15 +80,15 @@ class Hello:
     secret: bytes
     """A fingerprint of the secret that keys the hash of keys: equal secrets, equal fingerprints."""
     life: int = 0
-    """The token of its incarnation (`Acquaintance.life`); 0 when it does not say, and then it takes no `REACHED`."""
+    """The token of its incarnation (`PeerRecord.life`); 0 when it does not say, and then it takes no `REACHED`."""
     reached: int = 0
-    """`Acquaintance.reached`."""
+    """`PeerRecord.reached`."""
     seen: bytes = b""
     """How it has seen the disks of the members: see `encode_seen`."""
     newest: int = FIRST_VERSION
     """The highest cluster version that its release knows."""
     agreed: int = FIRST_VERSION
-    """`Acquaintance.agreed`."""
+    """`PeerRecord.agreed`."""
     checksums: bool = False
     """True if the hello has a checksum, and so offers checksums for frames."""
     cluster_id: str = ""
@@ -123,9 +123,9 @@ class Hello:
         return self.name if self.is_founder else joined_key(self.name, self.disk)
 
     @property
-    def disk_seen(self) -> Acquaintance:
+    def disk_seen(self) -> PeerRecord:
         """How its own disk is to be remembered."""
-        return Acquaintance(self.disk, self.incarnation, self.life, self.reached, self.agreed)
+        return PeerRecord(self.disk, self.incarnation, self.life, self.reached, self.agreed)
 
 
 def joined_key(name: str, disk: str) -> str:
@@ -194,7 +194,7 @@ def decode_hello(prefix: bytes, body: bytes) -> Hello:
     return Hello(lowest=lowest, highest=highest, checksums="checksum" in table, **said)
 
 
-def encode_seen(seen: Iterable[Acquaintance | None]) -> bytes:
+def encode_seen(seen: Iterable[PeerRecord | None]) -> bytes:
     """How the disks of the members were seen, by id: 24 bytes each, of which 4 are the first of the disk's own id."""
     return b"".join(
         bytes(_SEEN.size)
@@ -204,22 +204,22 @@ def encode_seen(seen: Iterable[Acquaintance | None]) -> bytes:
     )
 
 
-def encode_met(met: Iterable[Acquaintance]) -> bytes:
+def encode_met(met: Iterable[PeerRecord]) -> bytes:
     """How these disks were seen: 36 bytes each, of which 16 are the disk's id."""
     return b"".join(_MET.pack(bytes.fromhex(each.disk), each.life, each.incarnation, each.reached) for each in met)
 
 
-def _seen_of(theirs: Hello, past: DiskHistory, me: ReplicaId | None) -> Acquaintance | None:
+def _seen_of(theirs: Hello, past: DiskHistory, me: ReplicaId | None) -> PeerRecord | None:
     """How `theirs` has seen replica `me`; None when it never did. A disk other than `past.disk` has a short id."""
     for disk, life, incarnation, reached in _MET.iter_unpack(theirs.met):
         if disk.hex() == past.disk:
-            return Acquaintance(past.disk, incarnation, life, reached)
+            return PeerRecord(past.disk, incarnation, life, reached)
     if me is None or len(theirs.seen) < (me + 1) * _SEEN.size:
         return None
     disk, life, incarnation, reached = _SEEN.unpack_from(theirs.seen, me * _SEEN.size)
     if not incarnation:
         return None
-    return Acquaintance(past.disk if past.disk.startswith(disk.hex()) else disk.hex(), incarnation, life, reached)
+    return PeerRecord(past.disk if past.disk.startswith(disk.hex()) else disk.hex(), incarnation, life, reached)
 
 
 def encode_verdict(why_not: str = "") -> bytes:
@@ -286,7 +286,7 @@ _MEMBERSHIP: Final[Mapping[str, Callable[[Any], bool]]] = {
 
 
 def objection(
-    mine: Hello, theirs: Hello, *, names: tuple[str, ...], expected: str | None, known: Acquaintance | None
+    mine: Hello, theirs: Hello, *, names: tuple[str, ...], expected: str | None, known: PeerRecord | None
 ) -> str:
     """Why `mine` does not talk to `theirs`; empty when it does.
 

@@ -39,7 +39,7 @@ from epaxos.peers.connections import Calling, Hearing, Pulse
 from epaxos.peers.handshake import Greeting, Refused, greet
 from epaxos.peers.hello import Hello, version
 from epaxos.peers.report import Report
-from epaxos.peers.rollback_check import Witness
+from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import Peer
 from epaxos.protocols.interface import PeerDown, PeerUp
 from epaxos.runtime.clock import now_us
@@ -88,7 +88,7 @@ class Links:
     def __init__(
         self,
         *,
-        witness: Witness,
+        witness: RollbackCheck,
         limits: LinkLimits,
         inbox: Inbox,
         log: Log,

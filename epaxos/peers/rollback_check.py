@@ -33,7 +33,7 @@ from epaxos.peers.handshake import Refused
 from epaxos.peers.hello import Hello, disks_of, encode_met, encode_seen, is_founded, objection, other_disk, outdated
 from epaxos.peers.roster import LEARNERS_MAX, Roster
 from epaxos.runtime.clock import wall_us
-from epaxos.storage.identity import JOINING_VERSION, Acquaintance, Acquaintances, DiskHistory
+from epaxos.storage.identity import JOINING_VERSION, DiskHistory, PeerRecord, PeerRecords
 
 INTRODUCE_US: Final = 1_000_000
 """How long a start waits for peers. Too short: a distant peer learns of the life after votes were cast in it. Too long:
@@ -53,7 +53,7 @@ class Joined(StateFetched):
     """An empty directory has become a learner. As after a fetch, a new incarnation has to begin."""
 
 
-class Witness:
+class RollbackCheck:
     """The hellos of one replica, sent and judged. Links call it at each handshake."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Witness:
         roster: Roster,
         past: DiskHistory,
         reached: Callable[[], int],
-        acquaintances: Acquaintances,
+        acquaintances: PeerRecords,
         has_records: bool = True,
     ) -> None:
         """`names` are the founders' by lane, if this is one. `past`, `reached` and `has_records` are its disk's."""
@@ -242,7 +242,7 @@ class Witness:
         if seen != known:
             await self._acquaintances.remember({theirs.key: seen})
 
-    def _known(self) -> list[Acquaintance | None]:
+    def _known(self) -> list[PeerRecord | None]:
         """Return how the disks of the founders were seen last, by lane."""
         return [self._acquaintances.known(name) for name in self._names]
 

@@ -23,7 +23,7 @@ from epaxos.peers.report import Report
 from epaxos.quorums import quorums
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
-from epaxos.storage.identity import Acquaintances
+from epaxos.storage.identity import PeerRecords
 
 LEARNERS_MAX: Final = 32
 """The most learners that are linked to one replica."""
@@ -103,7 +103,7 @@ class Roster:
         self,
         file: Config,
         hello: Hello,
-        acquaintances: Acquaintances,
+        acquaintances: PeerRecords,
         *,
         queue_bytes: int,
         delays_us: Mapping[str, int],

@@ -39,7 +39,7 @@ from epaxos.observe.progress import AloudView, Progress
 from epaxos.observe.recent import Recent
 from epaxos.peers.hello import JOINED, MAX_NAME_CHARS, Hello, fingerprint
 from epaxos.peers.links import LinkLimits, Links
-from epaxos.peers.rollback_check import Witness
+from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import NOBODY, Roster
 from epaxos.protocols.interface import Durable, Now
 from epaxos.runtime.clock import WALL
@@ -142,7 +142,7 @@ class Driver:
         self.loop = Loop()
         self.pools = Pools(config, self.cancel, self.loop.wake)
         self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
-        self.witness = Witness(
+        self.witness = RollbackCheck(
             hello=hello,
             names=mounted.owner.members if hello.is_founder else (),
             roster=roster,

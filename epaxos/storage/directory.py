@@ -38,9 +38,9 @@ from epaxos.storage.identity import (
     JOINING_VERSION,
     LOST,
     NEWEST_VERSION,
-    Acquaintance,
     DiskHistory,
     Owner,
+    PeerRecord,
     is_disk,
 )
 from epaxos.storage.lives import begin_life
@@ -64,7 +64,7 @@ class Identity(Owner):
     """Random, hexadecimal, drawn when the directory was created: no two disks share one unless one was copied."""
     incarnation: int
     """How many times a replica was started on this directory, the current start included."""
-    peers: Mapping[str, Acquaintance]
+    peers: Mapping[str, PeerRecord]
     """By name: those that were met, in this incarnation and earlier ones."""
     schema: int
     created_by: str
@@ -72,7 +72,7 @@ class Identity(Owner):
     created_at: str
     """UTC, ISO 8601."""
     life: int = 0
-    """The token of this incarnation (`Acquaintance.life`)."""
+    """The token of this incarnation (`PeerRecord.life`)."""
     reached: int = 0
     """The commits that the records had counted when this file was written."""
     agreed: int = FIRST_VERSION
@@ -81,9 +81,9 @@ class Identity(Owner):
     """A cluster version that all members have agreed to."""
 
     @property
-    def seen(self) -> Acquaintance:
+    def seen(self) -> PeerRecord:
         """How this file saw the disk."""
-        return Acquaintance(self.disk, self.incarnation, self.life, self.reached, self.agreed)
+        return PeerRecord(self.disk, self.incarnation, self.life, self.reached, self.agreed)
 
     @property
     def may_lack_records(self) -> bool:
@@ -145,7 +145,7 @@ class DataDirectory:
                 raise
         return cls(path, identity, past, lock_fd)
 
-    def known(self, peer: str) -> Acquaintance | None:
+    def known(self, peer: str) -> PeerRecord | None:
         """As `Acquaintances.known`."""
         return self._peers.get(peer)
 
@@ -172,13 +172,13 @@ class DataDirectory:
         """As `Acquaintances.use`."""
         await self._write(replace(self._now({}), in_use=version))
 
-    async def remember(self, met: Mapping[str, Acquaintance]) -> None:
+    async def remember(self, met: Mapping[str, PeerRecord]) -> None:
         """As `Acquaintances.remember`."""
         await self._write(self._now(met))
         self._peers.update(met)
 
     @property
-    def met(self) -> Mapping[str, Acquaintance]:
+    def met(self) -> Mapping[str, PeerRecord]:
         """As `Acquaintances.met`."""
         return self._peers
 
@@ -216,7 +216,7 @@ class DataDirectory:
         with contextlib.suppress(OSError):
             _write_durably(self.path, replace(identity, schema=identity.agreed) if in_order else identity)
 
-    def _now(self, met: Mapping[str, Acquaintance]) -> Identity:
+    def _now(self, met: Mapping[str, PeerRecord]) -> Identity:
         """The identity with what is known by now, and these peers."""
         return replace(self.identity, peers={**self._peers, **met}, reached=self.reached())
 
@@ -393,7 +393,7 @@ def _parse(path: Path, text: bytes) -> Identity:
     if not all(type(member) is str for member in known["members"]):
         raise TypeError("members are no names")
     known["peers"] = {
-        peer: Acquaintance(
+        peer: PeerRecord(
             met["disk"],
             met["incarnation"],
             met.get("life", 0),

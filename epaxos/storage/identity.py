@@ -95,7 +95,7 @@ def takes_machine(stored: str, machine: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Acquaintance:
+class PeerRecord:
     """How a disk was seen. Each field was durable on the disk before it was told."""
 
     disk: str
@@ -109,7 +109,7 @@ class Acquaintance:
     agreed: int = FIRST_VERSION
     """The cluster version that its replica has agreed to: no release that knows only lower ones can start on it."""
 
-    def later(self, *, reached: int = 0, agreed: int = FIRST_VERSION) -> Acquaintance:
+    def later(self, *, reached: int = 0, agreed: int = FIRST_VERSION) -> PeerRecord:
         """How the disk is seen once it has shown this as well."""
         return replace(self, reached=max(self.reached, reached), agreed=max(self.agreed, agreed))
 
@@ -131,7 +131,7 @@ class DiskHistory(NamedTuple):
     lives: tuple[Life, ...]
     """The last `LIVES_KEPT`, the newest last."""
 
-    def holds(self, seen: Acquaintance, reached: int) -> bool:
+    def holds(self, seen: PeerRecord, reached: int) -> bool:
         """True if this disk is the one that was seen, and no older copy of it. It has counted `reached` commits."""
         if seen.disk != self.disk or seen.incarnation > self.incarnation:
             return False
@@ -152,12 +152,12 @@ class DiskHistory(NamedTuple):
         """The past once `life` has begun."""
         return DiskHistory(self.disk, (*self.lives, life)[-LIVES_KEPT:])
 
-    def seen(self, reached: int) -> Acquaintance:
+    def seen(self, reached: int) -> PeerRecord:
         """How the disk is seen when it has counted `reached` commits."""
-        return Acquaintance(self.disk, self.incarnation, self.lives[-1].token if self.lives else 0, reached)
+        return PeerRecord(self.disk, self.incarnation, self.lives[-1].token if self.lives else 0, reached)
 
 
-def records_objection(identity: Acquaintance, past: DiskHistory | None, reached: int) -> str:
+def records_objection(identity: PeerRecord, past: DiskHistory | None, reached: int) -> str:
     """Why these records are not those that the identity file belongs to; empty when they are.
 
     `past` is what the records say of themselves, and None when they say nothing. Records that are ahead are accepted:
@@ -175,12 +175,12 @@ def records_objection(identity: Acquaintance, past: DiskHistory | None, reached:
     return ""
 
 
-class Acquaintances(Interface):
+class PeerRecords(Interface):
     """The peers that a replica has met, in this life and earlier ones, and what becomes of its own data."""
 
     @property
     def agreed(self) -> int:
-        """The cluster version that the replica itself has agreed to (`Acquaintance.agreed`)."""
+        """The cluster version that the replica itself has agreed to (`PeerRecord.agreed`)."""
 
     async def agree(self, version: int) -> None:
         """Agree to a higher cluster version; durable on return. As `remember`, one call at a time of both."""
@@ -192,7 +192,7 @@ class Acquaintances(Interface):
     async def use(self, version: int) -> None:
         """Write down that all members have agreed to a cluster version. Otherwise as `remember`."""
 
-    def known(self, peer: str) -> Acquaintance | None:
+    def known(self, peer: str) -> PeerRecord | None:
         """How the disk of that peer was seen last, if it was."""
 
     def saw(self, peer: str, *, reached: int = 0, agreed: int = FIRST_VERSION) -> None:
@@ -201,14 +201,14 @@ class Acquaintances(Interface):
         It is durable with the next `remember`, or at the end.
         """
 
-    async def remember(self, met: Mapping[str, Acquaintance]) -> None:
+    async def remember(self, met: Mapping[str, PeerRecord]) -> None:
         """Have these peers known from now on, and how far the own disk has got; durable on return.
 
         One call at a time. Raises StorageError when that fails.
         """
 
     @property
-    def met(self) -> Mapping[str, Acquaintance]:
+    def met(self) -> Mapping[str, PeerRecord]:
         """All that `known` gives, in the order of the first meetings."""
 
     def forget(self, peer: str) -> None:

@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol as Interface, runtime_checkable
 
 from epaxos.accel import quick
 from epaxos.errors import StorageError
-from epaxos.storage.identity import Acquaintances, DiskHistory, Owner
+from epaxos.storage.identity import DiskHistory, Owner, PeerRecords
 
 
 @quick
@@ -158,7 +158,7 @@ class Mounted(NamedTuple):
     store: LiveStore
     past: DiskHistory
     """What the volume knows of itself, this life included; durable before anything is said under it."""
-    acquaintances: Acquaintances
+    acquaintances: PeerRecords
     """The peers that were met with this volume; to be used no longer than it is open."""
     owner: Owner
     """The owner as it is stored, which overrides the one that was asked for."""

@@ -16,7 +16,7 @@ import lmdb
 from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
-from epaxos.storage.identity import LOST, Acquaintance, DiskHistory, Life, records_objection
+from epaxos.storage.identity import LOST, DiskHistory, Life, PeerRecord, records_objection
 from epaxos.storage.records import unframe
 from epaxos.storage.recovery import commit_all, recover
 from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
@@ -29,7 +29,7 @@ _ROOM_BYTES: Final = 1 << 20
 """How far the file may grow by one life."""
 
 
-def begin_life(path: Path, identity: Acquaintance, *, may_lack: bool) -> tuple[DiskHistory, int]:
+def begin_life(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[DiskHistory, int]:
     """Begin a life on the records in `path`, durably; their past, and the commits that they have counted.
 
     `identity` is what the file beside them says. With `may_lack`, there need not be any records yet. Raises
@@ -56,7 +56,7 @@ def begin_life(path: Path, identity: Acquaintance, *, may_lack: bool) -> tuple[D
     return began
 
 
-def check_past(path: Path, identity: Acquaintance, stored: bytes | None, reached: int) -> DiskHistory | None:
+def check_past(path: Path, identity: PeerRecord, stored: bytes | None, reached: int) -> DiskHistory | None:
     """Return the past that the record `KEY` holds, if there is one, as it is stored.
 
     Raises StorageError when the records are not those that belong to `identity`.
@@ -68,7 +68,7 @@ def check_past(path: Path, identity: Acquaintance, stored: bytes | None, reached
     return past
 
 
-def _begin(path: Path, env: lmdb.Environment, identity: Acquaintance) -> tuple[DiskHistory, int]:
+def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord) -> tuple[DiskHistory, int]:
     reached = recover(path, env)
     with env.begin() as transaction:
         stored = transaction.get(KEY)
@@ -79,7 +79,7 @@ def _begin(path: Path, env: lmdb.Environment, identity: Acquaintance) -> tuple[D
     return past, reached
 
 
-def _check_there(path: Path, identity: Acquaintance, *, may_lack: bool) -> None:
+def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
     """Raise StorageError when the data file is missing, empty or cut short, unless a first start may end like that."""
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else None

@@ -29,14 +29,14 @@ from epaxos.peers.connections import PING_EVERY_US
 from epaxos.peers.handshake import greet
 from epaxos.peers.hello import MAGIC, PREFIX, Hello, encode_seen, fingerprint
 from epaxos.peers.links import LinkLimits, Links
-from epaxos.peers.rollback_check import Witness
+from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import Roster
 from epaxos.protocols.epaxos.messages import Nack
 from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
-from epaxos.storage.identity import Acquaintance, DiskHistory, Life
+from epaxos.storage.identity import DiskHistory, Life, PeerRecord
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.shell.network import LinkNetwork
 
@@ -105,7 +105,7 @@ class Node:
         delays = {NAMES[peer]: us for peer, us in (delays_us or {}).items()}
         roster = Roster(FILE, mine, disk, queue_bytes=queue_bytes, delays_us=delays)
         roster.enter(Configuration.founding("epaxos", NAMES))
-        self.witness = Witness(
+        self.witness = RollbackCheck(
             hello=mine,
             roster=roster,
             names=NAMES,
@@ -556,7 +556,7 @@ async def test_a_peer_without_proof_accepts_no_old_copy(autojump_clock: MockCloc
     async with trio.open_nursery() as nursery:
         nursery.start_soon(judge)
         await settle()
-        proof = encode_seen([Acquaintance(hello(CA).disk, 2, 22, 0), None, None])
+        proof = encode_seen([PeerRecord(hello(CA).disk, 2, 22, 0), None, None])
         with pytest.raises(links.Refused, match="VA has seen this replica at commit 0 of incarnation 2"):
             await ca.look(VA, hello(VA, seen=proof))
     assert "VA has seen this replica" in verdicts[0]

@@ -25,7 +25,7 @@ from epaxos.kv.machine import Kv
 from epaxos.messages import Kept
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.quorums import commit_options
-from epaxos.storage.identity import Acquaintance, Owner
+from epaxos.storage.identity import Owner, PeerRecord
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.volume import DirectoryVolume
@@ -214,7 +214,7 @@ class Directories:
         for place, other in itertools.permutations(places, 2):
             key = f"{other[0]}@{self.disks[other]}" if self._owners[other].joined else other[0]
             with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
-                trio.run(mounted.acquaintances.remember, {key: Acquaintance(self.disks[other], 1)})
+                trio.run(mounted.acquaintances.remember, {key: PeerRecord(self.disks[other], 1)})
 
     def inform(self, place: str, *founders: str) -> None:
         """Give a learner the configuration of epoch 0. Founders that are no place were never met."""

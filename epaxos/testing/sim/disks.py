@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from epaxos.ids import ReplicaId
 from epaxos.peers.hello import Hello, encode_seen, outdated
-from epaxos.storage.identity import Acquaintance, DiskHistory, Life, records_objection
+from epaxos.storage.identity import DiskHistory, Life, PeerRecord, records_objection
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Violation
@@ -30,7 +30,7 @@ class Directory:
 
     disk: MemoryDisk
     past: DiskHistory | None
-    identity: Acquaintance
+    identity: PeerRecord
 
     @property
     def reached(self) -> tuple[int, int]:
@@ -44,7 +44,7 @@ class Disks:
     def __init__(self, n: int) -> None:
         self._pasts = [DiskHistory(f"{me + 1:08x}".ljust(32, "0"), ()) for me in range(n)]
         self._identities = [past.seen(0) for past in self._pasts]
-        self._met: list[list[Acquaintance | None]] = [[None] * n for _ in range(n)]
+        self._met: list[list[PeerRecord | None]] = [[None] * n for _ in range(n)]
         self._lives = 0
 
     def begin(self, me: ReplicaId, disk: MemoryDisk, peers: Iterable[ReplicaId]) -> None:

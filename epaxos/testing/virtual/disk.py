@@ -24,10 +24,10 @@ from epaxos.storage.identity import (
     DISK_ID_BYTES,
     FIRST_VERSION,
     JOINING_VERSION,
-    Acquaintance,
     DiskHistory,
     Life,
     Owner,
+    PeerRecord,
 )
 from epaxos.storage.interface import FreeSpace, LiveStore, Mounted, SyncCounters, WriteBatch
 from epaxos.storage.memory import MemoryDisk
@@ -59,8 +59,8 @@ class VirtualDisk:
         """As `Acquaintances.agreed`."""
         self.in_use = FIRST_VERSION
         """As `Acquaintances.in_use`."""
-        self._met: dict[str, Acquaintance] = {}
-        self._seen: dict[str, Acquaintance] = {}
+        self._met: dict[str, PeerRecord] = {}
+        self._seen: dict[str, PeerRecord] = {}
         """The same with what is not durable yet."""
         self._released = trio.lowlevel.ParkingLot()
         self._disk = MemoryDisk()
@@ -68,7 +68,7 @@ class VirtualDisk:
 
     @property
     def id(self) -> str:
-        """As `Acquaintance.disk`."""
+        """As `PeerRecord.disk`."""
         return self.past.disk
 
     @property
@@ -112,7 +112,7 @@ class VirtualDisk:
             self._disk = self._disk.crash()
             self._open = None
 
-    def known(self, peer: str) -> Acquaintance | None:
+    def known(self, peer: str) -> PeerRecord | None:
         """As `Acquaintances.known`."""
         return self._seen.get(peer)
 
@@ -130,7 +130,7 @@ class VirtualDisk:
         await self.remember({})
         self.in_use = version
 
-    async def remember(self, met: Mapping[str, Acquaintance]) -> None:
+    async def remember(self, met: Mapping[str, PeerRecord]) -> None:
         """As `Acquaintances.remember`."""
         await self.sync()
         self.take(sum(len(peer) + len(each.disk) for peer, each in met.items()))
@@ -138,7 +138,7 @@ class VirtualDisk:
         self._met = self._seen.copy()
 
     @property
-    def met(self) -> Mapping[str, Acquaintance]:
+    def met(self) -> Mapping[str, PeerRecord]:
         """As `Acquaintances.met`."""
         return self._seen
 

@@ -28,7 +28,7 @@ from epaxos.peers.hello import (
     objection,
     verdict_length,
 )
-from epaxos.storage.identity import Acquaintance
+from epaxos.storage.identity import PeerRecord
 
 NAMES = ("CA", "VA", "IR")
 SECRET = fingerprint(b"secret")
@@ -140,12 +140,12 @@ def test_garbage_raises_nothing_but_a_protocol_error(body: bytes) -> None:
         decode_hello(PREFIX.pack(MAGIC, 1, 1, len(body)), body)
 
 
-def judge(mine: Hello, theirs: Hello, expected: str | None = None, known: Acquaintance | None = None) -> str:
+def judge(mine: Hello, theirs: Hello, expected: str | None = None, known: PeerRecord | None = None) -> str:
     return objection(mine, theirs, names=NAMES, expected=expected, known=known)
 
 
 def test_members_of_one_cluster_talk() -> None:
-    assert judge(CA, VA) == judge(VA, CA) == judge(CA, VA, expected="VA", known=Acquaintance(DISK, 4)) == ""
+    assert judge(CA, VA) == judge(VA, CA) == judge(CA, VA, expected="VA", known=PeerRecord(DISK, 4)) == ""
     assert judge(CA, hello(1, lowest=1, highest=9)) == ""
 
 
@@ -169,7 +169,7 @@ def test_members_of_one_cluster_talk() -> None:
 )
 def test_whoever_does_not_belong_is_told_why(changes: dict[str, Any], why: str) -> None:
     theirs = dataclasses.replace(VA, **{"newest": 2, **changes})
-    objection = judge(CA, theirs, expected="VA", known=Acquaintance(DISK, 4, agreed=2))
+    objection = judge(CA, theirs, expected="VA", known=PeerRecord(DISK, 4, agreed=2))
     assert objection.startswith(why)
     assert len(objection) + MAX_NAME_CHARS <= MAX_TEXT_BYTES, "it reaches the other end whole, however long a name is"
 

@@ -24,10 +24,10 @@ from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import (
     LIVES_KEPT,
     NEWEST_VERSION,
-    Acquaintance,
     DiskHistory,
     Life,
     Owner,
+    PeerRecord,
     records_objection,
 )
 from epaxos.storage.interface import Mounted
@@ -39,7 +39,7 @@ from epaxos.storage.volume import DirectoryVolume
 from epaxos.testing.conformance import group
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")
-MET = {"VA": Acquaintance("0a" * 16, 1)}
+MET = {"VA": PeerRecord("0a" * 16, 1)}
 
 
 @contextmanager
@@ -83,22 +83,22 @@ PAST = DiskHistory("d", (Life(3, 33, 10), Life(4, 44, 20), Life(6, 66, 30)))
 @pytest.mark.parametrize(
     ("seen", "held"),
     [
-        (Acquaintance("d", 6, 66, 35), True),
-        (Acquaintance("d", 6, 66, 40), True),
-        (Acquaintance("d", 6, 66, 41), False),  # an image of this life, put back later
-        (Acquaintance("d", 6, 67, 35), False),  # a copy of it was started as often
-        (Acquaintance("d", 7, 77, 35), False),
-        (Acquaintance("d", 4, 44, 30), True),
-        (Acquaintance("d", 4, 44, 31), False),  # the copy was taken in life 4, and has gone further since
-        (Acquaintance("d", 4, 45, 25), False),
-        (Acquaintance("d", 5, 0, 0), True),  # an earlier release, which writes down no lives
-        (Acquaintance("d", 6, 0, 0), True),
-        (Acquaintance("d", 1, 11, 10), True),  # older than the list
-        (Acquaintance("d", 1, 11, 11), False),
-        (Acquaintance("e", 6, 66, 35), False),
+        (PeerRecord("d", 6, 66, 35), True),
+        (PeerRecord("d", 6, 66, 40), True),
+        (PeerRecord("d", 6, 66, 41), False),  # an image of this life, put back later
+        (PeerRecord("d", 6, 67, 35), False),  # a copy of it was started as often
+        (PeerRecord("d", 7, 77, 35), False),
+        (PeerRecord("d", 4, 44, 30), True),
+        (PeerRecord("d", 4, 44, 31), False),  # the copy was taken in life 4, and has gone further since
+        (PeerRecord("d", 4, 45, 25), False),
+        (PeerRecord("d", 5, 0, 0), True),  # an earlier release, which writes down no lives
+        (PeerRecord("d", 6, 0, 0), True),
+        (PeerRecord("d", 1, 11, 10), True),  # older than the list
+        (PeerRecord("d", 1, 11, 11), False),
+        (PeerRecord("e", 6, 66, 35), False),
     ],
 )
-def test_what_was_seen_of_a_disk_is_in_its_past(seen: Acquaintance, held: bool) -> None:
+def test_what_was_seen_of_a_disk_is_in_its_past(seen: PeerRecord, held: bool) -> None:
     assert PAST.holds(seen, 40) is held
 
 
@@ -111,10 +111,10 @@ def test_a_past_lists_the_last_lives_and_is_seen_by_the_newest() -> None:
 
 
 def test_records_may_be_ahead_of_the_identity_and_not_behind() -> None:
-    assert not records_objection(Acquaintance("d", 4, 44, 25), PAST, 40)
-    assert "an older copy" in records_objection(Acquaintance("d", 6, 66, 41), PAST, 40)
-    assert "another data directory" in records_objection(Acquaintance("e", 6, 66, 35), PAST, 40)
-    assert "recreated" in records_objection(Acquaintance("d", 6, 66, 35), None, 0)
+    assert not records_objection(PeerRecord("d", 4, 44, 25), PAST, 40)
+    assert "an older copy" in records_objection(PeerRecord("d", 6, 66, 41), PAST, 40)
+    assert "another data directory" in records_objection(PeerRecord("e", 6, 66, 35), PAST, 40)
+    assert "recreated" in records_objection(PeerRecord("d", 6, 66, 35), None, 0)
 
 
 # ------------------------------------------------------------------------------------------------ lost, older, foreign

@@ -16,7 +16,7 @@ import trio
 
 from epaxos.errors import StorageError
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
-from epaxos.storage.identity import Acquaintance, Owner, is_disk
+from epaxos.storage.identity import Owner, PeerRecord, is_disk
 from epaxos.storage.staged import WalStore
 from epaxos.testing.conformance import group
 
@@ -29,7 +29,7 @@ def opened(path: Path, owner: Owner = OURS, *, release: str = "1.2.3") -> DataDi
 
 def meet(directory: DataDirectory, peer: str) -> None:
     """Have the replica accept a link with this peer."""
-    trio.run(directory.remember, {peer: Acquaintance("0a" * 16, 1)})
+    trio.run(directory.remember, {peer: PeerRecord("0a" * 16, 1)})
 
 
 def files(path: Path) -> dict[Path, bytes]:
@@ -78,7 +78,7 @@ def test_two_disks_never_share_an_id(tmp_path: Path) -> None:
 
 
 def test_peers_that_were_met_are_known_from_then_on(tmp_path: Path) -> None:
-    met = {"VA": Acquaintance("0a" * 16, 3), "IR": Acquaintance("0b" * 16, 1)}
+    met = {"VA": PeerRecord("0a" * 16, 3), "IR": PeerRecord("0b" * 16, 1)}
     with opened(tmp_path) as directory:
         assert directory.known("VA") is None
         for peer, acquaintance in met.items():
@@ -87,7 +87,7 @@ def test_peers_that_were_met_are_known_from_then_on(tmp_path: Path) -> None:
         assert before["peers"]["VA"] == {"disk": "0a" * 16, "incarnation": 3, "life": 0, "reached": 0, "agreed": 1}
     with opened(tmp_path) as directory:
         assert {peer: directory.known(peer) for peer in met} == met
-        trio.run(directory.remember, {"IR": Acquaintance("0b" * 16, 2)})
+        trio.run(directory.remember, {"IR": PeerRecord("0b" * 16, 2)})
         ir = {"disk": "0b" * 16, "incarnation": 2, "life": 0, "reached": 0, "agreed": 1}
         assert said(tmp_path)["peers"] == {**before["peers"], "IR": ir}
 
@@ -98,7 +98,7 @@ def test_a_peer_that_cannot_be_written_down_stays_unknown(tmp_path: Path) -> Non
         resource.setrlimit(resource.RLIMIT_FSIZE, (20, hard))
         try:
             with pytest.raises(StorageError, match="cannot be written: File too large"):
-                trio.run(directory.remember, {"VA": Acquaintance("0a" * 16, 3)})
+                trio.run(directory.remember, {"VA": PeerRecord("0a" * 16, 3)})
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         assert directory.known("VA") is None
