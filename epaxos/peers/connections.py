@@ -55,10 +55,10 @@ _HALF_TICK_US: Final = 500
 """The system wakes a task at whole milliseconds, so a delayed frame leaves at the one nearest to when it is due."""
 
 
-class Calling(Endpoint):
+class Outbound(Endpoint):
     """The link that this replica made: messages go out, answers to pings come back."""
 
-    def __init__(self, inbox: Inbox, peer: Peer, pulse: Pulse) -> None:
+    def __init__(self, inbox: Inbox, peer: Peer, pulse: Heartbeat) -> None:
         self._inbox = inbox
         self._peer = peer
         self._outbox = peer.outbox
@@ -99,7 +99,7 @@ class Calling(Endpoint):
         self._pulse.sent(self._sent_frames)
 
 
-class Hearing(Endpoint):
+class Inbound(Endpoint):
     """The link that a peer made: messages come in, answers to pings go back."""
 
     def __init__(
@@ -213,7 +213,7 @@ class Hearing(Endpoint):
         self._listen(False)
 
 
-class Pulse:
+class Heartbeat:
     """The pings of one link: one at a time, each answered before the next is sent.
 
     A ping may wait behind all that is queued, and longer than a link may be silent: the silence begins when it has

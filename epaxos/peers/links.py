@@ -35,7 +35,7 @@ from epaxos.net.frames import (
 )
 from epaxos.net.inbox import Inbox
 from epaxos.observe.log import Log
-from epaxos.peers.connections import Calling, Hearing, Pulse
+from epaxos.peers.connections import Heartbeat, Inbound, Outbound
 from epaxos.peers.handshake import Greeting, Refused, greet
 from epaxos.peers.hello import Hello, version
 from epaxos.peers.report import Report
@@ -235,8 +235,8 @@ class Links:
 
     async def _talk(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
         peer.checksums = greeting.theirs.checksums
-        pulse = Pulse(peer, partial(self._news, peer, greeting.theirs))
-        link = Calling(self._inbox, peer, pulse)
+        pulse = Heartbeat(peer, partial(self._news, peer, greeting.theirs))
+        link = Outbound(self._inbox, peer, pulse)
         peer.up = True
         peer.newest = greeting.theirs.newest
         peer.told = None
@@ -280,7 +280,7 @@ class Links:
         if peer.hearing is not None:
             peer.hearing.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
         peer.seen.set()
-        link = Hearing(
+        link = Inbound(
             self._inbox,
             peer,
             partial(self._heard, peer),
