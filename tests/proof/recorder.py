@@ -21,7 +21,7 @@ from epaxos.messages import Message
 from epaxos.protocols.epaxos import accept, scheduled, vote
 from epaxos.protocols.epaxos.forget import Forgetting
 from epaxos.protocols.epaxos.kinds import Plan
-from epaxos.protocols.epaxos.lead import Lead
+from epaxos.protocols.epaxos.lead import Coordinator
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
 from epaxos.protocols.epaxos.recovery import recover, validate
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
@@ -165,7 +165,7 @@ class _Recorder:
 
     # -- ballot 0
 
-    def submit(self, real: Real, lead: Lead, batch: Batch, deadline_us: int, plan: Plan) -> None:
+    def submit(self, real: Real, lead: Coordinator, batch: Batch, deadline_us: int, plan: Plan) -> None:
         at = len(self.record.events)
         real(lead, batch, deadline_us, plan)
         state = lead.state
@@ -344,7 +344,7 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (State, "send", _Recorder.send),
     (State, "restore", _Recorder.restore),
     (State, "commit", _Recorder.commit),
-    (Lead, "_submit", _Recorder.submit),
+    (Coordinator, "_submit", _Recorder.submit),
     (accept, "on_preaccept", _Recorder.on_preaccept),
     (accept, "on_commit", _Recorder.on_commit),
     (accept, "evidence", _Recorder.evidence),

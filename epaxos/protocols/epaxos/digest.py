@@ -10,13 +10,13 @@ from __future__ import annotations
 import hashlib
 
 from epaxos.protocols.epaxos.kinds import IMMEDIATE
-from epaxos.protocols.epaxos.lead import Lead
+from epaxos.protocols.epaxos.lead import Coordinator
 from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import Instance, Leading, Phase, Recovery, Stage, State
 
 
-def digest(state: State, lead: Lead, recovery: Recoverer) -> bytes:
+def digest(state: State, lead: Coordinator, recovery: Recoverer) -> bytes:
     """Return a hash that is equal for states that answer every event alike, apart from times."""
     whole = (
         [_instance(state.live[id_]) for id_ in sorted(state.live)],

@@ -29,7 +29,7 @@ THRIFT: Final = "thrift"
 """The timer at which a thrifty PreAccept goes to the other peers too."""
 
 
-class Lead:
+class Coordinator:
     """The coordinator of this replica's own lane."""
 
     def __init__(self, state: State) -> None:
@@ -52,9 +52,9 @@ class Lead:
         self._again: deque[tuple[Batch, int]] = deque()
         self._deadlines: dict[BatchNumber, int] = {}
 
-    def copy(self, state: State) -> Lead:
+    def copy(self, state: State) -> Coordinator:
         """Return the same role over the copy of its state. Measurements start anew."""
-        twin = Lead(state)
+        twin = Coordinator(state)
         twin.next_slot, twin.open = self.next_slot, self.open.copy()
         twin.fast, twin.slow, twin.resubmitted = self.fast, self.slow, self.resubmitted
         twin._unexecuted, twin._granted, twin._held_us = self._unexecuted.copy(), self._granted, self._held_us

@@ -16,7 +16,7 @@ from epaxos.protocols.epaxos.digest import digest
 from epaxos.protocols.epaxos.forget import Forgetting, without_deleted
 from epaxos.protocols.epaxos.freshness import Freshness
 from epaxos.protocols.epaxos.kinds import members
-from epaxos.protocols.epaxos.lead import SILENT, THRIFT, Lead
+from epaxos.protocols.epaxos.lead import SILENT, THRIFT, Coordinator
 from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
@@ -88,7 +88,7 @@ class EPaxos(Protocol):
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         self._config = config
         self.state = State(config, rng, log)
-        self.lead = Lead(self.state)
+        self.lead = Coordinator(self.state)
         self.chooser = Chooser(self.state, self.lead.contention, is_first=not config.options)
         self.query = Query(self.state)
         self.recovery = Recoverer(self.state)
