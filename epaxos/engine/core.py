@@ -17,7 +17,7 @@ from typing import Any, Final
 from epaxos.command import TIME_MAX, TIMED_SINCE, is_opening
 from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.apply.key_expiry import Sweeper
+from epaxos.engine.apply.key_expiry import ActiveExpiry
 from epaxos.engine.apply.session_expiry import SessionExpiry
 from epaxos.engine.apply.stale_reads import StaleReads
 from epaxos.engine.batching.admission import Admission
@@ -91,6 +91,7 @@ class Engine:
 
     __slots__ = (
         "__weakref__",
+        "_active_expiry",
         "_backlog_percent",
         "_cancelled",
         "_cleaner",
@@ -106,7 +107,6 @@ class Engine:
         "_session_numbers",
         "_since",
         "_stale",
-        "_sweeper",
         "_takes",
         "_timed",
         "admission",
@@ -205,7 +205,7 @@ class Engine:
         self.freshness = Freshness(limits.freshness_ms * 1_000)
         self._stale = StaleReads(self._out, self.admission, self.applier, self.freshness, self._stale_time_ms)
         self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self._queue)
-        self._sweeper = Sweeper(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
+        self._active_expiry = ActiveExpiry(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
         self._memory = MemoryPressure(machine, self._queue)
         self._timed, self._since = machine.timed(), machine.since()
         self._session_numbers = count(1)
@@ -265,7 +265,7 @@ class Engine:
         self.epoch = epoch.number
         self._clock.enter(self.n, self.peers.lanes, votes=epoch.lane is not None)
         self._expiry.enter(self._reconfiguration.member)
-        self._sweeper.enter(epoch.lane, self.n)
+        self._active_expiry.enter(epoch.lane, self.n)
         self._memory.enter(self.n)
         self._rise(self._cluster_version)
 
@@ -341,7 +341,7 @@ class Engine:
             self._queue.wake_us,
             runner.blocked_at_us,
             self._expiry.idle.wake_us,
-            self._sweeper.wake_us,
+            self._active_expiry.wake_us,
             self.freshness.wake_us,
             self.checkpoints.fetcher.wake_us,
             self.checkpoints.pace.wake_us,
@@ -425,8 +425,8 @@ class Engine:
             self._expiry.expire(now_us)
         if (self._out.turn.groups or self.checkpoints.is_wanted) and self.checkpoints.is_due():
             self._queue.submit(now_us, Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us + CHECKPOINT_US))
-        if self._sweeper.wake_us <= now_us:
-            removal = self._sweeper.step(now_us, 0 if self._no_room else self._time_ms())
+        if self._active_expiry.wake_us <= now_us:
+            removal = self._active_expiry.step(now_us, 0 if self._no_room else self._time_ms())
             if removal is not None:
                 self._queue.submit(now_us, removal)
 
@@ -495,7 +495,7 @@ class Engine:
                 self._gate.records.update(self._cleaner.step(gone, sum(out.groups)))
             if self.pull_server.anchor_at <= self.applier.groups:
                 self.pull_server.anchor()
-            self._sweeper.follow(now_us)
+            self._active_expiry.follow(now_us)
             if self.snapshot_transfer.tidy_us <= now_us:
                 self.snapshot_transfer.tidy(now_us)
         if checkpoints.fetcher.wake_us <= now_us:

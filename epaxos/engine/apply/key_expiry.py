@@ -25,7 +25,7 @@ UNDER_WAY_MAX: Final = 8
 """The most removals without an outcome. So distant replicas remove more keys a second than one round trip allows."""
 
 
-class Sweeper:
+class ActiveExpiry:
     """The removals of one replica."""
 
     def __init__(self, *, secret: bytes, machine: BatchMachine, most_bytes: int) -> None:
@@ -77,14 +77,14 @@ class Sweeper:
 class _Removal:
     """The `Waiter` of one removal."""
 
-    def __init__(self, sweeper: Sweeper, command: Command) -> None:
-        self._sweeper = sweeper
+    def __init__(self, active_expiry: ActiveExpiry, command: Command) -> None:
+        self._active_expiry = active_expiry
         self._command = command
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """As `Waiter.reply`."""
-        self._sweeper.ended(self._command, 0)
+        self._active_expiry.ended(self._command, 0)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """As `Waiter.fail`. What is left is proposed again."""
-        self._sweeper.ended(self._command, LOOK_US)
+        self._active_expiry.ended(self._command, LOOK_US)
