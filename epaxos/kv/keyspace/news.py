@@ -11,7 +11,7 @@ Hear = Callable[[bytes], None]
 """Called with a key that has changed, in the middle of a batch: take note of it, and act later."""
 
 
-class News:
+class Notifications:
     """Who waits for a change of which key."""
 
     def __init__(self, look: Callable[[bytes], object]) -> None:

@@ -21,7 +21,7 @@ from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.dice import Dice
 from epaxos.kv.keyspace.ends import Ends
 from epaxos.kv.keyspace.members import Members
-from epaxos.kv.keyspace.news import News
+from epaxos.kv.keyspace.news import Notifications
 from epaxos.kv.keyspace.refusal import Refusal as Refusal, refuse as refuse
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.stream import Stream
@@ -128,7 +128,7 @@ class Store:
         """The keyspace notification of the running operation."""
         self.scripts = PyTable[Script]()
         """The scripts that clients have loaded, by the hexadecimal SHA1 of their source."""
-        self.news = News(self.values.get)
+        self.news = Notifications(self.values.get)
         self._moments = 0
         """The number of the last moment that was frozen."""
         self._moment: Callable[[], Moment | None] = lambda: None

@@ -27,7 +27,7 @@ from epaxos.command import Command
 from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
-from epaxos.kv.keyspace.news import News
+from epaxos.kv.keyspace.news import Notifications
 from epaxos.kv.parse.items import Blocking, Stock
 from epaxos.kv.server.pending import Canceller, Outlet, Pending
 from epaxos.packing import encode_run
@@ -148,7 +148,7 @@ class _Return:
 class BlockedClients:
     """The waiting clients of one replica. `run` wakes them."""
 
-    def __init__(self, replica: Replica, timeout_us: int, news: News) -> None:
+    def __init__(self, replica: Replica, timeout_us: int, news: Notifications) -> None:
         """`timeout_us` is that of each attempt."""
         self._replica = replica
         self._timeout_us = timeout_us

@@ -15,7 +15,7 @@ import trio
 from epaxos.config.cluster import Address
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.news import News
+from epaxos.kv.keyspace.news import Notifications
 from epaxos.kv.parse.items import Local, ParseLimits
 from epaxos.kv.server import context, local
 from epaxos.kv.server.blocking import BlockedClients
@@ -52,7 +52,7 @@ class Publisher(Interface):
     """A state machine that notifies subscribers and blocked clients."""
 
     channels: Channels
-    news: News
+    news: Notifications
 
     def script(self, name: bytes) -> bytes | None:
         """Return a stored script."""
@@ -137,7 +137,7 @@ class Gateway:
         self.traffic = context.Traffic()
         machine = replica.machine
         self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
-        news = machine.news if isinstance(machine, Publisher) else News(lambda key: None)
+        news = machine.news if isinstance(machine, Publisher) else Notifications(lambda key: None)
         self.room = BlockedClients(replica, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element."""
         if isinstance(machine, KeyCounter):

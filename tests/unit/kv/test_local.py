@@ -9,7 +9,7 @@ import pytest
 
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.news import News
+from epaxos.kv.keyspace.news import Notifications
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Local, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE
@@ -64,7 +64,7 @@ class Conversation:
             lambda: (3, 8),
             6379,
             Traffic(),
-            BlockedClients(FakeReplica(), 1, News(lambda key: None)),
+            BlockedClients(FakeReplica(), 1, Notifications(lambda key: None)),
             Channels(),
             Shares(FakeReplica(), LimitsConfig(), (), ()),
             {},
