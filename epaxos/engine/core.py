@@ -25,7 +25,7 @@ from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Pressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.fitness import PeerFitness
-from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, History
+from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, EpochLog
 from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.freshness import Freshness
@@ -163,7 +163,7 @@ class Engine:
         self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
         self._out = Output(self._gate)
         self.peers = Peers(me, peer_of, identify, source)
-        self.history = History(
+        self.history = EpochLog(
             log, build, UNKNOWN if founding is None else Epoch(founding, self.peers.lane_in(founding))
         )
         self.applier = Applier(

@@ -93,7 +93,7 @@ def stored_configuration(log: LogView) -> Configuration | None:
     return epochs[-1].configuration if epochs else None
 
 
-class History:
+class EpochLog:
     """The epochs of one replica, with the protocol and the executor of the present one."""
 
     current: Epoch

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from epaxos.engine.epochs.history import Epoch, History
+from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.keys import STAGED, VOTES, Records, epoch_key, pulled_key
 from epaxos.protocols.registry import spec_of
 
@@ -18,7 +18,7 @@ STEP_RECORDS: Final = 16
 class Cleaner:
     """The deletions of one replica. After a restart they start over, and find only what is left."""
 
-    def __init__(self, history: History, step_bytes: int) -> None:
+    def __init__(self, history: EpochLog, step_bytes: int) -> None:
         """One step reads at most `step_bytes` to find its keys."""
         self._step_bytes = step_bytes
         self._history = history

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.engine.apply.applied_log import GROUP_BITS, Gone, cut_record
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.history import Epoch, History
+from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.keys import Records, protocol_prefix, pulled_key
 from epaxos.engine.epochs.stretch import Base
 from epaxos.engine.gate import Gate
@@ -29,7 +29,7 @@ def seed_records(configuration: Configuration, head: Head | None = None, base: B
     return records
 
 
-def voter_records(history: History, epoch: Epoch, install: Install) -> Records:
+def voter_records(history: EpochLog, epoch: Epoch, install: Install) -> Records:
     """Return the protocol's first records in an epoch that a voter enters through a snapshot."""
     protocol, executor = history.build(epoch)
     gate = Gate(lazy_us=0)

@@ -13,7 +13,7 @@ from typing import Final
 
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.history import Epoch, History
+from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Snapshots
@@ -80,7 +80,7 @@ class ExecutingSite(Site):
     def _start(self) -> Start:
         self.executor = GraphExecutor(self.n)
         epoch = Epoch(Configuration.founding("epaxos", map(str, range(self.n))), self.me)
-        history = History(self.log, lambda *_: (self.protocol, self.executor), epoch)
+        history = EpochLog(self.log, lambda *_: (self.protocol, self.executor), epoch)
         self._applier = Applier(machine=Kv(), log=self.log, recall=history.payload)
         self.checkpoints = Checkpoints(
             limits=LIMITS,
