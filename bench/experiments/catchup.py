@@ -16,7 +16,7 @@ import click
 
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import MATRIX
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.ids import Lane, ReplicaId, Vector
 from epaxos.limits import INTERNAL_LIMITS
@@ -95,7 +95,7 @@ class _Run:
     def __init__(self, options: CatchupOptions, progress: Callable[[str], None]) -> None:
         self.options = options
         self.progress = progress
-        self.lab = lab = Lab(load_matrix(options.matrix), detect_us=DETECT_US, seed=options.seed)
+        self.lab = lab = VirtualBench(load_matrix(options.matrix), detect_us=DETECT_US, seed=options.seed)
         self.away = lab.n - 1
         self.down_us = LINKS_UP_US + BEFORE_US
         self.back_us = self.down_us

@@ -13,7 +13,7 @@ import click
 
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import MATRIX
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
@@ -71,7 +71,7 @@ def run_checkpoint(options: CheckpointOptions, progress: Callable[[str], None] =
 
 def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[str], None]) -> Tail:
     limits = DEFAULT_LIMITS._replace(checkpoint_bytes=checkpoint_bytes)
-    lab = Lab(load_matrix(options.matrix), limits=limits, seed=options.seed)
+    lab = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed)
     end_us = LINKS_UP_US + int(options.seconds * SECOND_US)
     for site in range(lab.n):
         lab.open_loop(

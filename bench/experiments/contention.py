@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, VirtualBench
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.errors import ConfigError
 from epaxos.protocols.epaxos.cores import contended
@@ -42,12 +42,12 @@ SYSTEMS: Final = {
 }
 
 
-def _skew(lab: Lab, victim: int) -> None:
+def _skew(lab: VirtualBench, victim: int) -> None:
     for node in lab.nodes:
         node.jump((node.me - victim) * 400_000)
 
 
-def _slow_disk(lab: Lab, victim: int) -> None:
+def _slow_disk(lab: VirtualBench, victim: int) -> None:
     lab.nodes[victim].lag_us = SECOND_US
 
 
@@ -62,7 +62,7 @@ class Load(NamedTuple):
     is_local: bool = False
     """True if only the first site has clients."""
     in_turn: bool = False
-    fault: Callable[[Lab, int], None] | None = None
+    fault: Callable[[VirtualBench, int], None] | None = None
     """It strikes the member of the core that would lead Raft best."""
     fault_us: int = BEGIN_US + WARMUP_US + SECOND_US // 2 + 1_000
     """Just after a ping, which is the worst moment for a clock to jump."""
@@ -78,7 +78,7 @@ LOADS: Final = {
     "zipf": Load("Zipf 0.99, 50 % writes", is_zipf=True),
     "one-site": Load("one key, one site", is_local=True),
     "in-turn": Load("one key, sites in turn", in_turn=True),
-    "death": Load("50 %, a member dies silently", 0.5, fault=Lab.cut_power, loses_site=True),
+    "death": Load("50 %, a member dies silently", 0.5, fault=VirtualBench.cut_power, loses_site=True),
     "freeze": Load(
         "50 %, a member freezes for 1.5 s",
         0.5,
@@ -157,7 +157,7 @@ def _run(matrix: Matrix, load: Load, system: str, options: ContentionOptions, se
     leaders = [matrix.index(placed.site) for placed in bounds.leaders(matrix)]
     core, _ = contended(matrix.rtt_us)
     victim = next(site for site in leaders if site in core or not core)
-    lab = Lab(matrix, protocol=spec.name, limits=limits, leader=leaders[0], seed=seed, detect_us=DETECT_US)
+    lab = VirtualBench(matrix, protocol=spec.name, limits=limits, leader=leaders[0], seed=seed, detect_us=DETECT_US)
     lab.tell_clocks()
     if load.fault is not None:
         lab.at(load.fault_us, load.fault, lab, victim)
@@ -174,7 +174,7 @@ def _run(matrix: Matrix, load: Load, system: str, options: ContentionOptions, se
     return metrics | _latencies(asked), sum(each.took_us is None for each in asked)
 
 
-def _submit(lab: Lab, load: Load, rate_per_s: float, until_us: int) -> None:
+def _submit(lab: VirtualBench, load: Load, rate_per_s: float, until_us: int) -> None:
     if load.in_turn:
         for number, at_us in enumerate(range(BEGIN_US, until_us, TURN_US)):
             lab.at(at_us, lab.ask, number % lab.n, HOT_KEY, b"%d" % number)

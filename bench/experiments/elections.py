@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.command import Payload
 from epaxos.errors import ConfigError
@@ -92,7 +92,7 @@ class _Run:
 
     def __init__(self, options: ElectionOptions, matrix: Matrix, number: int) -> None:
         self.options = options
-        self.lab = Lab(
+        self.lab = VirtualBench(
             matrix,
             protocol=options.protocol,
             detect_us=NOT_DETECTED_US if options.detect_ms is None else options.detect_ms * 1_000,

@@ -16,7 +16,7 @@ import click
 
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import MATRIX
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
@@ -112,7 +112,7 @@ def _run(options: HotkeyOptions, window: int, seconds: float, progress: Callable
     # No command has a deadline, so that one that starves is seen.
     timeout_us = int(seconds * SECOND_US) + 2 * DRAIN_US
     limits = DEFAULT_LIMITS._replace(hold_ms=0, entangled_window=window, window=max(window, DEFAULT_LIMITS.window))
-    lab = Lab(load_matrix(options.matrix), limits=limits, seed=options.seed, timeout_us=timeout_us)
+    lab = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed, timeout_us=timeout_us)
     end_us = LINKS_UP_US + int(seconds * SECOND_US)
     for site in range(lab.n):
         lab.open_loop(

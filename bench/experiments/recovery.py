@@ -16,7 +16,7 @@ import click
 
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import MATRIX
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.command import NOP, Payload
 from epaxos.ids import InstanceId, ReplicaId
@@ -107,7 +107,7 @@ class _Run:
         self.options = options
         matrix = load_matrix(options.matrix)
         core = options_of(bitmap(contended(matrix.rtt_us)[0]))  # from the start, so that the run has one epoch
-        self.lab = Lab(matrix, options=core, detect_us=options.detect_ms * 1_000, seed=options.seed + number)
+        self.lab = VirtualBench(matrix, options=core, detect_us=options.detect_ms * 1_000, seed=options.seed + number)
         self.victim = number % self.lab.n
         self.begun: dict[InstanceId, None] = {}
         """The instances of the victim for which it has sent messages."""

@@ -29,7 +29,7 @@ from epaxos.testing.invariants.common.agreement import Agreement
 from epaxos.testing.invariants.common.order import EqualOrder
 from epaxos.testing.invariants.epaxos.promises import Promises
 from epaxos.testing.invariants.probes import WatchedExecutor
-from epaxos.testing.sim.cluster import PING_US, Stage
+from epaxos.testing.sim.cluster import PING_US, SimCluster
 from epaxos.testing.sim.faults import Swarm
 from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.node import Node
@@ -81,7 +81,7 @@ class Asked:
         self.error = error
 
 
-class Lab(Stage):
+class VirtualBench(SimCluster):
     """A replica at every site of a matrix, all of them up. The links of a dead replica break after `detect_us`."""
 
     def __init__(

@@ -14,7 +14,7 @@ from typing import Final
 
 from epaxos.bench.harness.cell import CellError, Progress
 from epaxos.bench.harness.comparison import Cell, Seen, summed
-from epaxos.bench.harness.virtual import LINKS_UP_US, REQUEST_TIMEOUT_US, SECOND_US, Asked, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, REQUEST_TIMEOUT_US, SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import CellLoad, lead_us
 from epaxos.command import READ, Entry
@@ -29,7 +29,7 @@ _LED_WITHIN_US: Final = 60 * SECOND_US
 class _Command(Asked):
     """One arrival. A read-modify-write is answered with its write."""
 
-    def __init__(self, lab: Lab, site: int, arrival: Arrival, value: bytes) -> None:
+    def __init__(self, lab: VirtualBench, site: int, arrival: Arrival, value: bytes) -> None:
         super().__init__(site, arrival.key, lab.clock)
         self.arrival = arrival
         self._lab, self._value = lab, value
@@ -60,7 +60,7 @@ def run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progr
 
 def _run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress) -> Cell:
     led_by = None if leader is None else matrix.index(leader)
-    lab = Lab(matrix, protocol=protocol, leader=led_by, seed=load.seed)
+    lab = VirtualBench(matrix, protocol=protocol, leader=led_by, seed=load.seed)
     lab.tell_clocks()
     lab.run_until(LINKS_UP_US)
     while _leaders(lab) != {led_by} and lab.now_us < _LED_WITHIN_US:
@@ -100,7 +100,7 @@ def _run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, prog
     return replace(cell, recoveries=sum(each["recoveries"] for each in grown), groups=_groups(lab, first_us))
 
 
-def _leaders(lab: Lab) -> set[object]:
+def _leaders(lab: VirtualBench) -> set[object]:
     return {node.engine.protocol.status().get("leader") for node in lab.nodes}
 
 
@@ -113,7 +113,7 @@ def _count(value: object) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _groups(lab: Lab, from_us: int) -> dict[str, int | None]:
+def _groups(lab: VirtualBench, from_us: int) -> dict[str, int | None]:
     """Return the median and the largest size of the groups that executed under the measured load."""
     sizes = sorted(ran.group for ran in lab.ran[0].values() if ran.at_us >= from_us)
     groups = [size for size, alike in groupby(sizes) for _ in range(len(list(alike)) // size)]

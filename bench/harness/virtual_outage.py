@@ -8,7 +8,7 @@ from typing import Final
 from epaxos.bench.harness.cell import CellError
 from epaxos.bench.harness.outage import WARMUP_S, Progress, Record, Script
 from epaxos.bench.harness.timeline import OTHER, SHARED, Answer, Outage
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.workload import HOT_KEY
 from epaxos.topology import Matrix
 
@@ -26,7 +26,7 @@ def run(matrix: Matrix, protocol: str, leader: str | None, script: Script, progr
 class _Run:
     def __init__(self, matrix: Matrix, protocol: str, leader: str | None, script: Script) -> None:
         self.matrix, self.script, self.leader = matrix, script, leader
-        self.lab = Lab(
+        self.lab = VirtualBench(
             matrix,
             protocol=protocol,
             detect_us=DETECT_US,

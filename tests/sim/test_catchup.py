@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
 from epaxos.bench.experiments.catchup import CatchupOptions, CatchupResult, as_table, run_catchup
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Lab
+from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.cli.status import table
 from epaxos.topology import load
 
@@ -30,7 +30,7 @@ def test_a_link_that_breaks_meanwhile_costs_its_clients_no_more_than_a_few_round
     """Everybody writes one key, so whoever returns answers for it only when nothing is missing. What was on its way on
     the link that broke must not be waited for as long as anything comes, which under load is for ever."""
     matrix = load("gryff5")
-    lab = Lab(matrix)
+    lab = VirtualBench(matrix)
     back, other = lab.nodes[matrix.index("OR")], lab.nodes[matrix.index("VA")]
     killed_us = LINKS_UP_US + 2 * SECOND_US  # after the choice of a core, which would otherwise wait for its return
     up_us, until_us = killed_us + 3 * SECOND_US, killed_us + 6 * SECOND_US
@@ -50,7 +50,7 @@ def test_what_a_returned_replica_is_asked_at_once_waits_for_links_and_for_no_tim
     """Its own links are there before those to it, so what it sends over them is answered in vain. A link is up after
     three round trips at the latest; half a round trip later it is known to be, and then it takes one more."""
     matrix = load("gryff5")
-    lab = Lab(matrix, seed=seed)
+    lab = VirtualBench(matrix, seed=seed)
     back = lab.nodes[matrix.index("CA")]
     lab.at(LINKS_UP_US, lab.cut_power, back.me)
     up_us = LINKS_UP_US + SECOND_US

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from epaxos.bench.harness.virtual import SECOND_US, Lab
+from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
 from epaxos.engine.submission import Change
 from epaxos.testing.byhand import FOREVER_US, Waiter, voters_of
 from epaxos.topology import load
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 def longest_wait(before: str, after: str, voters: list[int]) -> tuple[int, int]:
     """Shrink to three voters, then change under load. Return the longest wait and the longest round trip."""
-    lab = Lab(load("gryff5"), protocol=before)
+    lab = VirtualBench(load("gryff5"), protocol=before)
     proposer, change = lab.nodes[0], Waiter()
     keys = (b"%d" % number for number in count())
     for site in (0, 1):

@@ -13,7 +13,7 @@ import pytest
 from epaxos.messages import Message
 from epaxos.protocols.raft.elect import Elect
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.network import Network, size_bytes
 from epaxos.testing.sim.seeds import SeedResult, run_seed
@@ -53,12 +53,12 @@ def test_followers_that_trust_a_frozen_leader_are_noticed(monkeypatch: pytest.Mo
 def test_a_state_that_is_sent_never_or_many_times_is_noticed(
     monkeypatch: pytest.MonkeyPatch, copies: int, words: str
 ) -> None:
-    send = Stage.send
+    send = SimCluster.send
 
-    def repeat(self: Stage, source: Any, peers: tuple[int, ...], message: Message) -> None:
+    def repeat(self: SimCluster, source: Any, peers: tuple[int, ...], message: Message) -> None:
         send(self, source, peers * (copies if size_bytes(message) > 10_000 else 1), message)
 
-    monkeypatch.setattr(Stage, "send", repeat)
+    monkeypatch.setattr(SimCluster, "send", repeat)
     found = next(each for result in seeds_with_only(faults.LARGE_STATE, "epaxos") for each in result.violations)
     assert found.startswith("catch_up: ") and words in found
 

@@ -16,7 +16,7 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.byhand import site_of, voters_of
 from epaxos.testing.checkers.record import Call, Outcome, Violation
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.forks import between, chance, log_between, pick
 from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
@@ -52,7 +52,7 @@ class _Proposal:
 class Operator:
     """The changes of one run."""
 
-    def __init__(self, stage: Stage, clients: Clients) -> None:
+    def __init__(self, stage: SimCluster, clients: Clients) -> None:
         self._stage = stage
         self._clients = clients
         self._rng = rng = stage.forks["changes"]
@@ -157,7 +157,7 @@ class Operator:
 class BareMajority:
     """The last fault of a run with changes. All other replicas are frozen until each of these voters has served."""
 
-    def __init__(self, stage: Stage, clients: Clients, awake: set[Node]) -> None:
+    def __init__(self, stage: SimCluster, clients: Clients, awake: set[Node]) -> None:
         self._stage = stage
         self._clients = clients
         self._frozen = [node for node in stage.nodes if node not in awake]

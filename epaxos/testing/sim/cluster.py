@@ -40,7 +40,7 @@ PING_US: Final = 500_000
 """The interval of pings, as on real links. Only links that queue have them: other round trips hardly change."""
 
 
-class Stage:
+class SimCluster:
     """The replicas `nodes`, none of them up yet, and everything between them."""
 
     record: Record

@@ -11,7 +11,7 @@ from epaxos.messages import BOOL, Message
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.registry import all_messages
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
 
@@ -70,7 +70,7 @@ class Doom:
 class Aimed:
     """The faults `HOT_KEY` and `UNCONFIRMED` of one run."""
 
-    def __init__(self, stage: Stage, struck: Callable[[str], None], crash: Crash) -> None:
+    def __init__(self, stage: SimCluster, struck: Callable[[str], None], crash: Crash) -> None:
         self._stage = stage
         self._struck = struck
         self._crash = crash

@@ -10,7 +10,7 @@ from typing import Final
 from epaxos.protocols.interface import NEVER
 from epaxos.testing.checkers.record import Call, Outcome
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
 
@@ -20,7 +20,7 @@ SILENCES: Final = (faults.FREEZE, faults.HUNG_DISK, faults.LARGE_STATE)
 class Silence:
     """One such fault. The links of the replica stay up, so its peers get no hint."""
 
-    def __init__(self, stage: Stage, node: Node, kind: str) -> None:
+    def __init__(self, stage: SimCluster, node: Node, kind: str) -> None:
         self._stage = stage
         self._node = node
         self._kind = kind

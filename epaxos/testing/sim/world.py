@@ -29,7 +29,7 @@ from epaxos.testing.checkers.record import Call, Life, Model, Record, Violation
 from epaxos.testing.invariants import ALL, Final as World_at_rest, Invariant, Watch
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.changes import BareMajority, Operator
-from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.crashes import Aimed, Doom, said
 from epaxos.testing.sim.disks import HARMS, Directory, Harm
 from epaxos.testing.sim.faults import Betrayal, Strike
@@ -84,7 +84,7 @@ class Traitor:
     replies_left: int
 
 
-class World(Stage):
+class World(SimCluster):
     """One run."""
 
     def __init__(

@@ -18,7 +18,7 @@ from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, Op
 from epaxos.packing import encode_run
 from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Violation
-from epaxos.testing.sim.cluster import Stage
+from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.faults import HOT_KEY
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
@@ -289,7 +289,7 @@ class Clients:
     """All clients of a run."""
 
     def __init__(
-        self, world: Stage, forks: Forks, batch_commands: int, fault_us: int, make: Callable[[Random], Source]
+        self, world: SimCluster, forks: Forks, batch_commands: int, fault_us: int, make: Callable[[Random], Source]
     ) -> None:
         self.world = world
         self.secret = SECRET
