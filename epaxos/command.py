@@ -152,7 +152,7 @@ def is_opening(run: bytes) -> bool:
 class Batch:
     """The payload of one instance: immutable bytes, shared by the instance, the frame and the log record."""
 
-    __slots__ = ("data", "engine_entries", "name", "time_ms")
+    __slots__ = ("data", "name", "engine_entries", "time_ms")
 
     data: bytes
     name: BatchNumber

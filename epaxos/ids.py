@@ -118,7 +118,7 @@ class Frontier(NamedTuple):
 class Watermarks:
     """A growing set of ids of one epoch, which is dense in each lane but for the last few slots."""
 
-    __slots__ = ("_beyond", "_bound", "epoch", "low")
+    __slots__ = ("epoch", "low", "_beyond", "_bound")
 
     def __init__(self, n: int) -> None:
         """An empty set for `n` lanes. ValueError for none."""

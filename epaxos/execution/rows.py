@@ -54,20 +54,8 @@ class Node:
     """One known, unexecuted id."""
 
     __slots__ = (
-        "announced",
-        "deps",
-        "hint",
-        "id",
-        "index",
-        "lane",
-        "lot",
-        "low",
-        "part",
-        "slot",
-        "stamp",
-        "state",
-        "step",
-        "touch",
+        "id", "lane", "slot", "touch", "deps", "state", "lot", "announced",
+        "stamp", "index", "low", "hint", "step", "part",
     )  # fmt: skip
 
     def __init__(self, id_: InstanceId, touch: Touch) -> None:
@@ -106,7 +94,7 @@ class Lot:
     looked at again for each link of the chain.
     """
 
-    __slots__ = ("into", "members", "owner", "parts", "woken")
+    __slots__ = ("owner", "members", "parts", "into", "woken")
 
     def __init__(self, owner: Node) -> None:
         self.owner = owner
@@ -144,7 +132,7 @@ class Lot:
 class Strip:
     """The ids of one row, lane and mode, in the order of their slots."""
 
-    __slots__ = ("head", "lane", "lows", "slots", "stamp", "want")
+    __slots__ = ("lane", "slots", "head", "want", "stamp", "lows")
 
     def __init__(self, lane: Lane) -> None:
         self.lane = lane
@@ -206,7 +194,7 @@ class Strip:
 class Row:
     """The known, unexecuted ids that touch one key. An id that reads and writes it counts as both."""
 
-    __slots__ = ("readers", "strips", "writers")
+    __slots__ = ("strips", "writers", "readers")
 
     def __init__(self, n: int) -> None:
         self.strips = [Strip(lane) for lane in (*range(n), *range(n))]

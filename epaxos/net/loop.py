@@ -200,18 +200,8 @@ class _Socket(Carrier):
     """One connected socket."""
 
     __slots__ = (
-        "_crowded",
-        "_expected",
-        "_half_closed",
+        "ended", "endpoint", "fd", "unsent", "why", "_crowded", "_expected", "_loop", "_open", "_woken", "_half_closed",
         "_has_more",
-        "_loop",
-        "_open",
-        "_woken",
-        "ended",
-        "endpoint",
-        "fd",
-        "unsent",
-        "why",
     )  # fmt: skip
 
     def __init__(self, loop: Loop, fd: int, endpoint: Endpoint) -> None:

@@ -16,7 +16,7 @@ from epaxos.sessions.table import Outcome
 class Proposal:
     """The `Waiter` of a `SubmitSingly`. One task waits for it."""
 
-    __slots__ = ("left", "outcomes", "task")
+    __slots__ = ("outcomes", "left", "task")
 
     def __init__(self, count: int) -> None:
         self.outcomes: list[Outcome] = [b""] * count

@@ -26,17 +26,8 @@ class CommandSlice:
     """Commands of one submitted run, waiting or in a batch."""
 
     __slots__ = (
-        "count",
-        "deadline_us",
+        "waiter", "stream", "run", "numbers", "count", "singly", "submitted_us", "deadline_us", "order", "is_proposed",
         "growth",
-        "is_proposed",
-        "numbers",
-        "order",
-        "run",
-        "singly",
-        "stream",
-        "submitted_us",
-        "waiter",
     )  # fmt: skip
 
     def __init__(self, submit: Submit, submitted_us: int, order: int) -> None:

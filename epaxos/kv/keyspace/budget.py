@@ -36,7 +36,7 @@ _UNBOUNDED: Final = 1 << 200
 class Budget:
     """What the running command and its batch have left. Methods that charge raise Refusal."""
 
-    __slots__ = ("_bounded", "_compiled", "_growth", "_replied", "_short_growth", "grown", "reply_bytes", "steps")
+    __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "_compiled", "grown", "reply_bytes", "steps")
 
     def __init__(self, version: int = 0) -> None:
         self.begin_batch(version)

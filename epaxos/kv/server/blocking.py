@@ -109,7 +109,7 @@ class Queue:
 class Attempt:
     """The `Waiter` of one attempt."""
 
-    __slots__ = ("_room", "item", "owner", "queues")
+    __slots__ = ("item", "owner", "queues", "_room")
 
     def __init__(self, room: BlockedClients, owner: Waiting) -> None:
         self.owner: Waiting | None = owner

@@ -164,26 +164,8 @@ class Instance:
     """One instance at one replica. `batch` is the only payload that this id can have, once it is known."""
 
     __slots__ = (
-        "abal",
-        "ack_dep",
-        "answers",
-        "bal",
-        "batch",
-        "dep",
-        "executed",
-        "id",
-        "init_dep",
-        "kind",
-        "lead",
-        "learned",
-        "mark",
-        "nop",
-        "oq",
-        "phase",
-        "recovery",
-        "stored_batch",
-        "tried",
-        "votes",
+        "id", "phase", "bal", "abal", "nop", "dep", "batch", "init_dep", "ack_dep", "kind", "oq", "tried",
+        "mark", "stored_batch", "learned", "executed", "answers", "votes", "lead", "recovery",
     )  # fmt: skip
 
     def __init__(self, id_: InstanceId) -> None:

@@ -31,7 +31,7 @@ def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tupl
 class Window:
     """The entries that were sent to one follower and are not acknowledged."""
 
-    __slots__ = ("_fastest_us", "_flight", "_flight_bytes", "_least_bytes", "_limit_bytes", "_most_bytes", "_slack_us")
+    __slots__ = ("_flight", "_flight_bytes", "_limit_bytes", "_fastest_us", "_slack_us", "_least_bytes", "_most_bytes")
 
     def __init__(self, slack_us: int, limits: InternalLimits) -> None:
         """An acknowledgement is prompt if it takes at most twice as long as the fastest one, or `slack_us` longer."""

@@ -26,7 +26,7 @@ SPREAD: Final = "spread"
 class Progress:
     """What the leader knows of one follower."""
 
-    __slots__ = ("heard_us", "match", "next", "probing", "round", "told", "window")
+    __slots__ = ("match", "next", "probing", "window", "heard_us", "round", "told")
 
     def __init__(self, next_: int, now_us: int, window: Window) -> None:
         self.match = 0

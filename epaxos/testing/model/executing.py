@@ -49,16 +49,16 @@ class ExecutingSite(Site):
     """A replica with the executor, the applier and the checkpoints that ship. It cannot be copied."""
 
     __slots__ = (
-        "_applier",
+        "ran",
+        "executor",
+        "checkpoints",
+        "fetched",
         "_exchange",
         "_fetch_us",
+        "_applier",
         "_learned",
         "_leaves",
         "_moments",
-        "checkpoints",
-        "executor",
-        "fetched",
-        "ran",
     )
 
     def __init__(

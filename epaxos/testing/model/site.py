@@ -144,20 +144,20 @@ class Site:
     """One replica. `take` changes it, so `copy` it first to keep the old state."""
 
     __slots__ = (
-        "asked",
-        "core",
-        "durable",
-        "held",
-        "limits",
-        "log",
         "me",
-        "mortal",
         "n",
+        "core",
+        "limits",
+        "slow_disk",
+        "mortal",
+        "asked",
+        "log",
         "protocol",
         "saves",
-        "slow_disk",
-        "timers",
+        "held",
         "urgent",
+        "durable",
+        "timers",
     )
 
     def __init__(

@@ -25,7 +25,7 @@ from epaxos.testing.mutants.sessions import SESSIONS
 from epaxos.testing.mutants.vr import VR
 from epaxos.testing.mutants.zab import ZAB
 
-__all__ = ["HUNT_STRIDE", "MUTANTS", "Hunt", "Mutant", "hunt", "hunts", "retold", "row", "told_under"]
+__all__ = ["MUTANTS", "Mutant", "Hunt", "HUNT_STRIDE", "hunt", "hunts", "retold", "row", "told_under"]
 
 MUTANTS: Final[tuple[Mutant, ...]] = (
     *EPAXOS,
