@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from epaxos.command import READ, Entry
 from epaxos.engine.submission import DEFAULT_LIMITS, Clock, Limits, Submit
 from epaxos.errors import Rejected, Unknown
-from epaxos.execution.interface import Executor, Scc
+from epaxos.execution.interface import Executor, SccIds
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
@@ -126,7 +126,7 @@ class VirtualBench(SimCluster):
         protocol, executor = build(self._protocol, config._replace(preferred=self._leader), rng, log)
         ran = self.ran[config.me]
 
-        def executed(groups: Iterable[Scc]) -> None:
+        def executed(groups: Iterable[SccIds]) -> None:
             for group in groups:
                 ran.update((id_, Ran(self.now_us, len(group))) for id_ in group)
 

@@ -24,7 +24,7 @@ from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Timers
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import (
@@ -260,7 +260,7 @@ class ProtocolRunner:
             self._serve()
         self.is_stirred = bool(self._decisions or self._learned or self._serving)
 
-    def _run(self, groups: list[Scc], pulled_floor: Order | None = None) -> None:
+    def _run(self, groups: list[SccIds], pulled_floor: Order | None = None) -> None:
         """Apply SCCs in order. Those after the first Stop are discarded: only that cut is the same everywhere."""
         applier, checkpoints, turn, floor = self._applier, self._checkpoints, self._out.turn, None
         for at, group in enumerate(groups, 1):

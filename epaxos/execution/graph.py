@@ -25,7 +25,7 @@ from heapq import heappop, heappush
 
 from epaxos.accel import choose
 from epaxos.command import CONT, READ, WHOLE, Batch, Nop, Payload
-from epaxos.execution.interface import GAPS_MAX, Scc
+from epaxos.execution.interface import GAPS_MAX, SccIds
 from epaxos.execution.rows import EXECUTED, NOTHING, PARKED, READY, UNDECIDED, Lot, Node, Row, Strip, Touch, touched
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, Lane, Vector, Watermarks
 from epaxos.packing import walk
@@ -90,12 +90,12 @@ class PyGraphExecutor:
             return
         self._add(Node(id_, touched(batch)))
 
-    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[Scc]:
+    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[SccIds]:
         """See `Executor.decide`."""
         places = [self._executed.place(id_) for id_, _, _ in decisions]
         vectors = [self._vector(order) for _, _, order in decisions]
         self._begun = True
-        groups: list[Scc] = []
+        groups: list[SccIds] = []
         for (id_, payload, _), (lane, slot), deps in zip(decisions, places, vectors, strict=True):
             node = self._nodes[lane].get(slot)
             if self._executed.has(lane, slot) or (node is not None and node.state != UNDECIDED):
@@ -367,7 +367,7 @@ class PyGraphExecutor:
             lot.woken = True
         self._ready.append((node, lot))
 
-    def _drain(self, groups: list[Scc]) -> None:
+    def _drain(self, groups: list[SccIds]) -> None:
         """Walk all ready nodes, and those that become ready meanwhile."""
         for node, lot in self._ready:
             if node.state == READY:
@@ -393,7 +393,7 @@ class PyGraphExecutor:
 
     # --------------------------------------------------------------------------------------------------------- walking
 
-    def _walk(self, root: Node, groups: list[Scc]) -> None:
+    def _walk(self, root: Node, groups: list[SccIds]) -> None:
         """Execute `root` and all that it reaches, dependencies first, or park them."""
         self._stamp += 1
         lot = self._enter(root)
@@ -475,7 +475,7 @@ class PyGraphExecutor:
         """Return `low` if that index is still on the stack, else NOTHING. Higher indices leave before lower ones."""
         return low if low != NOTHING and self._visited[low].state == READY else NOTHING
 
-    def _leave(self, node: Node, groups: list[Scc]) -> None:
+    def _leave(self, node: Node, groups: list[SccIds]) -> None:
         """Leave `node`: all its dependencies were visited. Close its component if it is the root of one."""
         self._path.pop()
         if self._path and node.low < self._path[-1].low:

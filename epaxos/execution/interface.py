@@ -14,7 +14,7 @@ from epaxos.command import Batch, Payload
 from epaxos.ids import Frontier, InstanceId
 from epaxos.protocols.interface import Order
 
-Scc = list[InstanceId]
+SccIds = list[InstanceId]
 """The unit of execution, of apply marks and of restarts: a whole strongly connected component."""
 
 GAPS_MAX: Final = 1024
@@ -31,7 +31,7 @@ class Executor(Interface):
         Ids that this unblocks come out of the next `decide`, which may be empty.
         """
 
-    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[Scc]:
+    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[SccIds]:
         """Take decisions. Return the groups that may execute now, in order; they count as executed.
 
         A repeated decision is ignored, also for an executed id. Raises ValueError for an order of the wrong shape.

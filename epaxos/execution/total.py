@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from epaxos.command import Batch, Payload
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId, Watermarks
 from epaxos.packing import count_commands
 from epaxos.protocols.interface import Order
@@ -35,7 +35,7 @@ class TotalExecutor:
         """Check the id. The keys of an undecided id do not matter in a log. Raises ValueError as for a decision."""
         self._executed.place(id_)
 
-    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[Scc]:
+    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[SccIds]:
         """See `Executor.decide`.
 
         Raises ValueError for an index that is not a positive integer or that belongs to another id, before it takes any
@@ -56,7 +56,7 @@ class TotalExecutor:
         self._begun = True
         self._held |= ids
         self._indices |= indices
-        groups: list[Scc] = []
+        groups: list[SccIds] = []
         while (next_ := self._held.pop(self._index + 1, None)) is not None:
             del self._indices[next_]
             self._executed.add(next_.lane, next_.slot)

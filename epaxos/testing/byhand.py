@@ -22,7 +22,7 @@ from epaxos.engine.snapshot.undo import undo_records
 from epaxos.engine.submission import Cancel, Change, Limits, PeerEpoch, StaleRead, Submit, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
-from epaxos.execution.interface import Executor, Scc
+from epaxos.execution.interface import Executor, SccIds
 from epaxos.ids import BatchNumber, InstanceId, Lane, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import PyKv
@@ -121,7 +121,7 @@ class Site:
     up: bool = True
     notes: list[Note] = field(default_factory=list)
     """The notes of the protocol in this life."""
-    groups: list[Scc] = field(default_factory=list)
+    groups: list[SccIds] = field(default_factory=list)
     """The groups that executed, in order, those of earlier lives first."""
     replayed: int = 0
     """The number of groups from earlier lives."""
@@ -198,7 +198,7 @@ class ByHand:
         rng = random.Random(i) if self._forks is None else self._forks[f"core.{i}"]
         preferred = None if self.preferred is None else LETTERS[self.preferred]
         build = builder(self.limits, self.retry_us, rng, preferred, eager=self.eager)
-        groups: list[Scc] = []
+        groups: list[SccIds] = []
 
         def watched(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:
             protocol, executor = build(configuration, lane, log)
@@ -220,7 +220,7 @@ class ByHand:
         )
         return Site(engine, disk, machine, incarnation, up=incarnation > 0, groups=groups)
 
-    def _watch(self, i: ReplicaId, epoch: int, executor: Executor, groups: list[Scc]) -> Executor:
+    def _watch(self, i: ReplicaId, epoch: int, executor: Executor, groups: list[SccIds]) -> Executor:
         """Record the decisions of an executor, and its groups up to the Stop. The recorded ids have their epoch."""
         stops: set[InstanceId] = set()
 
@@ -229,7 +229,7 @@ class ByHand:
             if isinstance(payload, Batch) and stop_of(payload):
                 stops.add(id_)
 
-        def executed(found: Iterable[Scc]) -> None:
+        def executed(found: Iterable[SccIds]) -> None:
             for group in found:
                 groups.append([id_._replace(epoch=epoch) for id_ in group])
                 if not stops.isdisjoint(group):

@@ -20,7 +20,7 @@ from epaxos import cbor
 from epaxos.command import HEADER, READ, SESSION_OPEN_OP, Batch, Command, Payload
 from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.errors import LogTruncated
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import InstanceId
 from epaxos.packing import decode_run
 from epaxos.protocols.interface import LogView
@@ -50,7 +50,7 @@ GROUP_BITS: Final = 32
 
 Recall = Callable[[int, InstanceId], Payload | None]
 """`History.payload`."""
-Recorded = tuple[int, list[Scc], set[tuple[int, int]]]
+Recorded = tuple[int, list[SccIds], set[tuple[int, int]]]
 """The number of the first group of a mark, its groups, and its void commands."""
 
 
@@ -109,7 +109,7 @@ class ExecutedLog:
 
     # -- writing
 
-    def mark(self, last: int, groups: list[Scc], voids: list[tuple[int, int]]) -> dict[bytes, bytes | None]:
+    def mark(self, last: int, groups: list[SccIds], voids: list[tuple[int, int]]) -> dict[bytes, bytes | None]:
         """Return the records for groups that have executed up to number `last`."""
         records: dict[bytes, bytes | None] = {group_key(APPLIED, last): cbor.dumps([VERSION, groups, voids])}
         if self._is_cut:
@@ -181,7 +181,7 @@ class ExecutedLog:
                         return found
         return found
 
-    def _commands(self, number: int, group: Scc) -> Iterator[tuple[Batch, int, Command]]:
+    def _commands(self, number: int, group: SccIds) -> Iterator[tuple[Batch, int, Command]]:
         for id_ in group:
             payload = self.payload(number, id_)
             if isinstance(payload, Batch):

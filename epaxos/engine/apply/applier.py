@@ -27,7 +27,7 @@ from epaxos.engine.apply.applied_log import GROUP_BITS, RESULTS, RESULTS_END, VE
 from epaxos.engine.epochs.configuration import Configuration, is_stop, stop_of
 from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.errors import MachineError, StorageError
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.machines.interface import BatchMachine, Database, Frozen, Unanswered
@@ -78,7 +78,7 @@ class Applier:
         self._log = log
         self._place = 0
         """The position of the next batch's first command in the group that is being executed."""
-        self._unrecorded: list[Scc] = []
+        self._unrecorded: list[SccIds] = []
         self._voids: list[tuple[int, int]] = []
         self._database = database
         self._uncommitted_max = uncommitted_max
@@ -98,13 +98,13 @@ class Applier:
 
     # -- applying
 
-    def take(self, group: Scc) -> Iterator[Batch]:
+    def take(self, group: SccIds) -> Iterator[Batch]:
         """Yield the batches of a group to apply, in order. NOPs have no effect."""
         self.groups += 1
         self._unrecorded.append(group)
         return self._batches(group, self.payloads.pop)
 
-    def _batches(self, group: Scc, payload_of: Callable[[InstanceId], Payload]) -> Iterator[Batch]:
+    def _batches(self, group: SccIds, payload_of: Callable[[InstanceId], Payload]) -> Iterator[Batch]:
         self._place = 0
         self.checkpoint = self.stop = None
         for id_ in group:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from epaxos.command import Batch, Payload
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId, Watermarks
 from epaxos.packing import count_commands
 from epaxos.protocols.interface import Effect, Event, Now, Order, Protocol
@@ -58,7 +58,7 @@ class Position:
     def learn(self, id_: InstanceId, batch: Batch) -> None:
         pass
 
-    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[Scc]:
+    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[SccIds]:
         return []
 
     def missing(self) -> tuple[InstanceId, ...]:

@@ -12,7 +12,7 @@ from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
 from epaxos.engine.epochs.configuration import stop_of
 from epaxos.errors import ProtocolError
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId
 from epaxos.packing import check_batch
 from epaxos.protocols.interface import Order
@@ -41,7 +41,7 @@ class Base(NamedTuple):
 class Scc(NamedTuple):
     """One strongly connected component, in the order of execution."""
 
-    ids: Scc
+    ids: SccIds
     payloads: list[Payload]
     base: Base | None = None
     """Present if the SCC has a checkpoint and no Stop."""

@@ -27,7 +27,7 @@ from epaxos.engine.snapshot.leases import LEASE_US
 from epaxos.engine.snapshot.parts import checksum
 from epaxos.engine.submission import Limits
 from epaxos.errors import ProtocolError
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, PeerId, zero
 from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note
@@ -208,14 +208,14 @@ class PullServer:
         for number, ids in self._groups(after):
             yield number, self._history.at(number).number, self._scc(number, ids)
 
-    def _groups(self, after: int) -> Iterator[tuple[int, Scc]]:
+    def _groups(self, after: int) -> Iterator[tuple[int, SccIds]]:
         durable = self._out.durable
         for first, groups, _ in self._applier.executed.groups(after + 1) if after < durable else ():
             if first > durable:
                 return
             yield from enumerate(groups, first)
 
-    def _scc(self, number: int, ids: Scc) -> Scc:
+    def _scc(self, number: int, ids: SccIds) -> Scc:
         payloads = [self._applier.executed.payload(number, id_) for id_ in ids]
         marks = self._checkpoints.marks
         at = bisect_left(marks, number, key=lambda mark: mark.groups)

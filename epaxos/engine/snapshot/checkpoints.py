@@ -37,7 +37,7 @@ from epaxos.engine.snapshot.store import Condition, Failure, Head, Snapshots, fe
 from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
 from epaxos.errors import MachineError, StorageError
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, PeerId
 from epaxos.messages import Kept, KeptAs
 from epaxos.protocols.interface import NEVER, Delete, Forget, Install, Note, Order
@@ -263,7 +263,7 @@ class Checkpoints:
         assert recalled is not None, f"checkpoint {id_} has executed, and nothing is known of it"
         return floor_of(recalled[1], self._floor_in(epoch))
 
-    def freeze(self, later: Sequence[Scc]) -> bool:
+    def freeze(self, later: Sequence[SccIds]) -> bool:
         """Begin a snapshot of this moment, and return True. The executor has given out the `later` groups already.
 
         One is written at a time. A checkpoint that executes meanwhile has none. Every second one replaces an

@@ -8,7 +8,7 @@ from typing import ClassVar, NamedTuple
 from epaxos.command import Payload
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Order
@@ -62,7 +62,7 @@ class Invariant:
     def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
         """The executor of this life was told of a decision."""
 
-    def executed(self, life: Life, group: Scc) -> None:
+    def executed(self, life: Life, group: SccIds) -> None:
         """The executor of this life has executed a group, or was told that an earlier life had."""
 
     def resumed(self, life: Life, executed: Frontier) -> None:

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from epaxos.command import Batch, Command, Payload
-from epaxos.execution.interface import Executor, Scc
+from epaxos.execution.interface import Executor, SccIds
 from epaxos.ids import Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, Unanswered
 from epaxos.messages import Message
@@ -30,7 +30,7 @@ class WatchedExecutor:
         inner: Executor,
         *,
         decided: Callable[[InstanceId, Payload, Order], None],
-        executed: Callable[[Iterable[Scc]], None] | None = None,
+        executed: Callable[[Iterable[SccIds]], None] | None = None,
         resumed: Callable[[Frontier], None] | None = None,
     ) -> None:
         self._decided = decided
@@ -44,7 +44,7 @@ class WatchedExecutor:
         self.missing = inner.missing
         self.waiting = inner.waiting
 
-    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[Scc]:
+    def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[SccIds]:
         """As `Executor.decide`."""
         for decision in decisions:
             self._decided(*decision)
@@ -162,7 +162,7 @@ def witnessed(
         if isinstance(payload, Batch):
             machine.ordered.add(payload.name)
 
-    def executes(groups: Iterable[Scc]) -> None:
+    def executes(groups: Iterable[SccIds]) -> None:
         for group in groups:
             for hook in watch.executed:
                 hook(life, group)

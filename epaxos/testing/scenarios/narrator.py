@@ -12,7 +12,7 @@ import hiredis
 from epaxos.engine.epochs.keys import protocol_log
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import EpaxosError
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import ENGINE_CODES
 from epaxos.packing import decode_run
@@ -213,7 +213,7 @@ class Narrator:
                 known = before.heard[at] if at < len(before.heard) else 0
                 yield from (f"{self.words.replica(i)}  answers {each.name}: {reply}" for reply in each.heard()[known:])
 
-    def _group(self, group: Scc) -> str:
+    def _group(self, group: SccIds) -> str:
         members = [f"{self.id(id_)}: {self.payload_text(id_)}" for id_ in group]
         return members[0] if len(members) == 1 else f"as one group {', then '.join(members)}"
 

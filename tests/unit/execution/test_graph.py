@@ -11,7 +11,7 @@ from hypothesis import given, settings, strategies as st
 
 from epaxos.command import HEADER, NOP, READ, WHOLE, Batch
 from epaxos.errors import ProtocolError
-from epaxos.execution.interface import GAPS_MAX, Scc
+from epaxos.execution.interface import GAPS_MAX, SccIds
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, zero
 from epaxos.packing import barrier_run, footprint
 from tests.unit.execution.graphs import (
@@ -44,7 +44,9 @@ from tests.unit.execution.oracle import Oracle, order_of
 # ----------------------------------------------------------------------------------------------- against the definition
 
 
-def play(executor: Any, case: Scenario, call: list[tuple[str, InstanceId]], oracle: Oracle | None = None) -> list[Scc]:
+def play(
+    executor: Any, case: Scenario, call: list[tuple[str, InstanceId]], oracle: Oracle | None = None
+) -> list[SccIds]:
     """One call of a scenario: first what is learned, then what is decided."""
     for kind, id_ in call:
         payload = case.payloads[id_]
@@ -55,11 +57,11 @@ def play(executor: Any, case: Scenario, call: list[tuple[str, InstanceId]], orac
                 oracle.learn(id_, payload)
         elif oracle:
             oracle.decide(*case.decision(id_))
-    groups: list[Scc] = executor.decide([case.decision(id_) for kind, id_ in call if kind == "decide"])
+    groups: list[SccIds] = executor.decide([case.decision(id_) for kind, id_ in call if kind == "decide"])
     return groups
 
 
-def check(executor: Any, oracle: Oracle, groups: list[Scc], rng: random.Random, keys: int) -> None:
+def check(executor: Any, oracle: Oracle, groups: list[SccIds], rng: random.Random, keys: int) -> None:
     """Everything an executor says is what follows from what it was told."""
     executable = oracle.executable()
     assert {tuple(group) for group in groups} == oracle.groups()
@@ -78,7 +80,7 @@ def check(executor: Any, oracle: Oracle, groups: list[Scc], rng: random.Random, 
 @given(seed=st.integers(0, 1 << 32))
 def test_after_every_call_all_is_as_the_definition_says(twin: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
-    executor, oracle, groups = twin(case.n), Oracle(case.n), list[Scc]()
+    executor, oracle, groups = twin(case.n), Oracle(case.n), list[SccIds]()
     for call in case.calls:
         groups += play(executor, case, call, oracle)
         check(executor, oracle, groups, rng, case.keys)
@@ -176,7 +178,7 @@ def test_s22_every_start_gives_the_order_of_ids(twin: Any, start: int) -> None:
 def test_s23_with_a_window_components_stay_small_and_all_executes(twin: Any) -> None:
     """Each new command enters the dependencies of the one before it, which is decided only then."""
     n, window, rounds = 3, 4, 50
-    executor, groups = twin(n), list[Scc]()
+    executor, groups = twin(n), list[SccIds]()
     submitted, executed = [0] * n, [0] * n
     open_: InstanceId | None = None
     for turn in itertools.cycle(range(n)):
@@ -509,7 +511,7 @@ def test_an_executor_has_at_least_one_lane(twin: Any) -> None:
 
 def run_chain(twin: Any, kind: str, length: int, n: int, arrival: str, learned: bool) -> None:
     decisions = chain(kind, length, n)
-    executor, groups = twin(n), list[Scc]()
+    executor, groups = twin(n), list[SccIds]()
     if learned:
         for id_, payload, _ in decisions:
             executor.learn(id_, payload)
@@ -548,7 +550,7 @@ def test_a_long_chain_executes_in_order(twin: Any, kind: str) -> None:
 
 def run_component(twin: Any, kind: str, size: int, arrival: str) -> None:
     decisions = component(kind, size, 5)
-    executor, groups = twin(5), list[Scc]()
+    executor, groups = twin(5), list[SccIds]()
     for decision in arranged(arrival, decisions):
         groups += executor.decide([decision])
     assert groups == [[id_ for id_, _, _ in decisions]]

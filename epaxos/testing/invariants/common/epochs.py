@@ -11,7 +11,7 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.position import floor_of, is_checkpoint
 from epaxos.engine.snapshot.store import read_heads
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part
 from epaxos.protocols.interface import Order
@@ -103,7 +103,7 @@ class UnderTheFloor(Invariant):
             if payload.engine_entries and is_checkpoint(payload):
                 self._checkpoints[id_] = order
 
-    def executed(self, life: Life, group: Scc) -> None:
+    def executed(self, life: Life, group: SccIds) -> None:
         for id_ in reversed(group):
             if id_ in self._checkpoints:
                 before = next(reversed(self._floors.values()), None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.testing.checkers.record import Life
 from epaxos.testing.invariants.base import Invariant
 
@@ -19,7 +19,7 @@ class Components(Invariant):
     name = "components"
     reason = "Otherwise a command may wait for ever for those that come after it."
 
-    def executed(self, life: Life, group: Scc) -> None:
+    def executed(self, life: Life, group: SccIds) -> None:
         if len(group) > self.record.window:
             lane, size = Counter(id_.lane for id_ in group).most_common(1)[0]
             if size > self.record.window:

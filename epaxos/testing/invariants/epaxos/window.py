@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from epaxos.execution.interface import Scc
+from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import PreAccept
@@ -37,7 +37,7 @@ class Window(Invariant):
         self._ran.update((life.replica, id_) for id_ in ran)
         self._in_flight[life.replica] -= ran
 
-    def executed(self, life: Life, group: Scc) -> None:
+    def executed(self, life: Life, group: SccIds) -> None:
         for id_ in group:
             if id_.lane == life.replica:
                 self._ran.add((life.replica, id_))
