@@ -7,7 +7,7 @@
 The header is the CBOR array of a message and `raw` the batch it carries (`messages.py`). A frame without a header is
 the link's own: `raw` is then `u8 kind | u64 token`. By `PING` and `PONG` a link measures its round trip, and notices
 that the other end has gone. `REACHED` says how far the sender's disk has got, `AGREED` which cluster version it has
-agreed to (`Acquaintance`), and `CLOCK` what its wall clock shows, in microseconds since 1970. Only a peer whose hello
+agreed to (`PeerRecord`), and `CLOCK` what its wall clock shows, in microseconds since 1970. Only a peer whose hello
 says the first two of itself is sent them. Frames begin behind the handshake (`peers/hello.py`).
 
 A peer that knows cluster version 3 is also sent `IN_USE`, the cluster version that the sender uses, and

@@ -119,7 +119,7 @@ class Hello:
 
     @property
     def key(self) -> str:
-        """Its name among the `Acquaintances`."""
+        """Its name among the `PeerRecords`."""
         return self.name if self.is_founder else joined_key(self.name, self.disk)
 
     @property

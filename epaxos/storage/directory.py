@@ -146,48 +146,48 @@ class DataDirectory:
         return cls(path, identity, past, lock_fd)
 
     def known(self, peer: str) -> PeerRecord | None:
-        """As `Acquaintances.known`."""
+        """As `PeerRecords.known`."""
         return self._peers.get(peer)
 
     def saw(self, peer: str, *, reached: int = 0, agreed: int = FIRST_VERSION) -> None:
-        """As `Acquaintances.saw`."""
+        """As `PeerRecords.saw`."""
         self._peers[peer] = self._peers[peer].later(reached=reached, agreed=agreed)
 
     @property
     def agreed(self) -> int:
-        """As `Acquaintances.agreed`."""
+        """As `PeerRecords.agreed`."""
         return self.identity.agreed
 
     async def agree(self, version: int) -> None:
-        """As `Acquaintances.agree`."""
+        """As `PeerRecords.agree`."""
         identity = self._now({})
         await self._write(replace(identity, agreed=version, schema=max(version, identity.schema)))
 
     @property
     def in_use(self) -> int:
-        """As `Acquaintances.in_use`."""
+        """As `PeerRecords.in_use`."""
         return self.identity.in_use
 
     async def use(self, version: int) -> None:
-        """As `Acquaintances.use`."""
+        """As `PeerRecords.use`."""
         await self._write(replace(self._now({}), in_use=version))
 
     async def remember(self, met: Mapping[str, PeerRecord]) -> None:
-        """As `Acquaintances.remember`."""
+        """As `PeerRecords.remember`."""
         await self._write(self._now(met))
         self._peers.update(met)
 
     @property
     def met(self) -> Mapping[str, PeerRecord]:
-        """As `Acquaintances.met`."""
+        """As `PeerRecords.met`."""
         return self._peers
 
     def forget(self, peer: str) -> None:
-        """As `Acquaintances.forget`."""
+        """As `PeerRecords.forget`."""
         del self._peers[peer]
 
     async def join(self, cluster_id: str) -> None:
-        """As `Acquaintances.join`."""
+        """As `PeerRecords.join`."""
         await self._write(_joined(replace(self._now({}), cluster_id=cluster_id)))
 
     async def _write(self, identity: Identity) -> None:
@@ -199,7 +199,7 @@ class DataDirectory:
         self.identity = identity
 
     async def give_up(self, why: str) -> None:
-        """As `Acquaintances.give_up`."""
+        """As `PeerRecords.give_up`."""
         await trio.to_thread.run_sync(mark_unusable, self.path, why)
 
     def use_log(self) -> None:
@@ -364,7 +364,7 @@ def _read(path: Path) -> Identity | None:
         ) from error
 
 
-_JSON: Final = {"bool": bool, "str": str, "int": int, "tuple[str, ...]": list, "Mapping[str, Acquaintance]": dict}
+_JSON: Final = {"bool": bool, "str": str, "int": int, "tuple[str, ...]": list, "Mapping[str, PeerRecord]": dict}
 """The types of the fields in `Identity` -> in the file."""
 
 

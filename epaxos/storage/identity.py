@@ -1,9 +1,9 @@
 """Who a replica is, and how far its disk has got: what its data and its peers remember of it.
 
 One rule finds a disk that lost its memory. Each start on a disk is a life, with a random token. The disk keeps the
-list of its lives (`DiskHistory`) and counts its commits. A witness is anything that saw the disk earlier: the file `identity`
-beside the records, and every peer. What a witness saw was durable before. So it stands in the disk's past, or the disk
-is an older copy, or another one (`DiskHistory.holds`).
+list of its lives (`DiskHistory`) and counts its commits. A witness is anything that saw the disk earlier: the file
+`identity` beside the records, and every peer. What a witness saw was durable before. So it stands in the disk's past,
+or the disk is an older copy, or another one (`DiskHistory.holds`).
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ GROUP_BITS: Final = 32
 """A cursor is the group's number and, in the lower bits, the command's place in the group, from 1."""
 
 Recall = Callable[[int, InstanceId], Payload | None]
-"""`History.payload`."""
+"""`EpochLog.payload`."""
 Recorded = tuple[int, list[SccIds], set[tuple[int, int]]]
 """The number of the first group of a mark, its groups, and its void commands."""
 

@@ -31,7 +31,7 @@ class StaleReads:
     ) -> None:
         """`time_ms` returns the time by which keys expire."""
         self.deferred: list[tuple[StaleRead, ProposedBatch]] = []
-        """The deferred reads, the oldest first. Later commands of their streams find them in `Flight.streams`."""
+        """The deferred reads, the oldest first. Later commands of their streams find them in `InFlight.streams`."""
         self._out = out
         self._admission = admission
         self._queue, self._streams = admission.queue, admission.flight.streams

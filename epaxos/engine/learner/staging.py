@@ -64,7 +64,7 @@ class Staged:
         for scc in segment.sccs:
             self.ids.restore(scc.ids)
             if scc.base is not None:
-                self.ids.resume(scc.base.executed)  # as in `Seat.follow`
+                self.ids.resume(scc.base.executed)  # as in `ProtocolRunner.follow`
 
     def is_complete(self) -> bool:
         """True if the disk has all stretches up to the Stop."""

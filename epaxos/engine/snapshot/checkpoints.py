@@ -376,7 +376,7 @@ class Checkpoints:
         self.snapshots.judge(head, self.snapshots.verdict(head)._replace(is_confirmed=True))
 
     def _is_held(self, head: Head) -> bool:
-        """True if enough voters hold this snapshot or a later one (`SnapshotHolders.common`), also after its epoch has ended.
+        """True if enough voters hold this snapshot or a later one (`SnapshotHolders.common`), even of a past epoch.
 
         Only the voters of its own epoch count: a voter that installs it may go on to vote there (S58).
         """

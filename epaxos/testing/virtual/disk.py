@@ -56,9 +56,9 @@ class VirtualDisk:
         """The bytes that may still be written, or None for any number. Syncs wait until the owner finds enough."""
         self._owner: Owner | None = None
         self.agreed = SCHEMA_VERSION
-        """As `Acquaintances.agreed`."""
+        """As `PeerRecords.agreed`."""
         self.in_use = FIRST_VERSION
-        """As `Acquaintances.in_use`."""
+        """As `PeerRecords.in_use`."""
         self._met: dict[str, PeerRecord] = {}
         self._seen: dict[str, PeerRecord] = {}
         """The same with what is not durable yet."""
@@ -113,25 +113,25 @@ class VirtualDisk:
             self._open = None
 
     def known(self, peer: str) -> PeerRecord | None:
-        """As `Acquaintances.known`."""
+        """As `PeerRecords.known`."""
         return self._seen.get(peer)
 
     def saw(self, peer: str, *, reached: int = 0, agreed: int = FIRST_VERSION) -> None:
-        """As `Acquaintances.saw`."""
+        """As `PeerRecords.saw`."""
         self._seen[peer] = self._seen[peer].later(reached=reached, agreed=agreed)
 
     async def agree(self, version: int) -> None:
-        """As `Acquaintances.agree`."""
+        """As `PeerRecords.agree`."""
         await self.sync()
         self.agreed = version
 
     async def use(self, version: int) -> None:
-        """As `Acquaintances.use`."""
+        """As `PeerRecords.use`."""
         await self.remember({})
         self.in_use = version
 
     async def remember(self, met: Mapping[str, PeerRecord]) -> None:
-        """As `Acquaintances.remember`."""
+        """As `PeerRecords.remember`."""
         await self.sync()
         self.take(sum(len(peer) + len(each.disk) for peer, each in met.items()))
         self._seen.update(met)
@@ -139,21 +139,21 @@ class VirtualDisk:
 
     @property
     def met(self) -> Mapping[str, PeerRecord]:
-        """As `Acquaintances.met`."""
+        """As `PeerRecords.met`."""
         return self._seen
 
     def forget(self, peer: str) -> None:
-        """As `Acquaintances.forget`."""
+        """As `PeerRecords.forget`."""
         del self._seen[peer]
 
     async def join(self, cluster_id: str) -> None:
-        """As `Acquaintances.join`."""
+        """As `PeerRecords.join`."""
         assert self._owner is not None
         await self.sync()
         self._owner = replace(self._owner, joined=True, cluster_id=cluster_id)
 
     async def give_up(self, why: str) -> None:
-        """As `Acquaintances.give_up`."""
+        """As `PeerRecords.give_up`."""
         await self.sync()
         self.unusable = why
 
