@@ -159,6 +159,12 @@ LATE_Y = "preaccept CD y -; decide_fast y CDE"
 
 UNSAFE = [
     Unsafe(
+        Guard("preaccept", "I4: the answer has initDep"),
+        "3 AB, x A immediate y, y A immediate",
+        "submit y; submit x; preaccept BC x -; go_slow x BC -; vote_in AB x 0 -",
+        "validity",
+    ),
+    Unsafe(
         Guard("submit", "D2: own lane"),
         "3 AB, x A immediate, y A immediate",
         FAST3 + "submit y; preaccept B y -; decide_fast y AB",

@@ -160,6 +160,8 @@ class Logic:
         match node:
             case ast.Constant(bool(value)):
                 return Term(str(value).lower())
+            case ast.Name(name) if name not in scope and name not in self.symbols:
+                raise SyntaxError(f"the specification uses the unknown name {name}")
             case ast.Name(name):
                 return scope[name] if name in scope else Term(now[name], self.symbols[name].gives)
             case ast.BoolOp(op, values):
@@ -179,6 +181,8 @@ class Logic:
                 return self._quantified(word, generator, scope, now)
             case ast.Call(ast.Name(name), args) if name in self.symbols:
                 return Term(f"({now[name]} {of(*args)})", self.symbols[name].gives)
+            case ast.Call(ast.Name(name)) if name not in self._functions:
+                raise SyntaxError(f"the specification calls the unknown name {name}")
             case ast.Call(ast.Name(name), args):
                 return self._term(_returned(self._functions[name]), self._bind(name, args, scope, now), now)
         raise SyntaxError(ast.unparse(node))

@@ -13,6 +13,7 @@ a dependency vector. `y in v` says that the vector v covers the instance y.
 
 from __future__ import annotations
 
+import ast
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -25,8 +26,11 @@ ROLES: Final = ("sizes", "axiom", "action", "theorem", "invariant", "lemma")
 
 @cache
 def source() -> str:
-    """Return the text of the whole specification."""
-    return "\n".join(Path(__file__).with_name(f"{name}.py").read_text(encoding="utf-8") for name in FILES)
+    """Return the text of the whole specification. Raises SyntaxError, which names the file and its line."""
+    texts = {path: path.read_text(encoding="utf-8") for path in (Path(__file__).with_stem(name) for name in FILES)}
+    for path, text in texts.items():
+        ast.parse(text, path)
+    return "\n".join(texts.values())
 
 
 def edited(old: str, new: str) -> str:
