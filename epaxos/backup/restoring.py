@@ -34,7 +34,7 @@ from epaxos.ids import EPOCH, BatchNumber, InstanceId
 from epaxos.packing import barrier_run
 from epaxos.peers.hello import fingerprint
 from epaxos.sessions.stamps import END_ALL
-from epaxos.storage.directory import RECORDS
+from epaxos.storage.directory import RECORDS, raise_version
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import LiveStore, Pollable, WriteBatch
 from epaxos.storage.syncs import sync_directory
@@ -98,6 +98,7 @@ def restore(
                 progress(megabytes("restoring", done_bytes, size_bytes))
         if mounted.store.failure is not None:
             raise mounted.store.failure
+        raise_version(draft, manifest.cluster_version)
         found = {"cluster_id": first.cluster_id, "token_base": first.token_base, "skipped": skipping.count}
         return found | {"backup": contents.summary() | {"size_bytes": size_bytes}}
 

@@ -267,6 +267,15 @@ def mark_unusable(path: Path, why: str) -> None:
         _replace(path, _UNUSABLE, f"{why}\n".encode())
 
 
+def raise_version(path: Path, version: int) -> None:
+    """Have a new directory that is not open use at least this cluster version. Raises StorageError."""
+    with _explained(path):
+        identity = _read(path)
+        assert identity is not None
+        if version > identity.in_use:
+            _write_durably(path, replace(identity, schema=version, agreed=version, in_use=version))
+
+
 def unusable(path: Path) -> str:
     """Why no replica may start on the directory any more; empty when one may."""
     try:

@@ -30,6 +30,7 @@ from epaxos.observe.log import Log
 from epaxos.packing import count_engine_entries, encode_run
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.sessions.stamps import SessionId, Stamp, open_run, stamped
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.storage.memory import MemoryDisk
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.network import Wire, stream_pair
@@ -391,3 +392,11 @@ async def test_recovery_with_laggards_old_copies_and_strangers(configure, tmp_pa
     ):
         with pytest.raises(epaxos.EpaxosError, match=why):
             epaxos.recover(directories, "backup")
+
+
+@pytest.mark.trio
+async def test_a_restored_cluster_has_the_cluster_version_of_its_backup(configure):
+    await back_up(configure(1))
+    async with running(restored(configure(2)), "new") as replicas:
+        await until(lambda: [each.cluster_version for each in replicas.values()] == [NEWEST_VERSION] * 2)
+        assert await states(replicas) == [[b"one"]] * 2
