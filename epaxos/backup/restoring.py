@@ -25,7 +25,7 @@ from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration, Member, stop_run
 from epaxos.engine.epochs.keys import Records
-from epaxos.engine.epochs.stretch import Base, LogSegment, Scc
+from epaxos.engine.epochs.segment import Base, LogSegment, Scc
 from epaxos.engine.learner.staging import staged_records
 from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.snapshot.store import part_key

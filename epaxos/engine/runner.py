@@ -14,12 +14,12 @@ from epaxos.command import HEADER, Batch
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pieces import ProposedBatch
+from epaxos.engine.batching.slices import ProposedBatch
 from epaxos.engine.epochs.configuration import is_stop
-from epaxos.engine.epochs.history import Epoch
+from epaxos.engine.epochs.epoch_log import Epoch
 from epaxos.engine.epochs.keys import protocol_prefix, pulled_key
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.stretch import LogSegment, bytes_of
+from epaxos.engine.epochs.segment import LogSegment, bytes_of
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Timers
 from epaxos.engine.output import Output

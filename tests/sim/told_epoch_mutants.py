@@ -18,7 +18,7 @@ _ROWS: Final = (
         "m01-after-the-stop",
         "never-requeued",
         "commands of discarded batches are dropped",
-        ("epaxos.engine.batching.flight", "if piece.waiter is not None:  # its client still waits", "if False:"),
+        ("epaxos.engine.batching.in_flight", "if piece.waiter is not None:  # its client still waits", "if False:"),
     ),
     (
         "m01b-beside-the-stop",
@@ -229,7 +229,7 @@ _ROWS: Final = (
         "requeued-after-unknown",
         "a command is proposed again after its client was answered",
         (
-            "epaxos.engine.batching.flight",
+            "epaxos.engine.batching.in_flight",
             "if piece.waiter is not None:  # its client still waits",
             "from epaxos.engine.submission import NO_CLIENT\n"
             "                piece.waiter = piece.waiter or NO_CLIENT\n                if True:",

@@ -26,7 +26,7 @@ _ROWS: Final = (
         "two-reads-of-a-connection",
         "a-whole-batch-is-deferred",
         "the reads of other connections wait with a deferred one",
-        ("epaxos.engine.batching.flight", "if not ready:", "if True:"),
+        ("epaxos.engine.batching.in_flight", "if not ready:", "if True:"),
     ),
     (
         "reads-behind-an-expired-key",
@@ -38,7 +38,7 @@ _ROWS: Final = (
         "reads-behind-an-expired-key",
         "overtaken-in-the-queue",
         "a read that is proposed again is passed while it waits in the queue",
-        ("epaxos.engine.batching.flight", "Streams(queue.streams)", "Streams({})"),
+        ("epaxos.engine.batching.in_flight", "Streams(queue.streams)", "Streams({})"),
     ),
     (
         "a-stale-read-in-its-connection",

@@ -7,8 +7,8 @@ from itertools import islice
 
 from epaxos.command import HEADER, Batch, Footprint
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.batching.pieces import CommandSlice, ProposedBatch
 from epaxos.engine.batching.queue import Queue
+from epaxos.engine.batching.slices import CommandSlice, ProposedBatch
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import MachineError, Unknown
 from epaxos.packing import cut_run, footprint, may_overtake, writing_run

@@ -10,7 +10,7 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.hot_keys import NO_KEYS
-from epaxos.engine.batching.pieces import READS, CommandSlice, ProposedBatch
+from epaxos.engine.batching.slices import READS, CommandSlice, ProposedBatch
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.output import Output
 from epaxos.engine.submission import StaleRead

@@ -20,11 +20,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from epaxos.command import MAX_ENTRIES, Batch, count_entries, is_barrier, operations
-from epaxos.engine.batching.flight import InFlight
 from epaxos.engine.batching.hot_keys import NO_KEYS, keys_of
-from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
+from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
+from epaxos.engine.batching.slices import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.streams import firm, overlaps
 from epaxos.engine.submission import Cancel, Limits
 from epaxos.errors import Rejected, Unknown

@@ -11,7 +11,7 @@ from itertools import count
 from typing import Final
 
 from epaxos.command import is_barrier, operations
-from epaxos.engine.batching.pieces import CommandSlice
+from epaxos.engine.batching.slices import CommandSlice
 from epaxos.engine.submission import Limits, Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import read_mask

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.engine.batching.pieces import ENTANGLED, READS, ProposedBatch
+from epaxos.engine.batching.slices import ENTANGLED, READS, ProposedBatch
 from epaxos.engine.submission import Limits
 
 CROWD_BYTES: Final = 1 << 18

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from epaxos.command import HEADER
-from epaxos.engine.batching.pieces import READS, CommandSlice, ProposedBatch
+from epaxos.engine.batching.slices import READS, CommandSlice, ProposedBatch
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.packing import conflicting, exclusive_run, firm_reads, read_mask
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from epaxos.engine.epochs.keys import STAGED, Records, epoch_key
 from epaxos.engine.epochs.learner import Position
-from epaxos.engine.epochs.stretch import LogSegment
+from epaxos.engine.epochs.segment import LogSegment
 from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged

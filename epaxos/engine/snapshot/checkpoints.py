@@ -23,11 +23,11 @@ from typing import Final
 from epaxos.engine.apply.applied_log import Gone
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.batching.pressure import Pressure, advice, shortage
-from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
+from epaxos.engine.epochs.epoch_log import UNKNOWN, Epoch, EpochLog
 from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.position import CheckpointPosition, executed_at, floor_of
-from epaxos.engine.epochs.stretch import Base
+from epaxos.engine.epochs.segment import Base
 from epaxos.engine.snapshot.fetch import SnapshotFetcher
 from epaxos.engine.snapshot.holders import NO_STATE, SnapshotHolders, version_of
 from epaxos.engine.snapshot.install import head_records, voter_records

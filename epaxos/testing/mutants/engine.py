@@ -216,7 +216,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="requeued commands follow those that still wait",
         edits=(
             (
-                "epaxos.engine.batching.flight",
+                "epaxos.engine.batching.in_flight",
                 "# its client still waits",
                 "\n                    piece.order += 1 << 32",
             ),

@@ -38,7 +38,7 @@ READS: Final[tuple[Mutant, ...]] = (
     _bug(
         "reads-in-any-order",
         "an unlogged read is answered before an earlier read of its connection",
-        ("epaxos.engine.batching.flight", "self.streams.deferred(outstanding)", "[]"),
+        ("epaxos.engine.batching.in_flight", "self.streams.deferred(outstanding)", "[]"),
     ),
     _bug(
         "logged-reads-in-any-order",

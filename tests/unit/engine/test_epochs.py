@@ -9,11 +9,11 @@ import pytest
 
 from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
+from epaxos.engine.epochs.epoch_log import stored_configuration
 from epaxos.engine.epochs.fitness import REPORT_US, Fitness, PeerFitness
-from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.keys import split_key
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
-from epaxos.engine.epochs.stretch import LogSegment, Scc
+from epaxos.engine.epochs.segment import LogSegment, Scc
 from epaxos.engine.learner.staging import staged_records
 from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.submission import Change, Version

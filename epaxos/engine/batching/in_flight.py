@@ -6,8 +6,8 @@ from typing import Final
 
 from epaxos.command import HEADER, Batch
 from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, HotKeyWindow
-from epaxos.engine.batching.pieces import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.queue import Queue
+from epaxos.engine.batching.slices import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.streams import Streams
 from epaxos.engine.submission import Limits
 from epaxos.ids import BatchNumber
