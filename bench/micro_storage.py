@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from epaxos.storage.interface import WriteBatch
-from epaxos.storage.staged import WalStore
+from epaxos.storage.wal_store import WalStore
 from epaxos.terminal.tables import Column, ms, render
 
 SHAPES: Final = ((1, 64), (1, 1024), (3, 200), (3, 20_000), (30, 200))

@@ -22,7 +22,7 @@ import lmdb
 import trio
 
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
-from epaxos.storage import wal
+from epaxos.storage import wal_file
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.terminal.pidfd import pidfd_open
 
@@ -87,7 +87,7 @@ def _forget_syncs() -> None:
 
     vars(lmdb)["open"] = unsynced
     vars(os)["fdatasync"] = lambda fd: None
-    vars(wal)["Syncer"] = partial(Syncer, worker=PureWorker)
+    vars(wal_file)["Syncer"] = partial(Syncer, worker=PureWorker)
 
 
 # --------------------------------------------------------------------------------------------------------- the clients

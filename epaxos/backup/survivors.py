@@ -14,8 +14,8 @@ from epaxos.errors import ConfigError, StorageError
 from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
-from epaxos.storage.lives import KEY as LIVES, check_past
-from epaxos.storage.staged import StoredRecords
+from epaxos.storage.incarnations import KEY as LIVES, check_past
+from epaxos.storage.wal_store import StoredRecords
 
 
 class Survivor(NamedTuple):

@@ -21,10 +21,10 @@ from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
-from epaxos.storage.lives import KEY as LIVES, check_past
+from epaxos.storage.incarnations import KEY as LIVES, check_past
 from epaxos.storage.prefixes import PREFIXES
 from epaxos.storage.records import END_OF_KEYS, unframe
-from epaxos.storage.staged import StoredRecords
+from epaxos.storage.wal_store import StoredRecords
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 from epaxos.terminal.tables import Column, render
 

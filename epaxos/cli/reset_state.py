@@ -19,8 +19,8 @@ from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import WriteBatch
-from epaxos.storage.staged import StoredRecords
 from epaxos.storage.volume import DirectoryVolume
+from epaxos.storage.wal_store import StoredRecords
 from epaxos.terminal.console import Console
 
 

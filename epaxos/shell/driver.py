@@ -50,8 +50,8 @@ from epaxos.shell.pools import Pools
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
+from epaxos.storage.incarnations import KEY as LIVES
 from epaxos.storage.interface import FreeSpace, Mounted, Pollable, WriteBatch
-from epaxos.storage.lives import KEY as LIVES
 from epaxos.storage.records import END_OF_KEYS
 
 ROOM_EVERY_S: Final = 1.0

@@ -17,7 +17,7 @@ import lmdb
 from epaxos.errors import StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import Owner
-from epaxos.storage.lives import KEY
+from epaxos.storage.incarnations import KEY
 from epaxos.storage.recovery import recover
 from epaxos.storage.stages import POSITION
 

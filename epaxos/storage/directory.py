@@ -43,7 +43,7 @@ from epaxos.storage.identity import (
     PeerRecord,
     is_disk,
 )
-from epaxos.storage.lives import begin_life
+from epaxos.storage.incarnations import begin_life
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, sync_directory
 
 SCHEMA_VERSION: Final = NEWEST_VERSION

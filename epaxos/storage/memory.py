@@ -17,10 +17,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from epaxos.errors import StorageError
-from epaxos.storage.grouplog import Placed, Position, Records, Wal, unapplied
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_group, check_key, spoiled
 from epaxos.storage.stages import POSITION, Stages
+from epaxos.storage.wal import Placed, Position, Records, Wal, unapplied
 
 LOG_BYTES: Final = 1 << 14
 PAGE_BYTES: Final = 1 << 8

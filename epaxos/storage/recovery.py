@@ -7,9 +7,9 @@ from typing import Final
 
 import lmdb
 
-from epaxos.storage.grouplog import Position, Records, unapplied
 from epaxos.storage.records import commit, frame, unframe
 from epaxos.storage.stages import POSITION
+from epaxos.storage.wal import Position, Records, unapplied
 
 LOG_FILE: Final = "log"
 """Beside the files of LMDB."""

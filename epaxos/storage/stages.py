@@ -20,8 +20,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from epaxos.storage.grouplog import Placed, Position, Records, Wal
 from epaxos.storage.interface import WriteBatch
+from epaxos.storage.wal import Placed, Position, Records, Wal
 
 POSITION: Final = b"disk/log"
 """The key of the table's record that says what it has of the log. No reader sees it."""

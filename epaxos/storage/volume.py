@@ -11,8 +11,8 @@ from epaxos._version import VERSION
 from epaxos.storage.directory import DataDirectory, mark_unusable
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Mounted
-from epaxos.storage.staged import WalStore
 from epaxos.storage.syncs import LOST_WRITES
+from epaxos.storage.wal_store import WalStore
 
 
 class DirectoryVolume:

@@ -137,7 +137,7 @@ HUNG = """
 import threading
 from epaxos.cli import main
 from epaxos.shell import watchdog
-from epaxos.storage.staged import WalStore
+from epaxos.storage.wal_store import WalStore
 watchdog.SHUTDOWN_S = 0.1
 WalStore.close = lambda self: threading.Event().wait()
 main()

@@ -20,7 +20,7 @@ from epaxos.errors import Unknown
 from epaxos.kv.machine import Kv
 from epaxos.net import host
 from epaxos.net.loop import Loop
-from epaxos.storage import wal
+from epaxos.storage import wal_file
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S, ClusterText
 
@@ -122,7 +122,7 @@ def test_a_hung_disk_does_not_freeze_the_thread_that_serves(
     text = cluster_text(1, ports=free_ports(2), extra="[limits]\nrequest_timeout_ms = 2000\n")
     works = threading.Event()
     works.set()
-    monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=PureWorker))
+    monkeypatch.setattr(wal_file, "Syncer", partial(Syncer, worker=PureWorker))
     monkeypatch.setattr(os, "fdatasync", lambda fd: works.wait(WITHIN_S))
 
     async def main():

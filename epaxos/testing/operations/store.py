@@ -12,13 +12,13 @@ from pathlib import Path
 
 import lmdb
 
-from epaxos.storage.grouplog import Position
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.recovery import commit_all
-from epaxos.storage.staged import StoredRecords
 from epaxos.storage.stages import POSITION
+from epaxos.storage.wal import Position
+from epaxos.storage.wal_store import StoredRecords
 from epaxos.testing.operations.hosts import PROCESS
 from epaxos.testing.virtual.disk import VirtualStore
 

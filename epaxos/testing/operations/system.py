@@ -23,7 +23,7 @@ from epaxos.kv.machine import Kv, PyKv
 from epaxos.net.loop import DRIVER
 from epaxos.shell import heap
 from epaxos.storage.interface import LiveStore
-from epaxos.storage.staged import WalStore
+from epaxos.storage.wal_store import WalStore
 from epaxos.testing.operations.commands import defer
 from epaxos.testing.operations.connection import Socket
 from epaxos.testing.operations.hosts import PROCESS
@@ -73,7 +73,7 @@ def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
         "random.Random.seed": lambda self, value=None: seed(self, rng.random() if value is None else value),
         "sys.stdout": _Output(is_stderr=False),
         "sys.stderr": _Output(is_stderr=True),
-        "epaxos.storage.staged.WalStore.open": store,
+        "epaxos.storage.wal_store.WalStore.open": store,
         "epaxos.security.equality._PRIME": 2**127 - 1,  # the real one would take a tenth of the time
         "epaxos.cli.replica.Kv": _machine,
         "epaxos.shell.heap.sizes": _sizes,

@@ -33,9 +33,9 @@ from epaxos.storage.identity import (
 from epaxos.storage.interface import Mounted
 from epaxos.storage.lmdb import Table
 from epaxos.storage.recovery import LOG_FILE
-from epaxos.storage.staged import LOG_BYTES, WalStore
 from epaxos.storage.syncs import SyncWatch
 from epaxos.storage.volume import DirectoryVolume
+from epaxos.storage.wal_store import LOG_BYTES, WalStore
 from epaxos.testing.conformance import group
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")
@@ -505,7 +505,7 @@ def test_writes_that_were_lost_after_a_kill_are_found_by_the_next_start(
         def lost(*args: object) -> None:
             raise error
 
-        patch.setattr("epaxos.storage.lives._begin", lost)
+        patch.setattr("epaxos.storage.incarnations._begin", lost)
         patch.setattr(SyncWatch, "has_lost", lambda self: True)
         with pytest.raises(StorageError, match="the kernel lost writes"), used(stopped):
             raise AssertionError("started")

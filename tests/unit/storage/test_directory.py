@@ -17,7 +17,7 @@ import trio
 from epaxos.errors import StorageError
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
 from epaxos.storage.identity import Owner, PeerRecord, is_disk
-from epaxos.storage.staged import WalStore
+from epaxos.storage.wal_store import WalStore
 from epaxos.testing.conformance import group
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")

@@ -22,14 +22,14 @@ import lmdb
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.storage import records, staged, wal
+from epaxos.storage import records, wal_file, wal_store
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Store
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
-from epaxos.storage.staged import StoredRecords, WalStore
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.storage.volume import DirectoryVolume
+from epaxos.storage.wal_store import StoredRecords, WalStore
 from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, group
 
 
@@ -70,7 +70,7 @@ def settle(store: WalStore) -> None:
         store.acknowledge()
 
 
-@pytest.mark.parametrize("log_bytes", [1 << 14, 1 << 16, staged.LOG_BYTES])
+@pytest.mark.parametrize("log_bytes", [1 << 14, 1 << 16, wal_store.LOG_BYTES])
 @pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
 def test_the_staged_store_conforms(check: Check, log_bytes: int, tmp_path: Path) -> None:
     bench = StagedBench(tmp_path / "records", log_bytes)
@@ -84,7 +84,7 @@ def test_the_staged_store_conforms(check: Check, log_bytes: int, tmp_path: Path)
 def test_the_staged_store_conforms_without_a_compiler(
     check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=PureWorker))
+    monkeypatch.setattr(wal_file, "Syncer", partial(Syncer, worker=PureWorker))
     test_the_staged_store_conforms(check, 1 << 16, tmp_path)
 
 
@@ -288,7 +288,7 @@ def test_a_log_that_cannot_even_be_overwritten_waits_for_free_space(
 ) -> None:
     """That is how a full copy-on-write file system behaves."""
     if worker is not None:
-        monkeypatch.setattr(wal, "Syncer", partial(Syncer, worker=worker))
+        monkeypatch.setattr(wal_file, "Syncer", partial(Syncer, worker=worker))
     store, expected = written(tmp_path / "a", 9)
     point_log_at(store, "/dev/full")
     for mark in (10, 11, 12):
@@ -335,13 +335,13 @@ def test_the_room_of_a_large_group_is_given_back_at_the_next_start(tmp_path: Pat
         store.write(group(1, [(b"i", bytes(value_bytes))]))
         store.close()
         assert store.failure is None
-    assert (tmp_path / "log").stat().st_size <= staged.LOG_BYTES
+    assert (tmp_path / "log").stat().st_size <= wal_store.LOG_BYTES
 
 
 WRITER = """
 import sys
 from pathlib import Path
-from epaxos.storage.staged import WalStore
+from epaxos.storage.wal_store import WalStore
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.testing.conformance import group
 import select
@@ -474,4 +474,4 @@ def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, i
     for mark in range(1, 21):
         store.write(group(mark, [(b"k", bytes(500_000))]))
     store.close()
-    assert ((tmp_path / "log").stat().st_size > staged.LOG_BYTES) is is_large
+    assert ((tmp_path / "log").stat().st_size > wal_store.LOG_BYTES) is is_large

@@ -8,7 +8,10 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.errors import StorageError
-from epaxos.storage.grouplog import (
+from epaxos.storage.memory import MemoryDisk
+from epaxos.storage.records import END_OF_KEYS, group_bytes, py_group_bytes
+from epaxos.storage.stages import FEW_KEYS, POSITION, Memtable
+from epaxos.storage.wal import (
     LARGE_BYTES,
     Placed,
     Position,
@@ -18,9 +21,6 @@ from epaxos.storage.grouplog import (
     py_encode_group,
     unapplied,
 )
-from epaxos.storage.memory import MemoryDisk
-from epaxos.storage.records import END_OF_KEYS, group_bytes, py_group_bytes
-from epaxos.storage.stages import FEW_KEYS, POSITION, Memtable
 from epaxos.testing.conformance import group
 
 PAGE = 256

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.storage.grouplog import Records
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
+from epaxos.storage.wal import Records
 from tests.conftest import WITHIN_S
 
 

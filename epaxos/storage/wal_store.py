@@ -27,14 +27,14 @@ import trio
 
 from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
-from epaxos.storage.grouplog import Position, Records, Wal
 from epaxos.storage.interface import FreeSpace, LiveStore, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_group, check_key, frame, unframe
 from epaxos.storage.recovery import LOG_FILE, missing
 from epaxos.storage.stages import HIDDEN, POSITION, Memtable, Stages
 from epaxos.storage.syncs import sync_directory
-from epaxos.storage.wal import WalFile
+from epaxos.storage.wal import Position, Records, Wal
+from epaxos.storage.wal_file import WalFile
 
 LOG_BYTES: Final = 1 << 21
 """The size of the log. Too small: LMDB commits often. Too large: one of its commits keeps the disk from the log, and
