@@ -16,9 +16,9 @@ from epaxos._version import VERSION
 from epaxos.imports import ReleasedPaths, on_first_use
 
 if TYPE_CHECKING:
-    from epaxos.backup.loading import load_state
-    from epaxos.backup.recovering import recover
-    from epaxos.backup.restoring import restore
+    from epaxos.backup.load import load_state
+    from epaxos.backup.recover import recover
+    from epaxos.backup.restore import restore
     from epaxos.client import Change, Client, ResponseError, Stale
     from epaxos.client.foreign import AsyncioClient, SyncClient
     from epaxos.config import Config
@@ -115,13 +115,13 @@ _HOMES: Final = {
     "SyncReplica": "epaxos.embedding.foreign",
     "Unknown": "epaxos.errors",
     "calls_of": "epaxos.embedding.machine",
-    "load_state": "epaxos.backup.loading",
+    "load_state": "epaxos.backup.load",
     "open_replica": "epaxos.embedding.opening",
     "reads": "epaxos.embedding.replicated",
-    "recover": "epaxos.backup.recovering",
+    "recover": "epaxos.backup.recover",
     "replica_of": "epaxos.embedding.proxy",
     "replicate": "epaxos.embedding.proxy",
-    "restore": "epaxos.backup.restoring",
+    "restore": "epaxos.backup.restore",
     "state_of": "epaxos.embedding.machine",
     "writes": "epaxos.embedding.replicated",
 }

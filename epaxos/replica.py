@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from epaxos.backup.saving import save
+from epaxos.backup.save import save
 from epaxos.command import Command
 from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.engine.submission import StaleRead, Submit, SubmitSingly, Waiter

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from epaxos.backup.file import Manifest, Standing, belongs, encode
-from epaxos.backup.saving import OFFSETS
+from epaxos.backup.save import OFFSETS
 from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.apply.applied_log import ExecutedLog

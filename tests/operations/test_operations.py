@@ -48,7 +48,7 @@ def test_seeds_are_clean(first: int, capsys: pytest.CaptureFixture[str]) -> None
     ("name", "bug", "complaint"),
     [
         ("epaxos.cli.health.why_needed", lambda found, names: "", "health allowed a stop"),
-        ("epaxos.backup.recovering.belongs", lambda batch: False, "acknowledged writes are lost"),
+        ("epaxos.backup.recover.belongs", lambda batch: False, "acknowledged writes are lost"),
     ],
 )
 def test_a_planted_bug_is_found(name: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,8 +14,8 @@ import epaxos
 from epaxos import cli
 from epaxos.backup import export
 from epaxos.backup.file import Draft, open_backup
-from epaxos.backup.recovering import Recovery
-from epaxos.backup.saving import save
+from epaxos.backup.recover import Recovery
+from epaxos.backup.save import save
 from epaxos.backup.survivors import Survivor
 from epaxos.config import Config
 from epaxos.protocols.epaxos.messages import PreAccept

@@ -13,8 +13,8 @@ import trio
 
 import epaxos
 from epaxos import cli
-from epaxos.backup.loading import apply
-from epaxos.backup.recovering import Recovery
+from epaxos.backup.load import apply
+from epaxos.backup.recover import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.epoch_log import Epoch

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.backup import restoring
+from epaxos.backup import restore
 from epaxos.backup.file import END, FORMAT, MAGIC
 from epaxos.config import Config
 from epaxos.storage.identity import NEWEST_VERSION
@@ -51,7 +51,7 @@ async def test_a_directory_without_room_or_in_use_is_refused(configure: Callable
             await replica.propose(bytes(800_000))
         await replica.backup("backup")
     refused(replace(config, limits=replace(config.limits, map_bytes=16 << 20)), "needs twice the size")
-    with restoring._locked(Path("new")):
+    with restore._locked(Path("new")):
         refused(config, "another restore")
 
 

@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
-from epaxos.backup import recovering, rerun
-from epaxos.backup.loading import apply
+from epaxos.backup import recover, rerun
+from epaxos.backup.load import apply
 from epaxos.backup.survivors import Survivor
 from epaxos.command import HEADER
 from epaxos.errors import StorageError
@@ -90,7 +90,7 @@ class Doomed(World):
 
     def check(self, nodes):
         try:
-            recovery = recovering.Recovery([self.survivor(node) for node in nodes])
+            recovery = recover.Recovery([self.survivor(node) for node in nodes])
         except StorageError as error:
             assert "never got any data" in str(error) and all(node.me >= self.founding.n for node in nodes), self.label
             return
@@ -132,7 +132,7 @@ def test_the_report_of_a_recovery_is_true(protocol):
 
 
 def test_without_salvage_half_of_the_voters_lose_writes(monkeypatch):
-    monkeypatch.setattr(recovering.Recovery, "_salvage", lambda self: None)
+    monkeypatch.setattr(recover.Recovery, "_salvage", lambda self: None)
     with pytest.raises(AssertionError, match="lost"):
         disasters("epaxos", 100, [4])
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from epaxos.backup.file import Backup, Manifest, Progress, megabytes, open_backup, quiet
-from epaxos.backup.skipping import Skipping
+from epaxos.backup.skip import Skipping
 from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration, Member, stop_run

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from epaxos.backup.file import Backup, Progress, open_backup, quiet
-from epaxos.backup.recovering import recovered
+from epaxos.backup.recover import recovered
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.replicated import Replicated
 from epaxos.engine.apply.applier import Applier
