@@ -25,7 +25,7 @@ from epaxos.kv.keyspace import events
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.ends import Ends
-from epaxos.kv.keyspace.news import Notifications
+from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.keyspace.store import Store, Value
 from epaxos.kv.keyspace.table import PyKeys
 from epaxos.kv.saved import FrozenStore, digest_chunks, load_records, records, save_records

@@ -21,7 +21,7 @@ from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.dice import Dice
 from epaxos.kv.keyspace.ends import Ends
 from epaxos.kv.keyspace.members import Members
-from epaxos.kv.keyspace.news import Notifications
+from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.keyspace.refusal import Refusal as Refusal, refuse as refuse
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.stream import Stream

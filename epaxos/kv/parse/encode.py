@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from epaxos.command import READ, Command, Entry
 from epaxos.kv import replies
-from epaxos.kv.commands import lifetimes, operations, publishing, strings
+from epaxos.kv.commands import expiry, operations, publishing, strings
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.commands.registry import NONE, PUBSUB, STRING, Shape
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD
@@ -20,7 +20,7 @@ SYNTAX_ERROR: Final = replies.error(b"ERR " + operations.SYNTAX_ERROR)
 _NO_SUCH_DECREMENT: Final = replies.error(b"ERR decrement would overflow")
 
 _SET_FLAGS: Final = {b"nx": SET_NX, b"xx": SET_XX, b"get": SET_GET}
-_ENDING_FLAGS: Final = {SET_NX: lifetimes.NX, SET_XX: lifetimes.XX, SET_GET: lifetimes.GET}
+_ENDING_FLAGS: Final = {SET_NX: expiry.NX, SET_XX: expiry.XX, SET_GET: expiry.GET}
 """The same options where the key gets an end."""
 
 
@@ -37,23 +37,23 @@ def set_(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
         return (Entry(op, flags | options, args[1], args[2]),)
     ending = sum(bit for option, bit in _ENDING_FLAGS.items() if options & option)
     if found.clock == b"keepttl":
-        return _ending(args[1], args[2], lifetimes.SET_FORM.pack(ending, lifetimes.KEEP, 0))
+        return _ending(args[1], args[2], expiry.SET_FORM.pack(ending, expiry.KEEP, 0))
     return _set_until(b"set", args[1], args[2], found.clock, found.number, ending)
 
 
-@STRING.encoder(lifetimes.setex, "setex 4 2.0.0 write denyoom")
+@STRING.encoder(expiry.setex, "setex 4 2.0.0 write denyoom")
 def setex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """Set the value of a key that expires in some seconds."""
     return _set_until(b"setex", args[1], args[3], b"ex", args[2], 0)
 
 
-@STRING.encoder(lifetimes.setex, "psetex 4 2.6.0 write denyoom")
+@STRING.encoder(expiry.setex, "psetex 4 2.6.0 write denyoom")
 def psetex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """Set the value of a key that expires in some milliseconds."""
     return _set_until(b"psetex", args[1], args[3], b"px", args[2], 0)
 
 
-@STRING.encoder(lifetimes.getex, "getex -2 6.2.0 write fast")
+@STRING.encoder(expiry.getex, "getex -2 6.2.0 write fast")
 def getex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """Get the value of a key and set its expiry (EX, PX, EXAT, PXAT, PERSIST)."""
     found = _end_options(args[2:], b"persist", ())
@@ -81,7 +81,7 @@ def _end_options(words: Sequence[bytes], alone: bytes, others: Container[bytes])
         if option in others:
             found.add(option)
             continue
-        if (option != alone and option not in lifetimes.CLOCKS) or clock not in (None, option):
+        if (option != alone and option not in expiry.CLOCKS) or clock not in (None, option):
             return None
         clock = option
         if option != alone:
@@ -97,11 +97,11 @@ def _set_until(name: bytes, key: bytes, value: bytes, clock: bytes, number: byte
     count = parse_i64(number)
     if count is None:
         return Refused(NOT_AN_INTEGER)
-    unit_ms, from_now = lifetimes.CLOCKS[clock]
+    unit_ms, from_now = expiry.CLOCKS[clock]
     if count <= 0 or count * unit_ms > I64_MAX:
-        return Refused(lifetimes.invalid(name).reply)
-    how = lifetimes.SET_NAMES.index(name) if from_now else lifetimes.AT
-    return _ending(key, value, lifetimes.SET_FORM.pack(options, how, count * unit_ms))
+        return Refused(expiry.invalid(name).reply)
+    how = expiry.SET_NAMES.index(name) if from_now else expiry.AT
+    return _ending(key, value, expiry.SET_FORM.pack(options, how, count * unit_ms))
 
 
 def _ending(key: bytes, value: bytes, form: bytes) -> Command:

@@ -27,7 +27,7 @@ from epaxos.command import Command
 from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
-from epaxos.kv.keyspace.news import Notifications
+from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.parse.items import Blocking, Stock
 from epaxos.kv.server.pending import Canceller, Outlet, Pending
 from epaxos.packing import encode_run

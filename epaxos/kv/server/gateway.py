@@ -15,7 +15,7 @@ import trio
 from epaxos.config.cluster import Address
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.news import Notifications
+from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.parse.items import Local, ParseLimits
 from epaxos.kv.server import context, local
 from epaxos.kv.server.blocking import BlockedClients

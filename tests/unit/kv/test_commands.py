@@ -10,7 +10,7 @@ from hypothesis import given, settings, strategies as st
 from epaxos.command import CONT, MAX_ENTRIES, MAX_KEY_BYTES, READ, RESERVED, WHOLE, Entry
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv import replies
-from epaxos.kv.commands import groups, lifetimes, stream_info, streams
+from epaxos.kv.commands import expiry, groups, stream_info, streams
 from epaxos.kv.commands.operations import TYPED, pack_words
 from epaxos.kv.commands.registry import apply, operation
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
@@ -254,24 +254,24 @@ def test_whatever_a_client_sends_the_machine_runs_it_or_it_is_not_proposed(
     ("text", "how", "number", "options"),
     [
         ("set k v ex 10", 0, 10_000, 0),
-        ("set k v PX 7 px 8 NX", 0, 8, lifetimes.NX),
-        ("set k v get exat 10 xx", lifetimes.AT, 10_000, lifetimes.GET | lifetimes.XX),
-        (f"set k v pxat {I64_MAX}", lifetimes.AT, I64_MAX, 0),
-        ("set k v KeepTtl keepttl", lifetimes.KEEP, 0, 0),
+        ("set k v PX 7 px 8 NX", 0, 8, expiry.NX),
+        ("set k v get exat 10 xx", expiry.AT, 10_000, expiry.GET | expiry.XX),
+        (f"set k v pxat {I64_MAX}", expiry.AT, I64_MAX, 0),
+        ("set k v KeepTtl keepttl", expiry.KEEP, 0, 0),
         ("setex k 10 v", 1, 10_000, 0),
         ("psetex k 10 v", 2, 10, 0),
     ],
 )
 def test_set_with_an_end_is_an_operation_of_its_own(text: str, how: int, number: int, options: int) -> None:
-    form = lifetimes.SET_FORM.pack(options, how, number)
+    form = expiry.SET_FORM.pack(options, how, number)
     assert plan(words(text), LIMITS) == (Entry(Op.SETEX, 0, b"k", pack_words([b"v", form])),)
 
 
 @pytest.mark.parametrize(
     ("text", "op", "packed"),
     [
-        ("getex k EX 10 ex 20", lifetimes.getex.code, [b"ex", b"20"]),
-        ("getex k persist", lifetimes.getex.code, [b"persist"]),
+        ("getex k EX 10 ex 20", expiry.getex.code, [b"ex", b"20"]),
+        ("getex k persist", expiry.getex.code, [b"persist"]),
     ],
 )
 def test_getex_has_its_last_option(text: str, op: int, packed: list[bytes]) -> None:

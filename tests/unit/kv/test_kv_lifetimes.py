@@ -10,8 +10,8 @@ import pytest
 from epaxos.command import READ, Batch, Command, Entry
 from epaxos.errors import MachineError, StorageError
 from epaxos.ids import BatchNumber
-from epaxos.kv.commands import lifetimes
-from epaxos.kv.commands.lifetimes import SET_FORM
+from epaxos.kv.commands import expiry
+from epaxos.kv.commands.expiry import SET_FORM
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
@@ -222,7 +222,7 @@ def test_a_key_that_is_set_to_end_now_can_be_seen_until_the_millisecond_is_over(
     ("op", "words"),
     [
         *((Op.SETEX, [b"v", form]) for form in (b"", bytes(9), bytes(11), b"\0\5" + bytes(8), b"\x08\0" + bytes(8))),
-        *((lifetimes.getex.code, words) for words in ([b"keep"], [b"in", b"5"], [b"ex", b"5", b"6"])),
+        *((expiry.getex.code, words) for words in ([b"keep"], [b"in", b"5"], [b"ex", b"5", b"6"])),
     ],
 )
 def test_a_form_of_a_later_release_stops_the_replica(machine: Machine, op: int, words: list[bytes]) -> None:

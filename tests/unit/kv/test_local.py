@@ -9,7 +9,7 @@ import pytest
 
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.keyspace.channels import Channels
-from epaxos.kv.keyspace.news import Notifications
+from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Local, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Final as FinalName
 
 from epaxos.command import READ, Entry
-from epaxos.kv.commands.lifetimes import SET_FORM
+from epaxos.kv.commands.expiry import SET_FORM
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
