@@ -19,9 +19,9 @@ from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import accept, scheduled, vote
+from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.forget import Forgetting
 from epaxos.protocols.epaxos.kinds import Plan
-from epaxos.protocols.epaxos.lead import Coordinator
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
 from epaxos.protocols.epaxos.recovery import recover, validate
 from epaxos.protocols.epaxos.recovery.recover import Recoverer

@@ -167,7 +167,7 @@ _ROWS: Final = (
         "a-commit-without-its-batch",
         "every-batch-twice",
         "a Commit repeats a batch of any size",
-        ("epaxos.protocols.epaxos.lead", "<= state.limits.repeated_bytes", ">= 0"),
+        ("epaxos.protocols.epaxos.coordinator", "<= state.limits.repeated_bytes", ">= 0"),
     ),
     (
         "a-thrifty-read",

@@ -187,7 +187,11 @@ _NEW: Final = (
             story="answers to PreAccept leave out what the index has forgotten (S46)",
             edits=(
                 (_EPAXOS + "accept", "    joined = join(dep, state.floor)\n", "    joined = dep\n"),
-                (_EPAXOS + "lead", "conflicts(batch)), self.state.floor)", "conflicts(batch)), self.state.zero)"),
+                (
+                    _EPAXOS + "coordinator",
+                    "conflicts(batch)), self.state.floor)",
+                    "conflicts(batch)), self.state.zero)",
+                ),
             ),
         ),
     ),
@@ -331,7 +335,7 @@ _NEW: Final = (
             story="a coordinator uses a slot of its lane that others have recovered as a gap",
             edits=(
                 (
-                    _EPAXOS + "lead",
+                    _EPAXOS + "coordinator",
                     "            if id_ not in state.live and id_ not in state.executed:\n                return id_",
                     "            return id_",
                 ),

@@ -37,7 +37,7 @@ _BUGS: Final = {
         (
             "fast-without-members",
             "an outsider's fast path takes any fast quorum (K5)",
-            ("lead", "if is_backed and agree", "if agree"),
+            ("coordinator", "if is_backed and agree", "if agree"),
         ),
     ],
     "h05-one-order": [
@@ -208,7 +208,7 @@ _BUGS: Final = {
         (
             "asks-the-silent-again",
             "a silent member stays in the order quorum (L5)",
-            ("lead", "state.peers.avoid(peer, state.now.mono_us, state.limits.avoid_us)", "pass"),
+            ("coordinator", "state.peers.avoid(peer, state.now.mono_us, state.limits.avoid_us)", "pass"),
         ),
         (
             "a-core-of-its-own",
@@ -230,7 +230,7 @@ _BUGS: Final = {
         (
             "learned-and-not-named",
             "initDep lacks what was only learned from a Commit",
-            ("lead", "self.state.unregistered.conflicts(batch)", "self.state.zero"),
+            ("coordinator", "self.state.unregistered.conflicts(batch)", "self.state.zero"),
         ),
     ],
     "h24-a-nop-beats-votes-of-ballot-0": [
@@ -249,7 +249,7 @@ _BUGS: Final = {
             "voted-and-slow",
             "the coordinator sends Accept at ballot 0 of a voted instance (L4)",
             (
-                "lead",
+                "coordinator",
                 "            self.contention.arrived(",
                 "            vote.propose(self.state, instance, 0, instance.batch, message.dep)\n"
                 "            self.contention.arrived(",

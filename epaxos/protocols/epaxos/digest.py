@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import hashlib
 
+from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.kinds import IMMEDIATE
-from epaxos.protocols.epaxos.lead import Coordinator
 from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import Instance, Leading, Phase, Recovery, Stage, State

@@ -11,12 +11,12 @@ from epaxos.messages import Message
 from epaxos.packing import keys_read
 from epaxos.protocols.epaxos import accept, scheduled, vote
 from epaxos.protocols.epaxos.catchup import CATCH_UP
+from epaxos.protocols.epaxos.coordinator import SILENT, THRIFT, Coordinator
 from epaxos.protocols.epaxos.cores import Chooser
 from epaxos.protocols.epaxos.digest import digest
 from epaxos.protocols.epaxos.forget import Forgetting, without_deleted
 from epaxos.protocols.epaxos.freshness import Freshness
 from epaxos.protocols.epaxos.kinds import members
-from epaxos.protocols.epaxos.lead import SILENT, THRIFT, Coordinator
 from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,

@@ -29,7 +29,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="PreAccept leaves before the coordinator's own record is durable, and is forgotten in a crash (S38)",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "state.send(self._addressees(leading), message)",
                 "state.send(self._addressees(leading), message, 0)",
             ),
@@ -59,12 +59,12 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="after a restart the lane goes on behind the last executed slot, not behind the last one submitted",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "self.next_slot = self.state.highest[self.state.me] + 1",
                 "self.next_slot = self.state.executed.low[self.state.me] + 1",
             ),
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "            if id_ not in state.live and id_ not in state.executed:\n                return id_",
                 "            if id_ not in state.executed:\n"
                 "                state.live.pop(id_, None)\n"
@@ -93,7 +93,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="no-window",
         story="a coordinator submits while any number of its own commands is not executed (I19)",
-        edits=((_EPAXOS + "lead", "max(0, self.state.window - len(self._unexecuted))", "1 << 20"),),
+        edits=((_EPAXOS + "coordinator", "max(0, self.state.window - len(self._unexecuted))", "1 << 20"),),
         quick=True,
     ),
     Mutant(
@@ -178,7 +178,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="the fast path takes any fast quorum of replies for agreement",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "agree = sum(dep == instance.init_dep for dep in leading.acks.values())",
                 "agree = acks",
             ),
@@ -249,7 +249,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="the initial dependencies leave out the coordinator's own earlier instances (D2)",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "state.index.lead(id_, batch)",
                 "state.index.preaccept(id_, batch, state.zero)",
             ),
@@ -307,7 +307,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="a coordinator that has joined a higher ballot still commits on the fast path (I11, S9)",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "if instance.phase is not Phase.PRE or not leading.lead0 or instance.bal or",
                 "if instance.phase is not Phase.PRE or",
             ),
@@ -342,7 +342,11 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         name="given-up-for-good",
         story="a command that became a Nop is not proposed again (S36)",
         edits=(
-            (_EPAXOS + "lead", "            self._again.append((instance.batch, deadline_us))", "            pass"),
+            (
+                _EPAXOS + "coordinator",
+                "            self._again.append((instance.batch, deadline_us))",
+                "            pass",
+            ),
         ),
     ),
     Mutant(

@@ -170,7 +170,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="the fast path takes whatever a fast quorum's answers agree on, with any quorum (B5, S13)",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "        agree = sum(dep == instance.init_dep for dep in leading.acks.values())\n",
                 "        replies = [dep for peer, dep in leading.acks.items() if peer != state.me]\n"
                 "        leading.equal = max(replies, key=replies.count, default=instance.init_dep)\n"
@@ -182,7 +182,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
                 "    hurry: bool = False\n    equal: Vector = ()\n",
             ),
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "self.state.commit(instance, instance.batch, instance.init_dep, fast=True)",
                 "self.state.commit(instance, instance.batch, instance.lead.equal, fast=True)",
             ),
@@ -250,7 +250,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="when T_fast has passed, a slow quorum that agrees is taken for a fast one",
         edits=(
             (
-                _EPAXOS + "lead",
+                _EPAXOS + "coordinator",
                 "        if is_backed and agree >= quorums.fast:",
                 "        if is_backed and agree >= (quorums.slow if leading.hurry else quorums.fast):",
             ),

@@ -39,7 +39,7 @@ SCHEDULED: Final[tuple[Mutant, ...]] = (
     _hot(
         "held-and-unordered",
         "initDep lacks an own batch that is held (L1)",
-        ("lead", "        state.unregistered.register(id_, batch)\n", ""),
+        ("coordinator", "        state.unregistered.register(id_, batch)\n", ""),
     ),
     _hot(
         "r2-for-the-core",

@@ -106,7 +106,7 @@ SESSIONS: Final[tuple[Mutant, ...]] = (
         story="a command that became a Nop is proposed again, though its caller was told that it is rejected for good",
         edits=(
             (
-                "epaxos.protocols.epaxos.lead",
+                "epaxos.protocols.epaxos.coordinator",
                 "                continue\n            self.resubmitted += 1\n",
                 "            self.resubmitted += 1\n",
             ),

@@ -11,7 +11,7 @@ from epaxos.ids import MAX_SLOT, InstanceId, Lane, ReplicaId
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import SlotRange
 from epaxos.protocols.epaxos.catchup import FLOWING_US, STEP_US, UNDER_WAY_STEPS, Ask, CatchUp
-from epaxos.protocols.epaxos.lead import HOLD_US
+from epaxos.protocols.epaxos.coordinator import HOLD_US
 from epaxos.protocols.epaxos.messages import Commit, CommitQuery, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.epaxos.query import ANSWER_AGAIN_US, SWEEPS_TO_OPEN_END
