@@ -163,7 +163,7 @@ cdef class Kv:
     cdef object pure
     cdef Table values
     cdef object marks  # a `PyTable`
-    cdef dict waiting  # see `News.waiting`
+    cdef dict waiting  # see `Notifications.waiting`
     cdef dict followed  # see `Channels.followed`
     cdef uint64_t now_ms  # of the batch that is applied
     cdef readonly list unanswered  # see `PyKv.unanswered`

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twins of `records.py_group_bytes` and `grouplog.py_encode_group` in `epaxos/storage/`."""
+"""The compiled twins of `records.py_group_bytes` and `wal.py_encode_group` in `epaxos/storage/`."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint16_t, uint32_t, uint64_t
@@ -60,7 +60,7 @@ cdef inline bint is_large(bytes value) noexcept:
 
 
 def encode_group(group, Py_ssize_t size, uint32_t pages, uint64_t life, uint64_t sequence, uint64_t synced):
-    """See `grouplog.py_encode_group`."""
+    """See `wal.py_encode_group`."""
     cdef tuple puts = tuple(group.puts), drops = tuple(group.drops)
     cdef Py_ssize_t used = sizeof(Head) + sizeof(Entry) * (len(puts) + len(drops)) + records_size(puts, drops)
     if size < used:

@@ -16,9 +16,10 @@ import click
 import hiredis
 import trio
 
-from epaxos.backup import recover, restore
 from epaxos.backup.file import Progress, open_backup
 from epaxos.backup.load import load_state
+from epaxos.backup.recover import recover as recover_directories
+from epaxos.backup.restore import restore as restore_directory
 from epaxos.backup.save import save
 from epaxos.cli.do import first_ready
 from epaxos.client import Client, ResponseError
@@ -134,7 +135,7 @@ def recover(directories: Sequence[str], out: Path, console: Console, *, is_confi
     if not (is_confirmed or (sys.stdin.isatty() and click.confirm(f"{_OFF}\nAre all off, for good?", err=True))):
         raise ConfigError(f"{_OFF} Switch all of them off, and confirm that with --yes")
     with _working(console) as progress:
-        report = recover.recover(directories, out, progress=progress)
+        report = recover_directories(directories, out, progress=progress)
     lines = [_described(out, report), "", _classes(report), "", *_verdict(report)]
     console.result(report, "\n".join([*lines, f"Next: epaxos restore {out} --data DIR"]))
 
@@ -166,7 +167,7 @@ def restore(path: Path, config_path: str, config: Config, console: Console, name
     """Run `epaxos restore`. Only the new configuration goes to stdout."""
     name = name or config.names[0]
     with _working(console) as progress:
-        found = restore.restore(path, config, name, progress=progress, **chosen)
+        found = restore_directory(path, config, name, progress=progress, **chosen)
     text = rewritten(config_path, cluster=config.cluster, cluster_id=found["cluster_id"], protocol=config.protocol)
     console.result(found | {"config": text}, text.rstrip())
     if has_comments(config_path):

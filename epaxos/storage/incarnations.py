@@ -1,7 +1,7 @@
 """What the records know of themselves: the lives of their disk, in a record among them.
 
 A start writes here first and to the file `identity` after that, so records may be ahead of it and never behind. The
-commits that a disk has counted are the groups of its log (`grouplog.py`), which are numbered through all lives.
+commits that a disk has counted are the groups of its log (`wal.py`), which are numbered through all lives.
 """
 
 from __future__ import annotations

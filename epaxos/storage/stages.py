@@ -8,7 +8,7 @@
 
 A full log slows the disk down to the pace of its table.
 
-The real store (`staged.py`) and the disk of the simulator (`memory.py`) do the writing and tell this object of it.
+The real store (`wal_store.py`) and the disk of the simulator (`memory.py`) do the writing and tell this object of it.
 """
 
 from __future__ import annotations
