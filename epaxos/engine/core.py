@@ -283,11 +283,11 @@ class Engine:
         while runner.timers.next_us <= now_us:
             runner.step(Wake(timer=runner.timers.take()))
         self.applier.durable(self._gate.delivered)
-        if runner.is_stirred:
+        if runner.is_dirty:
             runner.execute()
         self._submit_own(now_us)
         pull_us = reconfiguration.catch_up() if reconfiguration.is_behind else NEVER
-        if self._queue.stirred or self._queue.wake_us <= now_us:
+        if self._queue.dirty or self._queue.wake_us <= now_us:
             self._queue.expire(now_us)
             runner.propose(self.admission.close(now_us, self._time_ms() if self._queue.commands else 0))
         if self._stale.deferred:
@@ -302,7 +302,7 @@ class Engine:
             runner.send_patient()
         out.epoch = self.epoch
         out.delivered = self._gate.delivered
-        out.lacks = self.admission.lacks
+        out.awaited_commands = self.admission.awaited_commands
         out.peers_wait = self._backlog_percent >= PEERS_WAIT_PERCENT
         wake_us = min(
             pull_us if following is None else reconfiguration.await_disk(following),
@@ -349,7 +349,7 @@ class Engine:
 
     def _hear_clock(self, item: Clock) -> None:
         self._clock.hear(item.peer, item.offset_us, item.age_us_max)
-        self._queue.stirred = True
+        self._queue.dirty = True
 
     def _take_rtt(self, item: Rtt) -> None:
         self._clock.measured(item.peer, item.rtt_us)

@@ -71,7 +71,7 @@ class ProtocolRunner:
         self._history = history = checkpoints.history
         self.protocol, self.executor = history.running, history.executor
         self.timers = Timers()
-        self.is_stirred = False
+        self.is_dirty = False
         """True if `execute` has something to look at."""
         self.blocked_at_us = NEVER
         """When to report blocked execution next: `blocked_us` after it began to wait or was last reported."""
@@ -205,11 +205,11 @@ class ProtocolRunner:
 
     def _await(self, effect: Serve) -> None:
         self._serving.append(effect)
-        self.is_stirred = True
+        self.is_dirty = True
 
     def _decide(self, decision: Decide) -> None:
         self._decisions.append(decision)
-        self.is_stirred = True
+        self.is_dirty = True
         payload = decision.payload
         if isinstance(payload, Batch):
             outstanding = self._flight.decided(payload.name)
@@ -218,9 +218,9 @@ class ProtocolRunner:
 
     def _learn(self, effect: Learn) -> None:
         self.executor.learn(effect.id, effect.batch)
-        self._queue.stirred = True
+        self._queue.dirty = True
         self._learned = self.executor.waiting() > 0
-        self.is_stirred |= self._learned
+        self.is_dirty |= self._learned
 
     def _settle(self, effect: Settle) -> None:
         outstanding = self._flight.answered(effect.name)
@@ -246,7 +246,7 @@ class ProtocolRunner:
         while (self._decisions or self._learned) and history.following is None and not self._applier.is_full:
             decisions, self._decisions = self._decisions, []
             self._learned = False
-            self._queue.stirred = True
+            self._queue.dirty = True
             for decision in decisions:
                 self._applier.payloads.setdefault(decision.id, decision.payload)
             groups = self.executor.decide([(d.id, d.payload, d.order) for d in decisions])
@@ -258,7 +258,7 @@ class ProtocolRunner:
             self.blocked_at_us = self._out.now.mono_us + self._limits.blocked_us
         if self._serving and history.following is None:  # the next epoch may have acknowledged writes already
             self._serve()
-        self.is_stirred = bool(self._decisions or self._learned or self._serving)
+        self.is_dirty = bool(self._decisions or self._learned or self._serving)
 
     def _run(self, groups: list[SccIds], pulled_floor: Order | None = None) -> None:
         """Apply SCCs in order. Those after the first Stop are discarded: only that cut is the same everywhere."""

@@ -75,7 +75,7 @@ class Turn:
     """True if the state was copied for a snapshot in this turn. Commands waited meanwhile."""
     peers_wait: bool = False
     """True while the shell should read no messages of peers, because the disk has to catch up."""
-    lacks: int = 0
+    awaited_commands: int = 0
     """Fewer small commands than this would only wait for the next batch. They need no turn before `wake_us`."""
     wake_us: int | None = None
     """The monotonic time of the next turn at the latest, also without input."""

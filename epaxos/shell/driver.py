@@ -220,7 +220,11 @@ class Driver:
         inputs = self._inbox.take()
         self._look_around(inputs)
         began_us = self.now_us()
-        if not inputs and began_us < self._rests_until_us and (not self.pools.waiting or self.pools.lacks > 0):
+        if (
+            not inputs
+            and began_us < self._rests_until_us
+            and (not self.pools.waiting or self.pools.awaited_commands > 0)
+        ):
             return self._wake_us
         if self.pools.waiting:  # they come first: their clients may have sent more
             inputs[:0] = self.pools.take(began_us)
@@ -228,7 +232,7 @@ class Driver:
             self._room = self.store.room
             inputs.insert(0, self._room)
         turn = self.engine.turn(Now(began_us, self._wall_us()), inputs)
-        self.pools.lacks, self.is_busy = turn.lacks, turn.lacks > 0
+        self.pools.awaited_commands, self.is_busy = turn.awaited_commands, turn.awaited_commands > 0
         self._wake_us = wake_us = turn.wake_us
         self._rests_until_us = began_us + REST_US if wake_us is None or wake_us > began_us + REST_US else wake_us
         if turn.froze:

@@ -97,8 +97,8 @@ class Pools:
         limits = config.limits
         self.waiting: list[tuple[TaskPool | RunPool, int]] = []
         """Each with the time of its first command."""
-        self.lacks = 0
-        """The packed commands that may still join before the pools need a turn. See `Turn.lacks`."""
+        self.awaited_commands = 0
+        """The packed commands that may still join before the pools need a turn. See `Turn.awaited_commands`."""
         self._of_tasks: dict[int, TaskPool] = {}
         """The newest ones, by the flags of their commands."""
         self._of_runs: dict[int, RunPool] = {}
@@ -120,7 +120,7 @@ class Pools:
         pool = self._of_tasks.get(flags)
         if pool is None or len(pool.commands) >= self._size:
             pool = self._of_tasks[flags] = self._open(TaskPool(next(streams), self._cancel))
-            self.lacks = 0  # tasks return together
+            self.awaited_commands = 0  # tasks return together
         task = trio.lowlevel.current_task()
         pool.commands[task] = command
         return MethodType(pool.leave, task)
@@ -135,8 +135,8 @@ class Pools:
             pool = self._of_runs[reads] = self._open(RunPool(next(streams)))
         pool.commands.append(run)
         pool.waiters.append(waiter)
-        self.lacks -= 1
-        if not self.lacks:
+        self.awaited_commands -= 1
+        if not self.awaited_commands:
             self._wake()
         return pool.stream
 

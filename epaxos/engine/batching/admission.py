@@ -75,13 +75,13 @@ class Admission:
     def __init__(
         self, *, me: int, incarnation: int, limits: Limits, entangled: Callable[[bytes], bytes], reads_apart: bool
     ) -> None:
-        """The engine sets `queue.stirred` when `entangled` may answer differently."""
+        """The engine sets `queue.dirty` when `entangled` may answer differently."""
         self.limits = limits
         self.queue = Queue(limits)
         self.flight = InFlight(self.queue, limits, me, incarnation)
         self.rounds = Rounds(limits)
-        self.lacks = 0
-        """See `Turn.lacks`."""
+        self.awaited_commands = 0
+        """See `Turn.awaited_commands`."""
         self.timed: Collection[int] = ()
         """The operations that need a batch with a time. They wait while there is none."""
         self.telling = b""
@@ -111,7 +111,7 @@ class Admission:
                     piece.waiter = None
                 elif numbers and not piece.is_proposed:
                     pieces[at] = self._without(piece, numbers)
-        self.queue.stirred = True
+        self.queue.dirty = True
 
     def _without(self, piece: CommandSlice, numbers: Collection[int | None]) -> CommandSlice:
         """Return what takes the place of a waiting piece, once the commands at these positions are withdrawn."""
@@ -134,10 +134,10 @@ class Admission:
     def close(self, now_us: int, time_ms: int = 0) -> list[ProposedBatch]:
         """Return the batches to propose now, in order. They carry `time_ms`, or no time if it is 0."""
         queue = self.queue
-        queue.stirred = False  # until something leaves the queue: then the next pass may form another batch
+        queue.dirty = False  # until something leaves the queue: then the next pass may form another batch
         queue.sort()
         self.rounds.look(now_us, queue.commands)
-        self._time_ms, self.lacks, queue.wake_us = time_ms, 0, NEVER
+        self._time_ms, self.awaited_commands, queue.wake_us = time_ms, 0, NEVER
         batches = self._close(now_us) if queue.pieces else []
         queue.wake_us = min(queue.wake_us, queue.deadline_us)
         return batches
@@ -152,7 +152,7 @@ class Admission:
         else:
             due_us = queue.pieces[0].submitted_us + limits.batch_age_us
         if not self._has_come(now_us, due_us):
-            self.lacks = self.rounds.lacks(queue.commands) if in_rounds else 0
+            self.awaited_commands = self.rounds.awaited_commands(queue.commands) if in_rounds else 0
             return []
         placed = self._sort(_Closing(now_us, 0 if in_rounds else limits.batch_age_us))
         queue.pieces, queue.parked = placed.pop(STAYS, []), placed.pop(PARKED, [])
@@ -212,7 +212,7 @@ class Admission:
     def _place(self, closing: _Closing, piece: CommandSlice, kind: int) -> int:
         """Return `kind` if the piece joins that batch, or where it waits."""
         if kind & (ENTANGLED | BARRIER) and not self.flight.busy[kind & READS].has_room(piece.run):
-            self.queue.stirred = True
+            self.queue.dirty = True
             return PARKED
         if kind == ENTANGLED:
             due_us = max(piece.submitted_us + closing.age_us, self.flight.pause_until_us)

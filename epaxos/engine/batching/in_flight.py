@@ -46,7 +46,7 @@ class InFlight:
 
     def grant(self, batches: int) -> None:
         """Allow `batches` more batches, or fewer if negative."""
-        self._queue.stirred = True
+        self._queue.dirty = True
         self.credit += batches
 
     def add(self, outstanding: ProposedBatch) -> None:
@@ -74,7 +74,7 @@ class InFlight:
         outstanding = self.batches.get(name)
         if outstanding is None or outstanding.decided:
             return None
-        outstanding.decided = self._queue.stirred = True
+        outstanding.decided = self._queue.dirty = True
         self.undecided -= 1
         return outstanding
 
@@ -117,7 +117,7 @@ class InFlight:
         return served
 
     def _release(self, pieces: list[CommandSlice]) -> None:
-        self._queue.stirred = True
+        self._queue.dirty = True
         for piece in pieces:
             piece.run = b""  # its deadline may be watched for long
             self.growing -= piece.growth

@@ -25,7 +25,7 @@ class Queue:
     """The waiting commands of one replica. A piece without a waiter stays until admission comes across it."""
 
     def __init__(self, limits: Limits) -> None:
-        self.stirred = False
+        self.dirty = False
         """True if something happened that may let a waiting command go."""
         self.wake_us = NEVER
         """When the next command is old enough to go or reaches its deadline, if nothing else happens."""
@@ -63,7 +63,7 @@ class Queue:
 
         With `writes` only Barriers and the commands that `passes` marks are queued. That is the outcome of the others.
         """
-        self.stirred = True
+        self.dirty = True
         piece = CommandSlice(submit, now_us - submit.waited_us, next(self.orders))
         limits = self._limits
         if submit.count > limits.batch_commands or len(submit.run) > limits.batch_bytes:
@@ -132,7 +132,7 @@ class Queue:
 
     def unpark(self) -> None:
         """Have all pieces looked at again, in the order of their submission."""
-        self.stirred, self._is_sorted = True, False
+        self.dirty, self._is_sorted = True, False
 
     def sort(self) -> None:
         """Carry out `unpark`."""
@@ -144,7 +144,7 @@ class Queue:
 
     def leave(self, piece: CommandSlice) -> None:
         """Count a piece no more. The caller takes it out of its list."""
-        self.stirred = True
+        self.dirty = True
         others = self.streams[piece.stream]
         del others[piece]
         if not others:

@@ -45,13 +45,13 @@ class Rounds:
         """True if this many waiting commands go in a round."""
         return self._is_near and (waiting + self._commands >= self._crowd or size_bytes + self._bytes >= CROWD_BYTES)
 
-    def lacks(self, waiting: int) -> int:
+    def awaited_commands(self, waiting: int) -> int:
         """Return how many more commands would begin the next round at once."""
         return min(self._limits.batch_commands, self._expected or self._limits.batch_commands) - waiting
 
     def due_us(self, waiting: int, size_bytes: int) -> int:
         """Return when the next round begins, unless a decision or more commands arrive."""
-        return self._until_us if self.lacks(waiting) > 0 and size_bytes < self._limits.batch_bytes else 0
+        return self._until_us if self.awaited_commands(waiting) > 0 and size_bytes < self._limits.batch_bytes else 0
 
     def begin(self, now_us: int, batches: list[ProposedBatch]) -> None:
         """Take note of batches that have closed."""

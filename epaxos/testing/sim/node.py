@@ -133,8 +133,8 @@ class Node:
         self._unread: list[Receive] | None = None
         """The messages that have arrived while the engine takes none; None while it does."""
         self._backlog_percent = 0
-        self._lacks = 0
-        """The commands that may still arrive without a turn. See `Turn.lacks`."""
+        self._awaited_commands = 0
+        """The commands that may still arrive without a turn. See `Turn.awaited_commands`."""
         self._turn_at: int | None = None
         self._calls: set[int] = set()
         """The times of calls of `_turn` that are scheduled. A superseded time may become valid again."""
@@ -256,7 +256,7 @@ class Node:
         self._paused_until = 0
         self._inbox.clear()
         self._unread = None
-        self._backlog_percent = self._lacks = 0
+        self._backlog_percent = self._awaited_commands = 0
         self._full = ""
         self.linked.clear()
         self._trace.line(f"{self._world.now_us} {self.life} dies, {keep} of {unsynced}")
@@ -286,9 +286,9 @@ class Node:
         if self._tape is not None:
             self._tape.arrived(self.me, item)
         self._inbox.append(item)
-        if self._lacks > 0 and type(item) is Submit:  # as in the pools of the shell
-            self._lacks -= item.count
-            if self._lacks > 0:
+        if self._awaited_commands > 0 and type(item) is Submit:  # as in the pools of the shell
+            self._awaited_commands -= item.count
+            if self._awaited_commands > 0:
                 return
         now_us = self._world.now_us
         if self._turn_at is None or self._turn_at > now_us + self._turn_us:
@@ -329,7 +329,7 @@ class Node:
             self._enter(turn.entered)
             self._world.announce(self)
         self.turns += 1
-        self._lacks = turn.lacks
+        self._awaited_commands = turn.awaited_commands
         self._carry_out(turn)
         if not self.up:
             return

@@ -504,8 +504,8 @@ def test_near_replicas_go_in_rounds_that_a_blocked_key_does_not_stop() -> None:
     adm.flight.answered(cold.batch.name)
     adm.flight.decided(hot.batch.name)
     assert adm.close(6_000) == [] and adm.queue.wake_us == 9_000
-    assert adm.lacks == INTERNAL_LIMITS.round_commands + 1
-    assert len(keys(crowd(adm, 3, 6_100)[0])) == 2 * INTERNAL_LIMITS.round_commands and adm.lacks == 0
+    assert adm.awaited_commands == INTERNAL_LIMITS.round_commands + 1
+    assert len(keys(crowd(adm, 3, 6_100)[0])) == 2 * INTERNAL_LIMITS.round_commands and adm.awaited_commands == 0
     assert crowd(adm, 4, 6_100 + ROUND_MAX_US), "an undecided round is not waited for any longer"
 
 
