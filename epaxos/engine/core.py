@@ -298,8 +298,8 @@ class Engine:
             runner.ask_how_fresh()
         self._write()
         out, following = self._out.turn, self.history.following
-        if self._gate.patient and (out.sends or self._gate.leave_us <= now_us):
-            runner.send_patient()
+        if self._gate.piggybacked and (out.sends or self._gate.leave_us <= now_us):
+            runner.send_piggybacked()
         out.epoch = self.epoch
         out.delivered = self._gate.delivered
         out.awaited_commands = self.admission.awaited_commands

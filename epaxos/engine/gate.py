@@ -37,7 +37,7 @@ class Gate:
         """(group, newest mark in it, cursor of the user's log that it makes durable)"""
         self.delivered = 0
         """No durable entry of the user's log has a cursor above this."""
-        self.patient: list[Send] = []
+        self.piggybacked: list[Send] = []
         """Messages that may leave and wait for company."""
         self.leave_us = NEVER
         """When they leave without any."""
@@ -82,12 +82,12 @@ class Gate:
 
     def wait(self, effect: Send, now_us: int) -> None:
         """Keep a message that may leave until there is another one, or its time has come."""
-        self.patient.append(effect)
+        self.piggybacked.append(effect)
         self.leave_us = min(self.leave_us, now_us + self._patience_us)
 
     def leave(self) -> list[Send]:
         """Return the messages that waited for company."""
-        effects, self.patient, self.leave_us = self.patient, [], NEVER
+        effects, self.piggybacked, self.leave_us = self.piggybacked, [], NEVER
         return effects
 
     @property

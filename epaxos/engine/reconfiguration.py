@@ -155,7 +155,7 @@ class Reconfiguration:
 
         Peers take the announcement of an epoch as a promise: the voters before it may be switched off then.
         """
-        self.runner.send_patient()
+        self.runner.send_piggybacked()
         self.is_due = self._out.durable >= following.after
         return self._out.now.mono_us if self.is_due else NEVER
 

@@ -185,12 +185,12 @@ class ProtocolRunner:
         """Carry out an effect that may leave now."""
         if not isinstance(effect, Send):
             self._decide(effect)
-        elif effect.patient and self._limits.patience_us:
+        elif effect.piggybacked and self._limits.patience_us:
             self._gate.wait(effect, self._out.now.mono_us)
         else:
             self._send(effect.peers, effect.message)
 
-    def send_patient(self) -> None:
+    def send_piggybacked(self) -> None:
         """Send the messages that have waited, before those of this turn."""
         sends, self._out.turn.sends = self._out.turn.sends, []
         for effect in self._gate.leave():

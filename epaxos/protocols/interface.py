@@ -285,14 +285,14 @@ class Save:
 class Send:
     """Send `message` to each of `peers` (never to oneself).
 
-    A `patient` one leaves with the next message of this replica, or after `limits.patience_us`. It is for news that
+    A `piggybacked` one leaves with the next message of this replica, or after `limits.patience_us`. It is for news that
     others seldom wait for.
     """
 
     peers: tuple[ReplicaId, ...]
     message: Message
     after: int = NEWEST
-    patient: bool = False
+    piggybacked: bool = False
 
 
 @value

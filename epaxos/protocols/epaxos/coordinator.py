@@ -236,7 +236,7 @@ class Coordinator:
     def _decide_fast(self, instance: Instance) -> None:
         assert instance.batch is not None and instance.init_dep is not None
         self.state.commit(instance, instance.batch, instance.init_dep, fast=True)
-        self.spread(instance, patient=True)
+        self.spread(instance, piggybacked=True)
         self.settled(instance, fast=True)
 
     def _go_slow(self, instance: Instance, leading: Leading) -> None:
@@ -245,11 +245,11 @@ class Coordinator:
         holders = self._holders(instance) if self.state.now.version >= SHORT_ACCEPT_SINCE else ()
         vote.propose(self.state, instance, 0, instance.batch, reduce(join, leading.acks.values()), holders)
 
-    def spread(self, instance: Instance, *, patient: bool = False) -> None:
+    def spread(self, instance: Instance, *, piggybacked: bool = False) -> None:
         """Send the decision to all peers, without the payload to those that hold it."""
         holders = self._holders(instance)
-        self.state.tell(holders, instance, short=True, patient=patient)
-        self.state.tell(self.state.others_than(holders), instance, patient=patient)
+        self.state.tell(holders, instance, short=True, piggybacked=piggybacked)
+        self.state.tell(self.state.others_than(holders), instance, piggybacked=piggybacked)
 
     def _holders(self, instance: Instance) -> tuple[ReplicaId, ...]:
         """Return the peers that have the batch of an instance, or will have a large one before the next message."""

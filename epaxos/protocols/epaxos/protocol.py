@@ -355,7 +355,7 @@ class EPaxos(Protocol):
             proposer = instance.lead is not None or instance.recovery is not None
             self.state.commit(instance, *value)
             if proposer:
-                self.lead.spread(instance, patient=voted is None)
+                self.lead.spread(instance, piggybacked=voted is None)
             self._decided(instance, fast=voted is None)
 
     def _decided(self, instance: Instance, *, fast: bool = False) -> None:

@@ -478,11 +478,11 @@ class State:
         return self.mark
 
     def send(
-        self, peers: tuple[ReplicaId, ...], message: Message, after: int = NEWEST, *, patient: bool = False
+        self, peers: tuple[ReplicaId, ...], message: Message, after: int = NEWEST, *, piggybacked: bool = False
     ) -> None:
         """Send a message to some peers, or to none."""
         if peers:
-            self.effects.append(Send(peers=peers, message=message, after=after, patient=patient))
+            self.effects.append(Send(peers=peers, message=message, after=after, piggybacked=piggybacked))
 
     def may_send_again(self, instance: Instance) -> bool:
         """True if the record that the first copy waits for is on disk, so that the copy has been sent.
@@ -544,12 +544,12 @@ class State:
             self.unregistered.register(instance.id, instance.batch)
 
     def tell(
-        self, peers: tuple[ReplicaId, ...], instance: Instance, *, short: bool = False, patient: bool = False
+        self, peers: tuple[ReplicaId, ...], instance: Instance, *, short: bool = False, piggybacked: bool = False
     ) -> None:
         """Send the decision to `peers`. With `short` they hold the payload, and it is left out."""
         if peers:
             payload = None if short and not instance.nop else instance.payload
-            self.send(peers, Commit(id=instance.id, payload=payload, dep=instance.dep), patient=patient)
+            self.send(peers, Commit(id=instance.id, payload=payload, dep=instance.dep), piggybacked=piggybacked)
 
     # -- rest
 

@@ -111,7 +111,7 @@ def test_timers_fire_in_order_once_and_can_be_moved_and_cleared() -> None:
     assert timers.next_us == NEVER and timers.waiting() == []
 
 
-def test_patient_messages_leave_together_in_order_when_the_first_has_waited_long_enough() -> None:
+def test_piggybacked_messages_leave_together_in_order_when_the_first_has_waited_long_enough() -> None:
     gate = Gate(lazy_us=5_000, patience_us=1_000)
     assert gate.leave_us == NEVER
     first, second = Send(peers=(1,), message=TimeoutNow(term=1)), Send(peers=(2,), message=TimeoutNow(term=2))

@@ -191,13 +191,13 @@ def test_whoever_is_far_behind_leads_nothing_new_until_it_has_caught_up() -> Non
     """His commands would hold up everybody who writes the same key, while he has old decisions to take."""
     cluster = behind()
     cluster.wait(2 * RETRY_US)
-    late, patient = cluster.submit(2, set_("k", "x"), timeout_us=RETRY_US), cluster.submit(2, set_("k", "y"))
+    late, piggybacked = cluster.submit(2, set_("k", "x"), timeout_us=RETRY_US), cluster.submit(2, set_("k", "y"))
     assert not cluster.pick(PreAccept, source=2)
     cluster.wait(RETRY_US)
     (error,) = late.errors
     assert isinstance(error, Rejected), "certainly not applied"
     cluster.heal(2_000_000)
-    assert patient.replies == [b"+OK\r\n"] and late.replies == []
+    assert piggybacked.replies == [b"+OK\r\n"] and late.replies == []
 
 
 def test_whoever_is_behind_votes_as_ever() -> None:
