@@ -38,7 +38,7 @@ class Replica:
     def __init__(self, driver: Driver) -> None:
         self.name = driver.name
         self.config = driver.config
-        self._log_id = driver.witness.me.disk
+        self._log_id = driver.rollback_check.me.disk
         self.tls = driver.tls
         self._clock = driver.clock
         self._opaque = isinstance(driver.machine, StateMachine)
@@ -261,7 +261,7 @@ class Replica:
     @property
     def cluster_version(self) -> int:
         """The version whose features all replicas have enabled. It never falls."""
-        return self._driver.witness.version.number
+        return self._driver.rollback_check.version.number
 
     def finish_upgrade(self, without: Collection[str] = ()) -> str:
         """Enable this release's features in the cluster. Afterwards no replica can be downgraded.
@@ -269,7 +269,7 @@ class Replica:
         Return an empty string, or the obstacle and its remedy. The cluster version in the status rises a moment later.
         `without` names members that are down. They are refused until they run this release.
         """
-        return self._driver.witness.version.finish_upgrade([without] if isinstance(without, str) else without)
+        return self._driver.rollback_check.version.finish_upgrade([without] if isinstance(without, str) else without)
 
     def members(self) -> dict[str, Any]:
         """Return the epoch, the protocol, the voters and the learners, as `epaxos members --json` shows them."""

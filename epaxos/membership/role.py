@@ -43,10 +43,10 @@ class Joining(NamedTuple):
 class Membership:
     """Follows the epochs of one incarnation."""
 
-    def __init__(self, engine: Engine, witness: RollbackCheck, joining: Joining, log: Log) -> None:
+    def __init__(self, engine: Engine, rollback_check: RollbackCheck, joining: Joining, log: Log) -> None:
         self.engine = engine
-        self.roster = witness.roster
-        self.witness = witness
+        self.roster = rollback_check.roster
+        self.rollback_check = rollback_check
         self._joining = joining
         self._log = log
         self._settings = SharedSettings(self.roster.file)
@@ -266,7 +266,7 @@ class Membership:
         obstacle = self.engine.preflight.own_obstacle(roster.me.name)
         own = [] if roster.me in roster.voters(shown) else [roster.me]
         return {
-            "cluster_id": self.witness.me.home,
+            "cluster_id": self.rollback_check.me.home,
             "epoch": 0 if shown is None else shown.epoch,
             "protocol": roster.file.protocol if shown is None else shown.protocol,
             "quorums": None if shown is None else spec_of(shown.protocol).quorums(shown.n, shown.options)._asdict(),

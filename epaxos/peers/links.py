@@ -88,7 +88,7 @@ class Links:
     def __init__(
         self,
         *,
-        witness: RollbackCheck,
+        rollback_check: RollbackCheck,
         limits: LinkLimits,
         inbox: Inbox,
         log: Log,
@@ -96,8 +96,8 @@ class Links:
         jitter: Random,
         carry: Carry = carry,
     ) -> None:
-        self._witness = witness
-        self._roster = roster = witness.roster
+        self._rollback_check = rollback_check
+        self._roster = roster = rollback_check.roster
         self._limits = limits
         self._inbox = inbox
         self._log = log
@@ -119,7 +119,7 @@ class Links:
         self._strangers = 0
         self._is_memory_full = False
         self._complaints: dict[tuple[str, str], tuple[str, int]] = {}
-        witness.version.changed = self._tell_version
+        rollback_check.version.changed = self._tell_version
 
     def send(self, peers: Iterable[ReplicaId], message: Message) -> None:
         """Queue one message for some peers. Never waits; it may be lost."""
@@ -139,7 +139,7 @@ class Links:
     def enter(self, configuration: Configuration) -> None:
         """Announce an epoch that the engine has entered, before any of its messages. Call its voters."""
         self._roster.enter(configuration)
-        self._witness.follow()
+        self._rollback_check.follow()
         self._changed.set()
         for peer in list(self._peers.values()):
             self._tell_epoch(peer)
@@ -151,7 +151,7 @@ class Links:
 
     def _news(self, peer: Peer, theirs: Hello) -> Sequence[Control | Report]:
         """Return what a peer is told with a ping."""
-        news = self._witness.news(theirs)
+        news = self._rollback_check.news(theirs)
         if not news or peer.newest < LATER_SINCE or (report := self.report()) == peer.told:
             return news
         peer.told = report
@@ -160,11 +160,11 @@ class Links:
     def _tell_version(self) -> None:
         """Announce the version in use before any message that needs it. Disconnect releases that do not know it."""
         for peer in self._peers.values():
-            if peer.calling is not None and self._witness.version.objection(peer.name, peer.newest):
+            if peer.calling is not None and self._rollback_check.version.objection(peer.name, peer.newest):
                 peer.outbox.close()
                 peer.disconnect()
             elif peer.up and peer.newest >= LATER_SINCE:
-                peer.tell(Control(IN_USE, self._witness.version.number))
+                peer.tell(Control(IN_USE, self._rollback_check.version.number))
 
     def status(self) -> dict[str, PeerStatus]:
         """By the name of the voter."""
@@ -200,7 +200,7 @@ class Links:
             for address in sorted(self._roster.addresses(peer), key=lambda each: each != peer.reached_at):
                 if (lasted_us := await self._call(peer, address)) is not None:
                     break
-            self._witness.called(peer.id)
+            self._rollback_check.called(peer.id)
             if lasted_us is not None and lasted_us > pause_us:
                 pause_us = FIRST_PAUSE_US
             with trio.move_on_after(pause_us * self._jitter.uniform(0.5, 1) / 1e6) as pause:
@@ -227,8 +227,8 @@ class Links:
             if greeting is None or self._roster.of_hello(greeting.theirs) is not peer:
                 return None
             peer.reached_at = address
-            self._witness.called(peer.id)
-            await self._witness.introduced()
+            self._rollback_check.called(peer.id)
+            await self._rollback_check.introduced()
             began_us = now_us()
             await self._talk(peer, stream, greeting)
         return now_us() - began_us
@@ -242,7 +242,7 @@ class Links:
         peer.told = None
         self.tell_memory(self._is_memory_full)
         self._tell_epoch(peer)
-        self._log.event("peer_up", peer.name, version=version(self._witness.me, greeting.theirs))
+        self._log.event("peer_up", peer.name, version=version(self._rollback_check.me, greeting.theirs))
         self._inbox.put(PeerUp(peer=peer.id))
         why = "its incarnation or its release is outdated"
         try:
@@ -276,7 +276,7 @@ class Links:
                 await self._hear(self._roster.of_hello(greeting.theirs), stream, greeting, accepted_us)
 
     async def _hear(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting, accepted_us: int) -> None:
-        await self._witness.introduced()
+        await self._rollback_check.introduced()
         if peer.hearing is not None:
             peer.hearing.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
         peer.seen.set()
@@ -284,7 +284,7 @@ class Links:
             self._inbox,
             peer,
             partial(self._heard, peer),
-            version=self._witness.version,
+            version=self._rollback_check.version,
             accepted_us=accepted_us,
             roster=self._roster,
             frame_bytes=self._limits.frame_bytes,
@@ -319,7 +319,7 @@ class Links:
             peer.is_memory_full = bool(news.token)
             self._pass_on_memory(peer)
         else:
-            self._witness.heard(peer.key, news)
+            self._rollback_check.heard(peer.key, news)
 
     def _hear_epoch(self, peer: Peer, epoch: int) -> None:
         if epoch:
@@ -340,7 +340,7 @@ class Links:
         try:
             with trio.fail_after(self._limits.handshake_us / 1e6):
                 look = None if expected is None else partial(self._look, expected)
-                greeting = await greet(stream, self._witness.hello(), partial(self._judge, expected), look=look)
+                greeting = await greet(stream, self._rollback_check.hello(), partial(self._judge, expected), look=look)
         except Refused as error:
             self._complain("peer_refused", who, reason(error))
             return None
@@ -355,17 +355,17 @@ class Links:
 
     async def _look(self, peer: Peer, theirs: Hello) -> None:
         self._changed.set()  # the hello may name voters that were unknown
-        await self._witness.look(peer.id, theirs)
+        await self._rollback_check.look(peer.id, theirs)
 
     async def _judge(self, called: Peer | None, theirs: Hello) -> str:
         """Return why not to talk to `theirs`. A learner at a voter's address is refused only now, after the hello.
 
         The hello tells it the voters, of which its file may list none.
         """
-        is_learner = not theirs.is_founder and theirs.home in ("", self._witness.me.home)
+        is_learner = not theirs.is_founder and theirs.home in ("", self._rollback_check.me.home)
         if called is not None and is_learner and called.disk not in ("", theirs.disk):
             return f"a replica {theirs.name} with another disk has its address now"
-        why_not = await self._witness.judge(None if called is None else called.name, theirs)
+        why_not = await self._rollback_check.judge(None if called is None else called.name, theirs)
         self._changed.set()  # as in `_look`
         return why_not
 

@@ -79,7 +79,9 @@ class LogReader:
     async def take(self) -> list[LogEntry]:
         """Return the next entries as soon as there are any, or none when the replica has ended."""
         while driver := await self._running():
-            if self._is_foreign or (not driver.witness.me.is_founder and self._given > driver.engine.applier.cursor):
+            if self._is_foreign or (
+                not driver.rollback_check.me.is_founder and self._given > driver.engine.applier.cursor
+            ):
                 raise LogTruncated(self._given, driver.engine.applier.executed.gone.cursor, is_foreign=True)
             if self._after is None:
                 self._after = driver.engine.applier.executed.cursor_of(

@@ -110,7 +110,7 @@ class Driver:
         self.loop = Loop()
         self.pools = Pools(config, self.cancel, self.loop.wake)
         self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
-        self.witness = RollbackCheck(
+        self.rollback_check = RollbackCheck(
             hello=hello,
             names=mounted.owner.members if hello.is_founder else (),
             roster=roster,
@@ -120,7 +120,7 @@ class Driver:
             has_records=any(key != LIVES for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
         )
         self.links = Links(
-            witness=self.witness,
+            rollback_check=self.rollback_check,
             limits=_link_limits(config, network),
             inbox=self._inbox,
             log=log,
@@ -128,7 +128,7 @@ class Driver:
             jitter=rng,
             carry=self.loop.carry,
         )
-        self.membership = Membership(self.engine, self.witness, joining, log)
+        self.membership = Membership(self.engine, self.rollback_check, joining, log)
         self.links.report, self.links.reported = self.membership.report, self.membership.look
         self.links.pinged = lambda peer: self._inbox.put(self.membership.fitness_of(peer))
         self.changes = Changes(self.membership, self._inbox.put)
@@ -176,21 +176,21 @@ class Driver:
         """Run for as long as the block lasts, which is entered when the replica can serve."""
         with closing(self.loop):
             await self._replay()
-            if not self.witness.awaits_callers:
+            if not self.rollback_check.awaits_callers:
                 self._turn()  # the protocol reads its log in the first turn, before the replica listens
             async with bare_nursery() as nursery:
                 nursery.start_soon(self._connect, await self._network.listen(), nursery)
-                nursery.start_soon(self.tls.run, self.witness.roster.has_quorum_without)
-                nursery.start_soon(self.witness.run)
-                if self.witness.awaits_callers:
-                    await self.witness.await_callers()
+                nursery.start_soon(self.tls.run, self.rollback_check.roster.has_quorum_without)
+                nursery.start_soon(self.rollback_check.run)
+                if self.rollback_check.awaits_callers:
+                    await self.rollback_check.await_callers()
                     self._turn()
                 nursery.start_soon(self._watch_disk)
                 nursery.start_soon(self._watch_room)
                 nursery.start_soon(self.readiness.run)
                 nursery.start_soon(self.recent.run)
                 nursery.start_soon(self._drive)
-                await self.witness.introduced()
+                await self.rollback_check.introduced()
                 self.log.event("serving", incarnation=self.incarnation, compiled=accel.summary())
                 self.membership.started()
                 self.changes.nursery = nursery
@@ -267,8 +267,8 @@ class Driver:
             inputs.insert(0, Backlog(percent))
         if self.memory.look():
             inputs.insert(0, self._memory_news())
-        if self.witness.version.number != self._cluster_version:
-            self._cluster_version = self.witness.version.number
+        if self.rollback_check.version.number != self._cluster_version:
+            self._cluster_version = self.rollback_check.version.number
             inputs.insert(0, Version(self._cluster_version))
 
     def _memory_news(self) -> MemoryFull:

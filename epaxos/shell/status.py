@@ -32,7 +32,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
         **{key: engine[key] for key in ("executed", "behind", "in_flight", "pending", "sessions")},
         "unlogged_reads": driver.engine.applier.reads,
         "cluster_version": engine["cluster_version"],
-        "newest_version": driver.witness.version.newest,
+        "newest_version": driver.rollback_check.version.newest,
         "clock_ahead_us": engine["clock_ahead_us"],
         "state_age_ms": driver.engine.freshness.age_ms(Now(driver.now_us(), wall_us())),
         "checkpoints": {**driver.engine.checkpoints.status(), "pause_us_max": driver.metrics.pause_us_max},

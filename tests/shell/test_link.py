@@ -105,7 +105,7 @@ class Node:
         delays = {NAMES[peer]: us for peer, us in (delays_us or {}).items()}
         roster = Roster(FILE, mine, disk, queue_bytes=queue_bytes, delays_us=delays)
         roster.enter(Configuration.founding("epaxos", NAMES))
-        self.witness = RollbackCheck(
+        self.rollback_check = RollbackCheck(
             hello=mine,
             roster=roster,
             names=NAMES,
@@ -114,7 +114,7 @@ class Node:
             acquaintances=disk,
         )
         self.links = Links(
-            witness=self.witness,
+            rollback_check=self.rollback_check,
             limits=limits,
             inbox=self.inbox,
             log=Log(NAMES[me], NAMES, out=self.out, form="text"),
@@ -535,7 +535,7 @@ async def test_of_two_disks_that_come_at_once_one_is_taken(autojump_clock: MockC
 
 async def test_nobody_is_talked_to_before_it_is_remembered(autojump_clock: MockClock, network: LinkNetwork) -> None:
     disk = VirtualDisk(sync_us=1_000_000)
-    await Node(network, VA, disk=disk).witness.introduced()
+    await Node(network, VA, disk=disk).rollback_check.introduced()
     began = trio.current_time()
     await call(network, CA, VA)
     assert trio.current_time() - began == pytest.approx(1)
@@ -547,7 +547,7 @@ async def test_nobody_is_talked_to_before_it_is_remembered(autojump_clock: MockC
 async def test_a_peer_without_proof_accepts_no_old_copy(autojump_clock: MockClock, network: LinkNetwork) -> None:
     """IR calls first, and VA knows that the disk of CA was in a later life."""
     disk = VirtualDisk()
-    ca = Node(network, CA, disk=disk).witness
+    ca = Node(network, CA, disk=disk).rollback_check
     verdicts: list[str] = []
 
     async def judge() -> None:

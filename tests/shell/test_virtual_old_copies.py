@@ -183,7 +183,7 @@ async def test_wiped_replicas_found_no_cluster_while_a_survivor_objects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def slowly(self: Links, peer: Any, address: Any) -> int | None:
-        await trio.sleep(3 if "CA" in (peer.name, self._witness.me.name) else 0)
+        await trio.sleep(3 if "CA" in (peer.name, self._rollback_check.me.name) else 0)
         return await call(self, peer, address)
 
     await cluster.replicas["CA"].propose(b"before", writes=[b"k"])
