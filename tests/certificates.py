@@ -80,7 +80,7 @@ def spoil(config: Config, name: str, how: str) -> None:
         cert.unlink()
         key.unlink()
         if how == "expired":
-            with patch.multiple(authority, BACKDATED=timedelta(days=2), objection=lambda *_, **__: ""):
+            with patch.multiple(authority, BACKDATED=timedelta(days=2), refusal_reason=lambda *_, **__: ""):
                 Authority(config).add_replica(name, -1)
         elif how == "other cluster":
             Authority(replace(config, cluster="other")).add_replica(name, 1)

@@ -27,7 +27,7 @@ def current_tables(rows: Sequence[Mapping[str, Any]], listed: Sequence[Table]) -
         if name in tables or row["role"] == "removed":
             continue
         table = _table(row, old.get(name, {}), warnings)
-        if not (why := _objection(table, list(tables.values()))):
+        if not (why := _refusal_reason(table, list(tables.values()))):
             tables[name] = table
         elif row["role"] == "voter":
             advice = "Start the voter that is down, or take its vote with `epaxos members remove NAME`"
@@ -37,7 +37,7 @@ def current_tables(rows: Sequence[Mapping[str, Any]], listed: Sequence[Table]) -
     for name, table in old.items():
         if all(row["name"] != name for row in rows):
             why = "it is no voter, and is not connected. `read_replica = true` keeps the table of a read replica"
-            if table.get("read_replica") and not (why := _objection(table, list(tables.values()))):
+            if table.get("read_replica") and not (why := _refusal_reason(table, list(tables.values()))):
                 tables[name] = table
             else:
                 warnings.append(f"{name} is left out: {why}")
@@ -60,7 +60,7 @@ def _table(row: Mapping[str, Any], old: Table, warnings: list[str]) -> Table:
     return {**table, **listen}
 
 
-def _objection(table: Table, others: Sequence[Table]) -> str:
+def _refusal_reason(table: Table, others: Sequence[Table]) -> str:
     """Return why a file cannot have this table beside the others, or an empty text."""
     for address in (table[key] for key in _ADDRESSES):
         if not address:

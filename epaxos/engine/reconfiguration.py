@@ -139,8 +139,8 @@ class Reconfiguration:
             return Rejected("too_new", f"it needs cluster version {since}: run `epaxos finish-upgrade`")
         if following.epoch != epoch.number + 1:
             return _lost()
-        objection = following.objection(epoch.configuration)
-        return Rejected("malformed", objection) if objection else None
+        refusal_reason = following.refusal_reason(epoch.configuration)
+        return Rejected("malformed", refusal_reason) if refusal_reason else None
 
     def _reconfigure(self, effect: Reconfigure) -> None:
         epoch = self._history.current

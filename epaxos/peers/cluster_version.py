@@ -41,7 +41,7 @@ class ClusterVersion:
         self._without: Collection[str] = ()
         """The peers whose agreement is not waited for."""
         self.changed: Callable[[], None] = lambda: None
-        """Called when `number` or `objection` has changed, before anything else runs."""
+        """Called when `number` or `refusal_reason` has changed, before anything else runs."""
         self.is_rising = False
         """True while a message may need a version that this replica could pass on to an earlier release."""
         self._announced = acquaintances.in_use
@@ -61,7 +61,7 @@ class ClusterVersion:
         self._known_there[peer] = newest
         self.heard()
 
-    def objection(self, peer: str, newest: int) -> str:
+    def refusal_reason(self, peer: str, newest: int) -> str:
         """Return why a peer whose release knows versions up to `newest` is refused, or an empty text."""
         if newest >= self._announced:
             return ""

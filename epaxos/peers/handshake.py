@@ -47,28 +47,28 @@ async def greet(
         await stream.send_all(hello.encode_hello(mine))
     prefix = await bytes_.take(hello.PREFIX.size)
     body = await bytes_.take(hello.body_length(prefix))
-    who, theirs, objection = "the other end", None, ""
+    who, theirs, refusal_reason = "the other end", None, ""
     try:
         theirs = hello.decode_hello(prefix, body)
         who = theirs.name
-        if objection := impostor(stream, who):
+        if refusal_reason := impostor(stream, who):
             theirs = None
     except ProtocolError as error:
-        objection = str(error)
+        refusal_reason = str(error)
     if look is not None:
         if theirs is not None:
             await look(theirs)
         await stream.send_all(hello.encode_hello(mine))
         refusal = await _verdict(bytes_)
     if theirs is not None and not refusal:
-        objection = await judge(theirs)
-    await stream.send_all(hello.encode_verdict(objection))
+        refusal_reason = await judge(theirs)
+    await stream.send_all(hello.encode_verdict(refusal_reason))
     # Their verdict is read also when ours is already bad: closing with unread bytes would reset the connection, and
     # they might never see why.
     if look is None:
         refusal = await _verdict(bytes_)
-    if objection or theirs is None:
-        raise Refused(f"{who} is refused: {objection}")
+    if refusal_reason or theirs is None:
+        raise Refused(f"{who} is refused: {refusal_reason}")
     if refusal:
         raise Refused(f"{who} refuses us: {refusal}")
     return Greeting(theirs, bytes_.rest)

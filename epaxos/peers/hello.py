@@ -285,7 +285,7 @@ _MEMBERSHIP: Final[Mapping[str, Callable[[Any], bool]]] = {
 # ------------------------------------------------------------------------------------------------------ the checks
 
 
-def objection(
+def refusal_reason(
     mine: Hello, theirs: Hello, *, names: tuple[str, ...], expected: str | None, known: PeerRecord | None
 ) -> str:
     """Why `mine` does not talk to `theirs`; empty when it does.

@@ -160,7 +160,7 @@ class Links:
     def _tell_version(self) -> None:
         """Announce the version in use before any message that needs it. Disconnect releases that do not know it."""
         for peer in self._peers.values():
-            if peer.calling is not None and self._rollback_check.version.objection(peer.name, peer.newest):
+            if peer.calling is not None and self._rollback_check.version.refusal_reason(peer.name, peer.newest):
                 peer.outbox.close()
                 peer.disconnect()
             elif peer.up and peer.newest >= LATER_SINCE:

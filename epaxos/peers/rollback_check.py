@@ -30,7 +30,16 @@ from epaxos.ids import ReplicaId
 from epaxos.net.frames import AGREED, CLOCK, IN_USE, REACHED, Control
 from epaxos.peers.cluster_version import ClusterVersion
 from epaxos.peers.handshake import Refused
-from epaxos.peers.hello import Hello, disks_of, encode_met, encode_seen, is_founded, objection, other_disk, outdated
+from epaxos.peers.hello import (
+    Hello,
+    disks_of,
+    encode_met,
+    encode_seen,
+    is_founded,
+    other_disk,
+    outdated,
+    refusal_reason,
+)
 from epaxos.peers.roster import LEARNERS_MAX, Roster
 from epaxos.runtime.clock import wall_us
 from epaxos.storage.identity import JOINING_VERSION, DiskHistory, PeerRecord, PeerRecords
@@ -156,7 +165,7 @@ class RollbackCheck:
 
     async def look(self, peer: ReplicaId, theirs: Hello) -> None:
         """Take the hello of a peer that was called, before it gets one. Raises Refused when the own data is old."""
-        if not self._objection(None, theirs) and self.me.home:
+        if not self._refusal_reason(None, theirs) and self.me.home:
             self._hear_of(theirs)
         self._heard.arrive(peer)
         await self._heard.complete()
@@ -167,7 +176,9 @@ class RollbackCheck:
         """Return why not to talk to `theirs`. When it is empty, the peer is written down, durably."""
         await self._heard.complete()
         async with self._judging:
-            if why_not := self._objection(expected, theirs) or self.version.objection(theirs.name, theirs.newest):
+            if why_not := self._refusal_reason(expected, theirs) or self.version.refusal_reason(
+                theirs.name, theirs.newest
+            ):
                 return why_not
             try:
                 await self._write_down(theirs)
@@ -208,13 +219,13 @@ class RollbackCheck:
         """True for a founder that has neither sent a vote nor acknowledged a command."""
         return self.awaits_callers or (len(self._names) > 1 and not self._acquaintances.met)
 
-    def _objection(self, expected: str | None, theirs: Hello) -> str:
+    def _refusal_reason(self, expected: str | None, theirs: Hello) -> str:
         """Return why not to talk to `theirs`. End this incarnation if the hello proves that it must not vote."""
         mine, known = self.hello(), self._acquaintances.known(theirs.key)
         if not self._outdated and self._is_empty and is_founded(mine, theirs, self._past, self._names):
             self._joins = theirs.home
             self._outdated = f"the directory of {mine.name} is empty, and the cluster exists: it restarts as a learner"
-        why_not = objection(mine, theirs, names=self._names, expected=expected, known=known)
+        why_not = refusal_reason(mine, theirs, names=self._names, expected=expected, known=known)
         if not (why_not or self._outdated):
             self._outdated = outdated(self._past, self._reached(), theirs, mine.replica if mine.is_founder else None)
             listed = disks_of(theirs.configuration).get(mine.replica, mine.disk)
@@ -222,7 +233,7 @@ class RollbackCheck:
                 self._outdated = other_disk(theirs.name, listed)
         if self._outdated:
             self._ended.set()
-        return self._outdated or why_not or self.roster.objection(theirs)
+        return self._outdated or why_not or self.roster.refusal_reason(theirs)
 
     def _hear_of(self, theirs: Hello) -> None:
         self.roster.hear_of(theirs.configuration)

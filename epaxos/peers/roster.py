@@ -219,7 +219,7 @@ class Roster:
         linked = sum((peer.is_linked and peer.name not in names) or peer is self.me for peer in voters)
         return bool(voters) and linked >= quorums(len(voters)).majority
 
-    def objection(self, theirs: Hello) -> str:
+    def refusal_reason(self, theirs: Hello) -> str:
         """Return why a hello contradicts the disks that are known here, or an empty text."""
         peer = self._by_disk.get(theirs.disk)
         for known in (peer, self._by_member.get(theirs.replica) if theirs.is_founder else None):

@@ -17,7 +17,7 @@ from epaxos.config import Config
 from epaxos.config.security import TlsConfig
 from epaxos.errors import ConfigError
 from epaxos.net.encrypted import member_uri
-from epaxos.security.certificates import objection, read
+from epaxos.security.certificates import read, refusal_reason
 
 try:
     from cryptography import x509
@@ -115,7 +115,7 @@ class Authority:
         with _replacing() as stage:
             new = stage(self.tls.ca_path, _pem(kept), 0o644)
             for pair in filter(self._works, self._issued()):
-                if why := objection(new, pair, is_replica=False):
+                if why := refusal_reason(new, pair, is_replica=False):
                     raise ConfigError(f"{pair[0]} would be refused: {why}. First run `epaxos certs renew`")
 
     def summaries(self) -> list[Summary]:
@@ -164,7 +164,7 @@ class Authority:
 
     def _works(self, pair: Pair) -> bool:
         with suppress(ConfigError):  # the key may be only on its machine
-            return not objection(self.tls.ca_path, pair, is_replica=False)
+            return not refusal_reason(self.tls.ca_path, pair, is_replica=False)
         return False
 
     def _replicas_in(self, certificate: x509.Certificate) -> list[str]:
@@ -238,7 +238,7 @@ class Authority:
                 chain = [_signed(request, key, days, cas[0], ca_key), *intermediates]
                 new_key = stage(request.pair[1], _key_pem(key), 0o600)
                 new_chain = stage(request.pair[0], _pem(chain), 0o644)
-                if why := objection(self.tls.ca_path, (new_chain, new_key), is_replica=request.is_replica):
+                if why := refusal_reason(self.tls.ca_path, (new_chain, new_key), is_replica=request.is_replica):
                     raise ConfigError(
                         f"a new {request.pair[0]} from the CA {_common_name(cas[0].subject)} would be refused: {why}. "
                         "No certificate was changed. Issue it with the tool of that CA"

@@ -104,7 +104,7 @@ def load(tls: TlsConfig, cluster: str, name: str) -> Loaded:
     return Loaded(calling, for_peers, for_clients, min(map(_expiry_s, path)), _renew_at_s(path), authorities, trusts)
 
 
-def objection(ca: Path, pair: tuple[Path, Path], *, is_replica: bool) -> str:
+def refusal_reason(ca: Path, pair: tuple[Path, Path], *, is_replica: bool) -> str:
     """Return why a handshake refuses a certificate and its key, or nothing. Raises ConfigError for malformed files."""
     calling, answering = (_context(ca, pair, is_server=each) for each in (False, True))
     if not is_replica:

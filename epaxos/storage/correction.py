@@ -32,7 +32,7 @@ def keeps_places(written: Owner, asked: Owner, met: Collection[str]) -> bool:
         len(asked.members) == len(written.members)
         and all(old == new for old, new in zip(written.members, asked.members, strict=True) if {old, new} & fixed)
         and asked.protocol == written.protocol
-        and not written.objection(asked)
+        and not written.refusal_reason(asked)
     )
 
 

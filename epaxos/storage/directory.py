@@ -121,9 +121,9 @@ class DataDirectory:
             _make_directory(path)
             lock_fd = _lock(path)
             try:
-                objection = unusable(path)
-                if objection:
-                    raise StorageError(objection)
+                refusal_reason = unusable(path)
+                if refusal_reason:
+                    raise StorageError(refusal_reason)
                 identity = _read(path)
                 if identity is None:
                     _check_no_records(path)
@@ -442,9 +442,9 @@ def _corrected(path: Path, identity: Identity, owner: Owner) -> Identity:
 
     The stored members and protocol override those of the configuration, unless nothing depends on them yet.
     """
-    objection = identity.objection(owner)
+    refusal_reason = identity.refusal_reason(owner)
     is_same = (owner.members, owner.protocol, owner.joined) == (identity.members, identity.protocol, False)
-    if not objection and (is_same or identity.joined):
+    if not refusal_reason and (is_same or identity.joined):
         return identity
     may_rename = not (owner.joined or identity.joined) and identity.in_use < JOINING_VERSION
     if may_rename and correction.keeps_places(identity, owner, identity.peers):
@@ -453,8 +453,8 @@ def _corrected(path: Path, identity: Identity, owner: Owner) -> Identity:
         correction.drop_records(path / RECORDS)
         corrected = replace(identity, **asdict(owner))
         return _joined(corrected) if owner.joined or identity.joined else corrected
-    if objection:
-        raise StorageError(f"{path}: {objection}")
+    if refusal_reason:
+        raise StorageError(f"{path}: {refusal_reason}")
     return identity
 
 

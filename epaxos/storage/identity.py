@@ -58,7 +58,7 @@ class Owner:
         """The id of its cluster, or an empty text for a directory that has not found one yet."""
         return self.cluster_id if self.joined else self.cluster
 
-    def objection(self, asked: Owner) -> str:
+    def refusal_reason(self, asked: Owner) -> str:
         """Why `asked` may not have the data of this one, and what to do; empty when it may."""
         if asked.cluster != self.cluster:
             return (
@@ -157,7 +157,7 @@ class DiskHistory(NamedTuple):
         return PeerRecord(self.disk, self.incarnation, self.lives[-1].token if self.lives else 0, reached)
 
 
-def records_objection(identity: PeerRecord, past: DiskHistory | None, reached: int) -> str:
+def records_refusal_reason(identity: PeerRecord, past: DiskHistory | None, reached: int) -> str:
     """Why these records are not those that the identity file belongs to; empty when they are.
 
     `past` is what the records say of themselves, and None when they say nothing. Records that are ahead are accepted:

@@ -16,7 +16,7 @@ import lmdb
 from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
-from epaxos.storage.identity import LOST, DiskHistory, Life, PeerRecord, records_objection
+from epaxos.storage.identity import LOST, DiskHistory, Life, PeerRecord, records_refusal_reason
 from epaxos.storage.records import unframe
 from epaxos.storage.recovery import commit_all, recover
 from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
@@ -62,9 +62,9 @@ def check_past(path: Path, identity: PeerRecord, stored: bytes | None, reached: 
     Raises StorageError when the records are not those that belong to `identity`.
     """
     past = None if stored is None else _decode(path, stored)
-    objection = records_objection(identity, past, reached)
-    if objection:
-        raise _refusal(path, objection)
+    refusal_reason = records_refusal_reason(identity, past, reached)
+    if refusal_reason:
+        raise _refusal(path, refusal_reason)
     return past
 
 
@@ -100,9 +100,9 @@ def _can_be_opened(path: Path) -> bool:
     return True
 
 
-def _refusal(path: Path, objection: str) -> StorageError:
+def _refusal(path: Path, refusal_reason: str) -> StorageError:
     return StorageError(
-        f"{path}: the records {objection}. A replica that lost its votes would lose acknowledged writes. Restore "
+        f"{path}: the records {refusal_reason}. A replica that lost its votes would lose acknowledged writes. Restore "
         f"the records that it had when it stopped; without them, {LOST}"
     )
 

@@ -107,7 +107,7 @@ class Configuration(NamedTuple):
             first=None,
         )
 
-    def objection(self, before: Configuration) -> str:
+    def refusal_reason(self, before: Configuration) -> str:
         """Return why this configuration cannot follow `before`, or an empty text."""
         if not 1 <= self.n <= MAX_REPLICAS:
             return f"a cluster has 1 to {MAX_REPLICAS} voters, not {self.n}"

@@ -20,7 +20,7 @@ _LISTING: Final = frozenset((Op.SCAN, Op.KEYS))
 _PUBLISH: Final = int(Op.PUBLISH)
 
 
-def objection(prefixes: Prefixes, command: Command) -> bytes:
+def refusal_reason(prefixes: Prefixes, command: Command) -> bytes:
     """Return the error for a command that leaves the prefixes, or nothing. SCAN and KEYS filter their replies."""
     for op, flags, key, _ in command:
         if flags & WHOLE:

@@ -12,7 +12,7 @@ from epaxos.kv.commands.registry import OPERATIONS, apply
 from epaxos.kv.keyspace.budget import OVER
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
-from epaxos.kv.keyspace.prefixes import objection
+from epaxos.kv.keyspace.prefixes import refusal_reason
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store
 from epaxos.kv.lua.run import BYTES, BYTES_A_STEP, Exhausted, LuaError, Run, Value
 from epaxos.kv.lua.values import Table, to_string
@@ -84,7 +84,7 @@ class Host:
 
     def perform(self, run: Run, command: Command, spec: Spec) -> Value:
         """Run a command and return its reply. Raises Strayed if the script must not touch what it does."""
-        if self._store.prefixes and (error := objection(self._store.prefixes, command)):
+        if self._store.prefixes and (error := refusal_reason(self._store.prefixes, command)):
             return fault(error)
         is_fast, steps = "fast" in spec.flags, _CALL_STEPS
         for _, flags, key, payload in command:

@@ -112,7 +112,7 @@ def permit(user: UserConfig, command: Command, limits: ParseLimits) -> Command |
         _, count, *words = unpack_words(command[0].payload) or []
         if not all(key.startswith(user.prefixes) for key in words[: int(count)]):
             return _refused(prefixes.NO_KEY)
-    elif error := prefixes.objection(user.prefixes, command):
+    elif error := prefixes.refusal_reason(user.prefixes, command):
         return _refused(error)
     if not command[0].flags & WHOLE:
         return command

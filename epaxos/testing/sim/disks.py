@@ -1,7 +1,7 @@
 """What replicas and their peers remember of disks, and old copies of disks that are put back.
 
 The records of a simulated replica are its `MemoryDisk`. This module has the rest of a data directory, under the rules
-that ship: `records_objection` for the file `identity`, and `outdated` for what peers have seen. Each restart on the
+that ship: `records_refusal_reason` for the file `identity`, and `outdated` for what peers have seen. Each restart on the
 right disk must pass both. Each copy that a witness knows to be older must be refused by one of them.
 """
 
@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from epaxos.ids import ReplicaId
 from epaxos.peers.hello import Hello, encode_seen, outdated
-from epaxos.storage.identity import DiskHistory, Life, PeerRecord, records_objection
+from epaxos.storage.identity import DiskHistory, Life, PeerRecord, records_refusal_reason
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Violation
@@ -50,7 +50,7 @@ class Disks:
     def begin(self, me: ReplicaId, disk: MemoryDisk, peers: Iterable[ReplicaId]) -> None:
         """Start a replica on its own disk, with these peers in reach. Raises Violation if a rule refuses the disk."""
         now = self._now(me, disk)
-        why = self._objection_of_identity(now) or self._objection_of_peers(me, now, peers)
+        why = self._refusal_reason_of_identity(now) or self._refusal_reason_of_peers(me, now, peers)
         if why:
             raise Violation("memory", f"replica {me} is refused its own disk: {why}")
         self._lives += 1
@@ -83,14 +83,14 @@ class Disks:
         )
         return any(seen is not None and (seen.incarnation, seen.reached) > found.reached for seen in witnesses)
 
-    def objection(self, me: ReplicaId, found: Directory, peers: Sequence[ReplicaId]) -> str:
+    def refusal_reason(self, me: ReplicaId, found: Directory, peers: Sequence[ReplicaId]) -> str:
         """Return why the shipped rules refuse what replica `me` finds, or an empty text.
 
         An intact identity is asked alone, since the peers would hide its faults.
         """
         if found.identity == self._identities[me]:
-            return self._objection_of_identity(found)
-        return self._objection_of_peers(me, found, peers)
+            return self._refusal_reason_of_identity(found)
+        return self._refusal_reason_of_peers(me, found, peers)
 
     def put_back(self, me: ReplicaId, found: Directory) -> None:
         """Let replica `me` continue with what it finds."""
@@ -102,10 +102,10 @@ class Disks:
     def _now(self, me: ReplicaId, disk: MemoryDisk) -> Directory:
         return Directory(disk, self._pasts[me], self._identities[me])
 
-    def _objection_of_identity(self, found: Directory) -> str:
-        return records_objection(found.identity, found.past, found.disk.reached)
+    def _refusal_reason_of_identity(self, found: Directory) -> str:
+        return records_refusal_reason(found.identity, found.past, found.disk.reached)
 
-    def _objection_of_peers(self, me: ReplicaId, found: Directory, peers: Iterable[ReplicaId]) -> str:
+    def _refusal_reason_of_peers(self, me: ReplicaId, found: Directory, peers: Iterable[ReplicaId]) -> str:
         assert found.past is not None
         # each start is a life of its own, and no peer has heard of it yet
         past = found.past.begin(Life(found.past.incarnation + 1, self._lives + 1, found.disk.reached))

@@ -269,7 +269,7 @@ class World(SimCluster):
         found, peers = self.disks.harmed(node.me, copy, harm), self.in_reach(node)
         if not self.disks.is_noticeable(node.me, found, peers):
             return
-        why = self.disks.objection(node.me, found, peers)
+        why = self.disks.refusal_reason(node.me, found, peers)
         self.trace.line(f"{self.now_us} {node.me} finds its disk {harm}: {why or 'and starts'}")
         if not why:
             node.disk = found.disk

@@ -93,9 +93,9 @@ class VirtualDisk:
         if self._open is not None:
             raise StorageError(f"the disk of {owner.replica} is in use")
         self._owner = self._owner or owner
-        objection = self.unusable or self._owner.objection(owner)
-        if objection:
-            raise StorageError(f"the disk of {owner.replica}: {objection}")
+        refusal_reason = self.unusable or self._owner.refusal_reason(owner)
+        if refusal_reason:
+            raise StorageError(f"the disk of {owner.replica}: {refusal_reason}")
         if self._owner.joined and not self._met:
             self.agreed = self.in_use = JOINING_VERSION
         # a token that is as good as random, and the same in every run

@@ -240,7 +240,7 @@ def test_a_change_needs_cluster_version_3_and_passes_a_full_disk() -> None:
 
 def test_a_member_id_is_not_used_again_and_options_last_while_voters_and_protocol_do() -> None:
     second = FOUNDING.successor(voters=FOUNDING.voters[:2], options=b"o")
-    assert "used up" in second.successor(voters=FOUNDING.voters).objection(second)
+    assert "used up" in second.successor(voters=FOUNDING.voters).refusal_reason(second)
     assert Configuration.decode(second.encode()) == second and second.past == ((2, ""),)
     assert second.successor().options == b"o"
     assert second.successor(protocol="raft").options == second.successor(voters=second.voters[::-1]).options == b""

@@ -25,7 +25,7 @@ from epaxos.peers.hello import (
     encode_hello,
     encode_verdict,
     fingerprint,
-    objection,
+    refusal_reason,
     verdict_length,
 )
 from epaxos.storage.identity import PeerRecord
@@ -141,7 +141,7 @@ def test_garbage_raises_nothing_but_a_protocol_error(body: bytes) -> None:
 
 
 def judge(mine: Hello, theirs: Hello, expected: str | None = None, known: PeerRecord | None = None) -> str:
-    return objection(mine, theirs, names=NAMES, expected=expected, known=known)
+    return refusal_reason(mine, theirs, names=NAMES, expected=expected, known=known)
 
 
 def test_members_of_one_cluster_talk() -> None:
@@ -169,9 +169,11 @@ def test_members_of_one_cluster_talk() -> None:
 )
 def test_whoever_does_not_belong_is_told_why(changes: dict[str, Any], why: str) -> None:
     theirs = dataclasses.replace(VA, **{"newest": 2, **changes})
-    objection = judge(CA, theirs, expected="VA", known=PeerRecord(DISK, 4, agreed=2))
-    assert objection.startswith(why)
-    assert len(objection) + MAX_NAME_CHARS <= MAX_TEXT_BYTES, "it reaches the other end whole, however long a name is"
+    refusal_reason = judge(CA, theirs, expected="VA", known=PeerRecord(DISK, 4, agreed=2))
+    assert refusal_reason.startswith(why)
+    assert len(refusal_reason) + MAX_NAME_CHARS <= MAX_TEXT_BYTES, (
+        "it reaches the other end whole, however long a name is"
+    )
 
 
 def test_verdicts() -> None:

@@ -28,7 +28,7 @@ from epaxos.storage.identity import (
     Life,
     Owner,
     PeerRecord,
-    records_objection,
+    records_refusal_reason,
 )
 from epaxos.storage.interface import Mounted
 from epaxos.storage.lmdb import Table
@@ -111,10 +111,10 @@ def test_a_past_lists_the_last_lives_and_is_seen_by_the_newest() -> None:
 
 
 def test_records_may_be_ahead_of_the_identity_and_not_behind() -> None:
-    assert not records_objection(PeerRecord("d", 4, 44, 25), PAST, 40)
-    assert "an older copy" in records_objection(PeerRecord("d", 6, 66, 41), PAST, 40)
-    assert "another data directory" in records_objection(PeerRecord("e", 6, 66, 35), PAST, 40)
-    assert "recreated" in records_objection(PeerRecord("d", 6, 66, 35), None, 0)
+    assert not records_refusal_reason(PeerRecord("d", 4, 44, 25), PAST, 40)
+    assert "an older copy" in records_refusal_reason(PeerRecord("d", 6, 66, 41), PAST, 40)
+    assert "another data directory" in records_refusal_reason(PeerRecord("e", 6, 66, 35), PAST, 40)
+    assert "recreated" in records_refusal_reason(PeerRecord("d", 6, 66, 35), None, 0)
 
 
 # ------------------------------------------------------------------------------------------------ lost, older, foreign

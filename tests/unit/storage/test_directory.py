@@ -153,7 +153,7 @@ def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo
         right = directory.identity
         # A peer may know the disk already, and would refuse another one.
         assert (right.disk, right.incarnation) == (wrong.disk, wrong.incarnation + 1)
-        assert not right.objection(OURS)
+        assert not right.refusal_reason(OURS)
         store = WalStore.open(directory.records)
         assert list(store.scan(b"i", b"j")) == []
         store.close()
