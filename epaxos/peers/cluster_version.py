@@ -30,11 +30,11 @@ from epaxos.storage.identity import FIRST_VERSION, PeerRecords
 class ClusterVersion:
     """The cluster version as one replica knows it. Its witness writes down what changes."""
 
-    def __init__(self, peers: Mapping[str, str], newest: int, acquaintances: PeerRecords) -> None:
+    def __init__(self, peers: Mapping[str, str], newest: int, peer_records: PeerRecords) -> None:
         """`peers` are as for `follow`. `newest` is the highest version that this release knows."""
         self.newest = newest
         self._peers = peers
-        self._acquaintances = acquaintances
+        self._peer_records = peer_records
         self._known_there: dict[str, int] = {}
         """The highest version that the release of a peer knows, for those that were met in this life."""
         self._wanted = FIRST_VERSION
@@ -44,7 +44,7 @@ class ClusterVersion:
         """Called when `number` or `refusal_reason` has changed, before anything else runs."""
         self.is_rising = False
         """True while a message may need a version that this replica could pass on to an earlier release."""
-        self._announced = acquaintances.in_use
+        self._announced = peer_records.in_use
         """The highest version that some member is known to use."""
         self.news = Signal()
         """Set when there is something to write down."""
@@ -76,18 +76,18 @@ class ClusterVersion:
 
     def heard(self) -> None:
         """Look again at what the members have agreed to."""
-        everywhere = min([self._acquaintances.agreed, *map(self._agreed, self._peers)])
+        everywhere = min([self._peer_records.agreed, *map(self._agreed, self._peers)])
         self.is_rising = self._announced > max(self.number, everywhere)
-        if self._proposed > self._acquaintances.agreed or self._lowest() > self.number:
+        if self._proposed > self._peer_records.agreed or self._lowest() > self.number:
             self.news.set()
 
     async def write_down(self) -> None:
         """Agree to what is proposed, and rise to what all have agreed to. Raises StorageError."""
-        if self._proposed > self._acquaintances.agreed:
-            await self._acquaintances.agree(self._proposed)
+        if self._proposed > self._peer_records.agreed:
+            await self._peer_records.agree(self._proposed)
         lowest = self._lowest()
         if lowest > self.number:
-            await self._acquaintances.use(lowest)
+            await self._peer_records.use(lowest)
             self.number, self._announced = lowest, max(lowest, self._announced)
             self.changed()
         self.heard()
@@ -118,8 +118,8 @@ class ClusterVersion:
 
     def _lowest(self) -> int:
         theirs = min((self._agreed(peer) for peer in self._peers if peer not in self._without), default=self.newest)
-        return min(self._acquaintances.agreed, max(theirs, self._announced), self.newest)
+        return min(self._peer_records.agreed, max(theirs, self._announced), self.newest)
 
     def _agreed(self, peer: str) -> int:
-        known = self._acquaintances.known(self._peers[peer])
+        known = self._peer_records.known(self._peers[peer])
         return FIRST_VERSION if known is None else known.agreed

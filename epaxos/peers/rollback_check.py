@@ -73,17 +73,17 @@ class RollbackCheck:
         roster: Roster,
         past: DiskHistory,
         reached: Callable[[], int],
-        acquaintances: PeerRecords,
+        peer_records: PeerRecords,
         has_records: bool = True,
     ) -> None:
         """`names` are the founders' by lane, if this is one. `past`, `reached` and `has_records` are its disk's."""
         self.me = hello
         self.roster = roster
-        self.version = ClusterVersion(roster.voter_keys(), hello.newest, acquaintances)
+        self.version = ClusterVersion(roster.voter_keys(), hello.newest, peer_records)
         self._reached = reached
         self._names = tuple(names)
         self._past = past
-        self._acquaintances = acquaintances
+        self._peer_records = peer_records
         self._judging = trio.Lock()
         """A peer is written down before the next hello is judged."""
         self.awaits_callers = len(names) == 1 and not has_records and bool(roster.file.replica(hello.name).peer.port)
@@ -110,9 +110,9 @@ class RollbackCheck:
             await self._ended.wait()
             nursery.cancel_scope.cancel()
         if self._joins:
-            await self._acquaintances.join(self._joins)
+            await self._peer_records.join(self._joins)
             raise Joined(self._outdated)
-        await self._acquaintances.give_up(self._outdated)
+        await self._peer_records.give_up(self._outdated)
         raise StorageError(self._outdated)
 
     def follow(self) -> None:
@@ -151,7 +151,7 @@ class RollbackCheck:
             life=own.life,
             reached=own.reached,
             seen=encode_seen(self._known()),
-            agreed=self._acquaintances.agreed,
+            agreed=self._peer_records.agreed,
             checksums=True,
         )
         if self.version.number < JOINING_VERSION and not self.roster.epoch:
@@ -160,7 +160,7 @@ class RollbackCheck:
         return dataclasses.replace(
             hello,
             configuration=None if entered is None else self.roster.identified(entered),
-            met=encode_met(seen for key, seen in self._acquaintances.met.items() if key not in self._names),
+            met=encode_met(seen for key, seen in self._peer_records.met.items() if key not in self._names),
         )
 
     async def look(self, peer: ReplicaId, theirs: Hello) -> None:
@@ -200,16 +200,16 @@ class RollbackCheck:
         """Return what a linked peer is told with each ping: the input of its `heard`."""
         if not theirs.life:
             return ()
-        return Control(REACHED, self._reached()), Control(AGREED, self._acquaintances.agreed), Control(CLOCK, wall_us())
+        return Control(REACHED, self._reached()), Control(AGREED, self._peer_records.agreed), Control(CLOCK, wall_us())
 
     def heard(self, key: str, news: Control) -> None:
         """Take note of what a linked peer says of itself."""
         if news.kind == REACHED:
-            self._acquaintances.saw(key, reached=news.token)
+            self._peer_records.saw(key, reached=news.token)
         elif news.kind == IN_USE:
             self.version.adopt(news.token)
         else:
-            self._acquaintances.saw(key, agreed=news.token)
+            self._peer_records.saw(key, agreed=news.token)
             self.version.heard()
 
     # --------------------------------------------------------------------------------------------------------- inside
@@ -217,11 +217,11 @@ class RollbackCheck:
     @property
     def _is_empty(self) -> bool:
         """True for a founder that has neither sent a vote nor acknowledged a command."""
-        return self.awaits_callers or (len(self._names) > 1 and not self._acquaintances.met)
+        return self.awaits_callers or (len(self._names) > 1 and not self._peer_records.met)
 
     def _refusal_reason(self, expected: str | None, theirs: Hello) -> str:
         """Return why not to talk to `theirs`. End this incarnation if the hello proves that it must not vote."""
-        mine, known = self.hello(), self._acquaintances.known(theirs.key)
+        mine, known = self.hello(), self._peer_records.known(theirs.key)
         if not self._outdated and self._is_empty and is_founded(mine, theirs, self._past, self._names):
             self._joins = theirs.home
             self._outdated = f"the directory of {mine.name} is empty, and the cluster exists: it restarts as a learner"
@@ -242,32 +242,32 @@ class RollbackCheck:
     async def _write_down(self, theirs: Hello) -> None:
         """Remember an accepted peer durably, and its cluster if this replica has none yet. Raises StorageError."""
         if not self.me.home:
-            await self._acquaintances.join(theirs.home)
+            await self._peer_records.join(theirs.home)
             self.me = dataclasses.replace(self.me, cluster_id=theirs.home)
-        known = self._acquaintances.known(theirs.key)
-        if known is None and len(self._acquaintances.met) >= KNOWN_MAX:
+        known = self._peer_records.known(theirs.key)
+        if known is None and len(self._peer_records.met) >= KNOWN_MAX:
             needed = {peer.disk for peer in self.roster.wanted()}
-            met = self._acquaintances.met.items()
-            self._acquaintances.forget(next(key for key, seen in met if "@" in key and seen.disk not in needed))
+            met = self._peer_records.met.items()
+            self._peer_records.forget(next(key for key, seen in met if "@" in key and seen.disk not in needed))
         seen = theirs.disk_seen if known is None else theirs.disk_seen.later(agreed=known.agreed)
         if seen != known:
-            await self._acquaintances.remember({theirs.key: seen})
+            await self._peer_records.remember({theirs.key: seen})
 
     def _known(self) -> list[PeerRecord | None]:
         """Return how the disks of the founders were seen last, by lane."""
-        return [self._acquaintances.known(name) for name in self._names]
+        return [self._peer_records.known(name) for name in self._names]
 
     async def _keep_notes(self) -> None:
-        noted = (self._reached(), dict(self._acquaintances.met))
+        noted = (self._reached(), dict(self._peer_records.met))
         while True:
             with trio.move_on_after(NOTE_EVERY_US / 1e6):
                 await self.version.news.wait()
             async with self._judging:
-                found = (self._reached(), dict(self._acquaintances.met))
+                found = (self._reached(), dict(self._peer_records.met))
                 try:
                     await self.version.write_down()
                     if found != noted:
-                        await self._acquaintances.remember({})
+                        await self._peer_records.remember({})
                         noted = found
                 except StorageError:
                     continue  # a disk that takes no more stops the store, which says so

@@ -103,7 +103,7 @@ class Roster:
         self,
         file: Config,
         hello: Hello,
-        acquaintances: PeerRecords,
+        peer_records: PeerRecords,
         *,
         queue_bytes: int,
         delays_us: Mapping[str, int],
@@ -111,7 +111,7 @@ class Roster:
         """`delays_us` holds back what goes to the peers of a name, to emulate a longer link."""
         self.file = file
         self.delays_us = delays_us
-        self._acquaintances = acquaintances
+        self._peer_records = peer_records
         self._queue_bytes = queue_bytes
         self.peers: dict[ReplicaId, Peer] = {}
         """By id, this replica included."""
@@ -134,7 +134,7 @@ class Roster:
 
     def of_member(self, member: Member) -> Peer:
         """Return the peer of a voter of any epoch."""
-        founder = None if member.disk else self._acquaintances.known(member.name)
+        founder = None if member.disk else self._peer_records.known(member.name)
         return self._find(member.name, member.disk if founder is None else founder.disk, member.id)
 
     def of_hello(self, hello: Hello) -> Peer:
@@ -203,7 +203,7 @@ class Roster:
         """Return name -> `Hello.key` for `others`."""
         found = {}
         for peer in self.others():
-            founder = self._acquaintances.known(peer.name)
+            founder = self._peer_records.known(peer.name)
             is_founder = not peer.disk or (founder is not None and founder.disk == peer.disk)
             found[peer.name] = peer.name if is_founder else joined_key(peer.name, peer.disk)
         return found

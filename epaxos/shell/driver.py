@@ -99,7 +99,7 @@ class Driver:
         self.recent = Recent(self.metrics)
         limits = config.limits
         hello = _hello(config, mounted)
-        roster = Roster(config, hello, mounted.acquaintances, queue_bytes=limits.link_queue_bytes, delays_us=delays_us)
+        roster = Roster(config, hello, mounted.peer_records, queue_bytes=limits.link_queue_bytes, delays_us=delays_us)
         self.engine = _engine(config, roster, machine, mounted, log, rng, ignore_snapshot=ignore_snapshot)
         self.engine.peers.source = None if joining.source is None else NOBODY
         roster.enter(self.engine.configuration)
@@ -116,7 +116,7 @@ class Driver:
             roster=roster,
             past=mounted.past,
             reached=lambda: mounted.store.reached,
-            acquaintances=mounted.acquaintances,
+            peer_records=mounted.peer_records,
             has_records=any(key != LIVES for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
         )
         self.links = Links(

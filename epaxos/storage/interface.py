@@ -158,7 +158,7 @@ class Mounted(NamedTuple):
     store: LiveStore
     past: DiskHistory
     """What the volume knows of itself, this life included; durable before anything is said under it."""
-    acquaintances: PeerRecords
+    peer_records: PeerRecords
     """The peers that were met with this volume; to be used no longer than it is open."""
     owner: Owner
     """The owner as it is stored, which overrides the one that was asked for."""

@@ -111,7 +111,7 @@ class Node:
             names=NAMES,
             past=DiskHistory(mine.disk, (Life(mine.incarnation, 1 + me, 0),)),
             reached=lambda: 0,
-            acquaintances=disk,
+            peer_records=disk,
         )
         self.links = Links(
             rollback_check=self.rollback_check,

@@ -214,7 +214,7 @@ class Directories:
         for place, other in itertools.permutations(places, 2):
             key = f"{other[0]}@{self.disks[other]}" if self._owners[other].joined else other[0]
             with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
-                trio.run(mounted.acquaintances.remember, {key: PeerRecord(self.disks[other], 1)})
+                trio.run(mounted.peer_records.remember, {key: PeerRecord(self.disks[other], 1)})
 
     def inform(self, place: str, *founders: str) -> None:
         """Give a learner the configuration of epoch 0. Founders that are no place were never met."""

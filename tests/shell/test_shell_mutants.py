@@ -54,7 +54,7 @@ MUTANTS = {
         "virtual_upgrades m19",
         "peers.cluster_version",
         "newest >= self._announced",
-        "newest >= self._acquaintances.agreed",
+        "newest >= self._peer_records.agreed",
     ),
     "an-earlier-release-stays": (
         "virtual_upgrades left_out",

@@ -46,7 +46,7 @@ MET = {"VA": PeerRecord("0a" * 16, 1)}
 def used(path: Path, owner: Owner = OURS) -> Iterator[Mounted]:
     """The directory in use, as a replica has it; it has met a peer."""
     with DirectoryVolume(path).open(owner, map_bytes=1 << 26) as mounted:
-        trio.run(mounted.acquaintances.remember, MET)
+        trio.run(mounted.peer_records.remember, MET)
         yield mounted
 
 
@@ -232,7 +232,7 @@ def killed(path: Path, image: Path, *marks: int) -> Path:
     """What a kill would leave of the directory, now that these groups are durable and the peers are known."""
     with used(path) as mounted:
         write(mounted, *marks)
-        trio.run(mounted.acquaintances.remember, MET)
+        trio.run(mounted.peer_records.remember, MET)
         shutil.copytree(path, image)
     return image
 
@@ -299,13 +299,13 @@ def test_0_1_0_never_reads_a_directory_that_agreed_to_a_later_cluster_version(st
     assert schema(stopped) == NEWEST_VERSION, "as a new directory does"
     as_written_by_0_1_0(stopped, schema=1)
     with used(stopped) as mounted:
-        assert mounted.acquaintances.agreed == 1
-        trio.run(mounted.acquaintances.agree, 2)
-        assert mounted.acquaintances.agreed == 2
+        assert mounted.peer_records.agreed == 1
+        trio.run(mounted.peer_records.agree, 2)
+        assert mounted.peer_records.agreed == 2
     for _ in range(2):
         assert schema(stopped) == 2
         with used(stopped) as mounted:
-            assert (mounted.acquaintances.agreed, votes(mounted)) == (2, 3)
+            assert (mounted.peer_records.agreed, votes(mounted)) == (2, 3)
 
 
 def test_0_1_0_reads_a_directory_on_which_this_release_could_not_start(stopped: Path) -> None:

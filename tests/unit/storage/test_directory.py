@@ -81,8 +81,8 @@ def test_peers_that_were_met_are_known_from_then_on(tmp_path: Path) -> None:
     met = {"VA": PeerRecord("0a" * 16, 3), "IR": PeerRecord("0b" * 16, 1)}
     with opened(tmp_path) as directory:
         assert directory.known("VA") is None
-        for peer, acquaintance in met.items():
-            trio.run(directory.remember, {peer: acquaintance})
+        for peer, peer_record in met.items():
+            trio.run(directory.remember, {peer: peer_record})
         before = said(tmp_path)
         assert before["peers"]["VA"] == {"disk": "0a" * 16, "incarnation": 3, "life": 0, "reached": 0, "agreed": 1}
     with opened(tmp_path) as directory:
