@@ -244,7 +244,7 @@ class Membership:
         return PeerFitness(peer.id, fitness)
 
     def _callers(self) -> list[Peer]:
-        return [peer for peer in self.roster.peers.values() if peer.hearing is not None]
+        return [peer for peer in self.roster.peers.values() if peer.inbound is not None]
 
     def settings_differ(self) -> dict[str, list[str]]:
         """Return the names of the shared settings that differ from this replica's, for each peer that has any."""

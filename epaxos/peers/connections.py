@@ -58,11 +58,11 @@ _HALF_TICK_US: Final = 500
 class Outbound(Endpoint):
     """The link that this replica made: messages go out, answers to pings come back."""
 
-    def __init__(self, inbox: Inbox, peer: Peer, pulse: Heartbeat) -> None:
+    def __init__(self, inbox: Inbox, peer: Peer, heartbeat: Heartbeat) -> None:
         self._inbox = inbox
         self._peer = peer
         self._outbox = peer.outbox
-        self._pulse = pulse
+        self._heartbeat = heartbeat
         self._reader = FrameReader(_CONTROL_BYTES, checksums=peer.checksums)
         self._unsent_bytes = 0
         self._sent_frames = 0
@@ -73,7 +73,7 @@ class Outbound(Endpoint):
         for frame in self._reader.feed(data):
             if frame.header:
                 raise ProtocolError("a message came back on the link that was called")
-            self._peer.rtt_us = self._pulse.pong(*control(frame))
+            self._peer.rtt_us = self._heartbeat.pong(*control(frame))
             self._inbox.put(Rtt(peer=self._peer.id, rtt_us=self._peer.rtt_us))
 
     def outgoing(self) -> bytes:
@@ -96,7 +96,7 @@ class Outbound(Endpoint):
         self._unsent_bytes -= size_bytes
         if not self._unsent_bytes:
             self._sent_frames = self._outbox.taken
-        self._pulse.sent(self._sent_frames)
+        self._heartbeat.sent(self._sent_frames)
 
 
 class Inbound(Endpoint):

@@ -160,7 +160,7 @@ class Links:
     def _tell_version(self) -> None:
         """Announce the version in use before any message that needs it. Disconnect releases that do not know it."""
         for peer in self._peers.values():
-            if peer.calling is not None and self._rollback_check.version.refusal_reason(peer.name, peer.newest):
+            if peer.outbound is not None and self._rollback_check.version.refusal_reason(peer.name, peer.newest):
                 peer.outbox.close()
                 peer.disconnect()
             elif peer.up and peer.newest >= LATER_SINCE:
@@ -172,7 +172,7 @@ class Links:
             peer.name: PeerStatus(
                 up=peer.is_linked,
                 outbound=peer.up,
-                inbound=peer.hearing is not None,
+                inbound=peer.inbound is not None,
                 rtt_us=peer.rtt_us,
                 queue_bytes=peer.outbox.queue_bytes,
                 sent_bytes=peer.outbox.taken_bytes,
@@ -235,8 +235,8 @@ class Links:
 
     async def _talk(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
         peer.checksums = greeting.theirs.checksums
-        pulse = Heartbeat(peer, partial(self._news, peer, greeting.theirs))
-        link = Outbound(self._inbox, peer, pulse)
+        heartbeat = Heartbeat(peer, partial(self._news, peer, greeting.theirs))
+        link = Outbound(self._inbox, peer, heartbeat)
         peer.up = True
         peer.newest = greeting.theirs.newest
         peer.told = None
@@ -246,11 +246,11 @@ class Links:
         self._inbox.put(PeerUp(peer=peer.id))
         why = "its incarnation or its release is outdated"
         try:
-            with trio.CancelScope() as peer.calling:
+            with trio.CancelScope() as peer.outbound:
                 self._tell_version()
-                why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), pulse.beat)
+                why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), heartbeat.beat)
         finally:
-            peer.calling = None
+            peer.outbound = None
             peer.outbox.close()
             peer.up = False
             peer.rtt_us = None
@@ -277,8 +277,8 @@ class Links:
 
     async def _hear(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting, accepted_us: int) -> None:
         await self._rollback_check.introduced()
-        if peer.hearing is not None:
-            peer.hearing.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
+        if peer.inbound is not None:
+            peer.inbound.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
         peer.seen.set()
         link = Inbound(
             self._inbox,
@@ -292,14 +292,14 @@ class Links:
             checksums=greeting.theirs.checksums,
         )
         with trio.CancelScope() as scope:
-            peer.hearing = scope
+            peer.inbound = scope
             self._changed.set()
             try:
                 why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), link.until_silent)
             finally:
                 link.close()
-                if peer.hearing is scope:
-                    peer.hearing = None
+                if peer.inbound is scope:
+                    peer.inbound = None
                     self._heard(peer, Control(MEMORY_FULL, False))  # a replica that is down blocks no write
                     self._heard(peer, peer.report._replace(draining=(), is_drained=False, lag_us=None))
             if why == CLOSED:

@@ -68,15 +68,15 @@ class Peer:
         """The highest that was met in this life: links to an earlier one lead nowhere."""
         self.seen = Signal()
         """It called us just now: calling it is worth while."""
-        self.calling: trio.CancelScope | None = None
+        self.outbound: trio.CancelScope | None = None
         """Of the link to it that is in use."""
-        self.hearing: trio.CancelScope | None = None
+        self.inbound: trio.CancelScope | None = None
         """Of the link from it that is in use."""
 
     @property
     def is_linked(self) -> bool:
         """True if messages flow in both directions. Only such a peer counts for a quorum."""
-        return self.up and self.hearing is not None
+        return self.up and self.inbound is not None
 
     def tell(self, news: Control | Report) -> None:
         """Queue a frame of the link's own, however full the queue is."""
@@ -91,7 +91,7 @@ class Peer:
 
     def disconnect(self) -> None:
         """End both links."""
-        for scope in (self.calling, self.hearing):
+        for scope in (self.outbound, self.inbound):
             if scope is not None:
                 scope.cancel()
 
@@ -197,7 +197,7 @@ class Roster:
     def learners(self) -> list[Peer]:
         """Return the peers that have called, and are none of the newest voters."""
         voters = self.voters(self.newest)
-        return [peer for peer in self.peers.values() if peer.hearing is not None and peer not in voters]
+        return [peer for peer in self.peers.values() if peer.inbound is not None and peer not in voters]
 
     def voter_keys(self) -> dict[str, str]:
         """Return name -> `Hello.key` for `others`."""
