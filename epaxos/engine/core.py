@@ -21,7 +21,7 @@ from epaxos.engine.apply.key_expiry import ActiveExpiry
 from epaxos.engine.apply.session_expiry import SessionExpiry
 from epaxos.engine.apply.stale_reads import StaleReads
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Pressure, refusal, shortage
+from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Pressure, pressure, refusal
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.epoch_log import UNKNOWN, Build, Epoch, EpochLog
@@ -344,7 +344,7 @@ class Engine:
 
     def _take_room(self, item: FreeSpace) -> None:
         self.checkpoints.room = item
-        is_full = shortage(item, self.limits.reserve_bytes) is Pressure.FULL
+        is_full = pressure(item, self.limits.reserve_bytes) is Pressure.FULL
         self._no_room = refusal(item) if is_full else None
 
     def _hear_clock(self, item: Clock) -> None:

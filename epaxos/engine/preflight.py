@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.batching.pressure import MemoryPressure, Pressure, shortage
+from epaxos.engine.batching.pressure import MemoryPressure, Pressure, pressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration
 from epaxos.engine.epochs.fitness import LAG_MAX_US, REPORT_US, Fitness, Lag, PeerFitness, has_little_lag
@@ -117,7 +117,7 @@ class Preflight:
             fetch_bytes=0 if transfer is None else transfer.head.size_bytes,
             oversized_bytes=offered_bytes if offered_bytes > checkpoints.room.free_bytes else 0,
             is_disk_stalled=is_waiting and now_us - since_us > LAG_MAX_US,
-            is_disk_full=shortage(checkpoints.room, self._reserve_bytes) is Pressure.FULL,
+            is_disk_full=pressure(checkpoints.room, self._reserve_bytes) is Pressure.FULL,
             is_memory_full=self._memory.is_full(self._peers.me),
             lag_us=None if current_us is None else now_us - current_us,
             behind=self._pull_client.behind if self._history.current.lane is None else 0,

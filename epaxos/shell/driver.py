@@ -17,7 +17,7 @@ import trio
 from epaxos import accel
 from epaxos.backup.export import Exports
 from epaxos.config import Config
-from epaxos.engine.batching.pressure import MemoryFull, Pressure, advice, shortage
+from epaxos.engine.batching.pressure import MemoryFull, Pressure, advice, pressure
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.epoch_log import builder
@@ -273,7 +273,7 @@ class Driver:
 
     def _memory_news(self) -> MemoryFull:
         """Tell the peers of a change in memory pressure, and return it for the engine."""
-        is_full = self.memory.shortage is Pressure.FULL
+        is_full = self.memory.pressure is Pressure.FULL
         self.links.tell_memory(is_full)
         return MemoryFull(self.engine.me, self.memory.advice if is_full else "", self.memory.limit_bytes)
 
@@ -289,23 +289,23 @@ class Driver:
                 self.readers.unpark_all()
 
     @property
-    def shortage(self) -> Pressure:
+    def pressure(self) -> Pressure:
         """The disk pressure."""
-        return shortage(self.store.room, self.config.limits.reserve_bytes)
+        return pressure(self.store.room, self.config.limits.reserve_bytes)
 
     async def _watch_room(self) -> None:
         """Measure the free space of the disk: other programs use it, too. Tell the log when it runs short."""
         told = Pressure.NONE
         while True:
-            if self.shortage is not told:
-                told = self.shortage
+            if self.pressure is not told:
+                told = self.pressure
                 if told:
                     self.log.event("disk_full" if told is Pressure.FULL else "disk_low", advice(self.store.room))
                 else:
                     self.log.event("disk_has_room")
             await trio.sleep(ROOM_EVERY_S)
             self.store.look_for_room()
-            if self.memory.shortage:
+            if self.memory.pressure:
                 self.loop.wake()  # a turn measures the memory
 
     async def _watch_disk(self) -> None:

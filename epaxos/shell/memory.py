@@ -33,7 +33,7 @@ class MemoryLimit:
 
     def __init__(self, setting_bytes: int, log: Log, *, has_default: bool) -> None:
         """`setting_bytes` is `limits.memory_bytes`. If that is 0, there is a limit only with `has_default`."""
-        self.shortage = Pressure.NONE
+        self.pressure = Pressure.NONE
         self._setting_bytes = setting_bytes
         self._is_on = has_default or setting_bytes > 0
         self._log = log
@@ -43,7 +43,7 @@ class MemoryLimit:
         self._measure_s = self._survey_s = 0.0
 
     def look(self) -> bool:
-        """Measure, unless that was done a moment ago. Return True if `shortage` or `limit_bytes` has changed."""
+        """Measure, unless that was done a moment ago. Return True if `pressure` or `limit_bytes` has changed."""
         now_s = time.monotonic()
         if now_s < self._measure_s:
             return False
@@ -66,11 +66,11 @@ class MemoryLimit:
             self._freed.forget()
         elif now_s >= self._survey_s:
             self._survey(sizes)
-        before, self.shortage = self.shortage, self._level()
-        if self.shortage is before:
+        before, self.pressure = self.pressure, self._level()
+        if self.pressure is before:
             return self.limit_bytes != limit_before
-        if self.shortage:
-            self._log.event("memory_full" if self.shortage is Pressure.FULL else "memory_low", self.advice)
+        if self.pressure:
+            self._log.event("memory_full" if self.pressure is Pressure.FULL else "memory_low", self.advice)
         else:
             self._log.event("memory_ok")
         return True
@@ -92,9 +92,9 @@ class MemoryLimit:
 
     def _level(self) -> Pressure:
         share = self._used_bytes / self.limit_bytes
-        if self._is_at_ceiling or share >= 1 - HYSTERESIS * (self.shortage is Pressure.FULL):
+        if self._is_at_ceiling or share >= 1 - HYSTERESIS * (self.pressure is Pressure.FULL):
             return Pressure.FULL
-        return Pressure.LOW if share >= WARNING_SHARE - HYSTERESIS * bool(self.shortage) else Pressure.NONE
+        return Pressure.LOW if share >= WARNING_SHARE - HYSTERESIS * bool(self.pressure) else Pressure.NONE
 
     @property
     def advice(self) -> str:
@@ -115,6 +115,6 @@ class MemoryLimit:
         return {
             "used_bytes": self._used_bytes,
             "max_bytes": self.limit_bytes,
-            "shortage": int(self.shortage),
-            "advice": self.advice if self.shortage else "",
+            "shortage": int(self.pressure),
+            "advice": self.advice if self.pressure else "",
         }

@@ -61,7 +61,7 @@ def test_levels_of_pressure(
     for resident, level in levels.items():
         monkeypatch.setattr(heap, "sizes", lambda resident=resident: heap.Sizes(resident, 0, 0))
         limit.look()
-        assert limit.shortage == level, resident
+        assert limit.pressure == level, resident
 
 
 @pytest.mark.trio

@@ -182,12 +182,12 @@ async def test_full_disks_take_reads_and_no_writes_until_there_is_room(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     outcomes = Outcomes()
-    for number, (room_bytes, shortage) in enumerate([(5 * 10**9, 1), (10**8, 2), (None, 0)]):
+    for number, (room_bytes, pressure) in enumerate([(5 * 10**9, 1), (10**8, 2), (None, 0)]):
         leave(cluster, room_bytes)
         await trio.sleep(2)
         for name, replica in cluster.replicas.items():
             disk = replica.status()["disk"]
-            assert disk["shortage"] == shortage
+            assert disk["shortage"] == pressure
             assert ("MB are left on the disk" in disk["advice"]) is (room_bytes is not None)
             await outcomes.propose(replica, b"%d %s" % (number, name.encode()))
             assert await replica.read(b"?", reads=[b"k"]) == b"%d" % len(outcomes.replies)

@@ -137,8 +137,8 @@ async def test_a_learner_at_its_memory_limit_is_refused(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def look(self: MemoryLimit) -> bool:
-        before, self.shortage = self.shortage, Pressure.FULL if self._setting_bytes else Pressure.NONE
-        return before is not self.shortage
+        before, self.pressure = self.pressure, Pressure.FULL if self._setting_bytes else Pressure.NONE
+        return before is not self.pressure
 
     monkeypatch.setattr(MemoryLimit, "look", look)
     cluster.add("OR")

@@ -31,7 +31,7 @@ class Pressure(IntEnum):
     """Less is left than the reserve: `limits.reserve_bytes`, or a quarter of the whole. No client may write."""
 
 
-def shortage(room: FreeSpace, reserve_bytes: int) -> Pressure:
+def pressure(room: FreeSpace, reserve_bytes: int) -> Pressure:
     """Return how short this room is. `reserve_bytes` is the limit of that name."""
     reserve_bytes = min(reserve_bytes, room.size_bytes // 4)
     if room.free_bytes < reserve_bytes:

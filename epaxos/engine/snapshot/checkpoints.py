@@ -22,7 +22,7 @@ from typing import Final
 
 from epaxos.engine.apply.applied_log import Gone
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.batching.pressure import Pressure, advice, shortage
+from epaxos.engine.batching.pressure import Pressure, advice, pressure
 from epaxos.engine.epochs.epoch_log import UNKNOWN, Epoch, EpochLog
 from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
@@ -311,7 +311,7 @@ class Checkpoints:
         """True if the disk is down to its reserve, or would be after this many more bytes."""
         disk_bytes, map_bytes = self.room.disk_bytes - more_bytes, self.room.map_bytes - more_bytes
         room = self.room._replace(disk_bytes=disk_bytes, map_bytes=map_bytes)
-        return shortage(room, self._limits.reserve_bytes) is Pressure.FULL
+        return pressure(room, self._limits.reserve_bytes) is Pressure.FULL
 
     def _fail(self, why: str, needs_bytes: int | None = None) -> None:
         self.snapshots.failure = Failure(why, needs_bytes)
@@ -424,7 +424,7 @@ class Checkpoints:
     def _leased(self, leases: Leases, now_us: int) -> list[int]:
         """Return the leased checkpoints that the disk can afford."""
         leases.expire(now_us)
-        if shortage(self.room, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
+        if pressure(self.room, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
             return []
         most_bytes = self._limits.away_bytes + max(LEASED_BYTES, 2 * self._snapshot_bytes())
         positions = {0: 0} | {mark.number: mark.logged_bytes for mark in self.marks}

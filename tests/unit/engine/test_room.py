@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.batching.pressure import Pressure, advice, refusal, shortage
+from epaxos.engine.batching.pressure import Pressure, advice, pressure, refusal
 from epaxos.storage.interface import FreeSpace
 
 GB = 10**9
@@ -29,8 +29,8 @@ def test_a_replica_warns_before_it_refuses_writes(size_bytes: int, low_bytes: in
         (full_bytes - 1, Pressure.FULL),
         (0, Pressure.FULL),
     ]:
-        assert shortage(FreeSpace(left_bytes, size_bytes, size_bytes), GB) is expected
-        assert shortage(FreeSpace(size_bytes, left_bytes, size_bytes), GB) is expected
+        assert pressure(FreeSpace(left_bytes, size_bytes, size_bytes), GB) is expected
+        assert pressure(FreeSpace(size_bytes, left_bytes, size_bytes), GB) is expected
 
 
 def test_a_refusal_says_what_to_do() -> None:
