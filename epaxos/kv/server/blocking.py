@@ -61,13 +61,24 @@ class Waiting(Pending):
     """The reply to a command that waits."""
 
     says_state = False  # messages do not wait as well
-    __slots__ = ("attempt", "client", "command", "end", "found", "item", "queues", "room", "stream", "was_empty")
+    __slots__ = (
+        "attempt",
+        "client",
+        "command",
+        "end",
+        "found",
+        "item",
+        "queues",
+        "blocked_clients",
+        "stream",
+        "was_empty",
+    )
 
     def __init__(
-        self, room: BlockedClients, item: Blocking, outlet: Outlet, client: int, dialect: int, stream: int
+        self, blocked_clients: BlockedClients, item: Blocking, outlet: Outlet, client: int, dialect: int, stream: int
     ) -> None:
         super().__init__(outlet, 1, dialect)
-        self.room = room
+        self.blocked_clients = blocked_clients
         self.item = item
         self.client = client
         self.stream = stream
@@ -86,7 +97,7 @@ class Waiting(Pending):
 
     def leave(self, replica: Canceller) -> None:
         """See `Pending.leave`. An element that was not sent is pushed back."""
-        self.room.leave(self)
+        self.blocked_clients.leave(self)
 
 
 class Queue:
@@ -109,40 +120,40 @@ class Queue:
 class Attempt:
     """The `Waiter` of one attempt."""
 
-    __slots__ = ("item", "owner", "queues", "_room")
+    __slots__ = ("item", "owner", "queues", "_blocked_clients")
 
-    def __init__(self, room: BlockedClients, owner: Waiting) -> None:
+    def __init__(self, blocked_clients: BlockedClients, owner: Waiting) -> None:
         self.owner: Waiting | None = owner
         """The client that learns of a failure, unless it has its reply."""
         self.item = owner.item
         self.queues = owner.queues
-        self._room = room
+        self._blocked_clients = blocked_clients
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
-        self._room.attempted(self, data)
+        self._blocked_clients.attempted(self, data)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        self._room.attempted(self, replies.failure(error))
+        self._blocked_clients.attempted(self, replies.failure(error))
 
 
 class _Return:
     """The `Waiter` of a command that pushes an element back."""
 
-    def __init__(self, room: BlockedClients, command: Command) -> None:
-        self._room = room
+    def __init__(self, blocked_clients: BlockedClients, command: Command) -> None:
+        self._blocked_clients = blocked_clients
         self.command = command
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
-        self._room.in_flight -= 1
+        self._blocked_clients.in_flight -= 1
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        self._room.in_flight -= 1
+        self._blocked_clients.in_flight -= 1
         if isinstance(error, Rejected) and error.reason != "closed":
-            self._room.owe([self.command], RETRY_US)
+            self._blocked_clients.owe([self.command], RETRY_US)
 
 
 class BlockedClients:

@@ -97,7 +97,7 @@ class Shared(Interface):
     replica: Replica
     limits: LimitsConfig
     channels: Channels
-    room: BlockedClients
+    blocked_clients: BlockedClients
     scripts: Scripts
     shares: Shares
     traffic: context.Traffic
@@ -262,11 +262,11 @@ class Connection(Endpoint):
             self._take_run(item, now_us)
             return
         if isinstance(item, Blocking):
-            room, client = self._gateway.room, self._client
-            self._blocking = Waiting(room, item, self, client.id, client.dialect, self._stream)
+            blocked_clients, client = self._gateway.blocked_clients, self._client
+            self._blocking = Waiting(blocked_clients, item, self, client.id, client.dialect, self._stream)
             self._pend(now_us, self._blocking)
             self.strayed()
-            room.enter(self._blocking)
+            blocked_clients.enter(self._blocking)
             return
         if isinstance(item, Unheard):
             self._submit(item.run, 1, NO_CLIENT, now_us)

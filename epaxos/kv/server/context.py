@@ -114,7 +114,7 @@ class Server:
     port: int
     """The TCP port for clients, or 0 if there is none."""
     traffic: Traffic
-    room: BlockedClients
+    blocked_clients: BlockedClients
     """The clients that wait for an element."""
     channels: Channels
     """The pub/sub subscribers at this replica."""

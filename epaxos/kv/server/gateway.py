@@ -138,7 +138,7 @@ class Gateway:
         machine = replica.machine
         self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
         news = machine.news if isinstance(machine, Publisher) else Notifications(lambda key: None)
-        self.room = BlockedClients(replica, limits.request_timeout_ms * 1_000, news)
+        self.blocked_clients = BlockedClients(replica, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element."""
         if isinstance(machine, KeyCounter):
             count_keys = machine.__len__ if count_keys is _no_keys else count_keys
@@ -147,7 +147,7 @@ class Gateway:
         connected: dict[int, context.Client] = {}
         self.shares = Shares(replica, limits, replica.config.users, connected.values())
         self._server = context.Server(
-            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.room, self.channels,
+            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.blocked_clients, self.channels,
             self.shares, connected,
         )  # fmt: skip
         self._ids = itertools.count(1)
@@ -155,7 +155,7 @@ class Gateway:
     async def run(self) -> None:
         """Wake blocked clients, and disconnect waiting ones while the replica is not ready. Runs until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.room.run)
+            nursery.start_soon(self.blocked_clients.run)
             while True:
                 await trio.sleep(1)
                 not_ready_s = self.replica.status().get("not_ready_s") if self._has_waiting() else 0
@@ -166,13 +166,13 @@ class Gateway:
     async def drain(self) -> None:
         """Close each connection once it has its replies, and push back the elements that blocked clients have lost."""
         with trio.move_on_after(DRAIN_S):
-            while self.connections or self.room.holds_elements:
+            while self.connections or self.blocked_clients.holds_elements:
                 for connection in list(self._listening):
                     connection.input_ended()
                 await trio.sleep(DRAIN_S / 200)
 
     def _has_waiting(self) -> bool:
-        return bool(self.room) or any(client.subscriptions for client in self._server.connected.values())
+        return bool(self.blocked_clients) or any(client.subscriptions for client in self._server.connected.values())
 
     async def serve(self, stream: trio.abc.Stream) -> None:
         """Serve one connection until it is closed."""

@@ -68,7 +68,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
         [
             ("connected_clients", context.clients),
             ("maxclients", context.server.max_clients),
-            ("blocked_clients", len(context.server.room)),
+            ("blocked_clients", len(context.server.blocked_clients)),
         ],
     )
     yield (

@@ -217,7 +217,7 @@ def _client_unblock(context: Context) -> bytes:
     if reply is None:
         return replies.error(b"ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
     client = parse_i64(context.args[2])
-    return NOT_AN_INTEGER if client is None else replies.integer(context.server.room.unblock(client, reply))
+    return NOT_AN_INTEGER if client is None else replies.integer(context.server.blocked_clients.unblock(client, reply))
 
 
 def _client_info(context: Context) -> bytes:
@@ -245,7 +245,7 @@ def _client_list(context: Context) -> bytes:
 
 def _client_line(server: Server, client: Client) -> bytes:
     now_us = server.host.now_us()
-    flags = b"P" * bool(client.subscriptions) + b"b" * (client.id in server.room) + b"r" * client.reads_here
+    flags = b"P" * bool(client.subscriptions) + b"b" * (client.id in server.blocked_clients) + b"r" * client.reads_here
     return b"id=%d addr=%b laddr=%b name=%b age=%d idle=%d flags=%b db=0 resp=%d lib-name=%b lib-ver=%b\n" % (
         *(client.id, client.address.encode(), client.local_address.encode(), client.name),
         *((now_us - client.connected_us) // 1_000_000, (now_us - client.active_us) // 1_000_000, flags or b"N"),
