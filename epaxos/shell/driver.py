@@ -68,7 +68,7 @@ class Driver:
     __slots__ = (
         "changes", "clock", "config", "engine", "exports", "incarnation", "is_busy", "is_closed", "links", "log",
         "loop", "machine", "membership", "memory", "metrics", "name", "pools", "readers", "readiness", "recent",
-        "started_s", "store", "tls", "witness", "_backlog_percent", "_cluster_version", "_delivered", "_durable",
+        "started_s", "store", "tls", "rollback_check", "_backlog_percent", "_cluster_version", "_delivered", "_durable",
         "_inbox", "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us", "__weakref__",
     )  # fmt: skip
 

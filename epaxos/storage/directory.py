@@ -2,7 +2,7 @@
 
     identity    JSON for people: whose it is, the disk, the incarnation, the peers it has met, schema and origin
     lock        held (flock) while the directory is open; holds the process id, for the message
-    records/    the log and the LMDB environment (`wal_store.py`); it knows the disk and its lives as well (`incarnations.py`)
+    records/    the WAL and LMDB (`wal_store.py`); it knows the disk and its incarnations as well (`incarnations.py`)
     unusable    only after a failure that no start may follow: why, and what to do
 
 The incarnation grows at every start and is durable before anything can be said under it. A peer is written down before

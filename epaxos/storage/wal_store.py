@@ -1,7 +1,7 @@
 """The store of a replica: a group log in front of an LMDB table.
 
     owner's thread:  write -> place in the log -> syncer;  get, scan -> memory, then the table
-    syncer:          write, sync -> wake the owner                                   (`wal_file.py`, no interpreter lock)
+    syncer:          write, sync -> wake the owner                              (`wal_file.py`, no interpreter lock)
     table's thread:  what gathered in half a log -> one transaction -> wake the owner                  (`lmdb.py`)
 
 What goes where is decided in `stages.py`, and how a crashed log is read in `wal.py`; the simulator runs both. This

@@ -29,7 +29,7 @@ class Site:
         self.replica = FakeReplica()
         self.gateway = Gateway(self.replica, LimitsConfig())
         self._nursery = nursery
-        nursery.start_soon(self.gateway.room.run)
+        nursery.start_soon(self.gateway.blocked_clients.run)
 
     async def client(self, *words: str) -> trio.testing.MemoryReceiveStream:
         """A connection that has sent this command."""
@@ -87,7 +87,7 @@ async def test_an_element_that_is_there_comes_at_once(autojump_clock: MockClock,
     assert await site.ask("brpop none l 0") == popped("l", "c")
     assert await site.ask("blmove l m left left 0") == b"$1\r\nb\r\n"
     assert await site.ask("blmpop 0 2 l m left count 9") == b"*2\r\n$1\r\nm\r\n*1\r\n$1\r\nb\r\n"
-    assert len(site.gateway.room) == 0
+    assert len(site.gateway.blocked_clients) == 0
 
 
 async def test_clients_are_served_in_turn_and_only_as_many_as_there_are_elements_try(
@@ -163,7 +163,7 @@ async def test_the_element_of_a_client_that_has_gone_goes_to_the_next_one_or_bac
     gone, other = await site.client("blpop l 0"), await site.client("blpop l 0")
     await gone.aclose()
     await settled()
-    assert len(site.gateway.room) == 1 and site.replica.cancelled == []
+    assert len(site.gateway.blocked_clients) == 1 and site.replica.cancelled == []
     site.replica.holding = False
     await site.ask("rpush l a b c")
     site.replica.answer(0)
@@ -230,7 +230,7 @@ async def test_a_client_learns_that_its_attempt_has_no_result(
     client = await site.client("blpop l 0")
     site.replica.fail(0, error)
     assert await client.receive_some() == reply
-    assert len(site.gateway.room) == 0
+    assert len(site.gateway.blocked_clients) == 0
 
 
 async def test_later_commands_of_the_connection_wait(autojump_clock: MockClock, site: Site) -> None:
@@ -324,5 +324,5 @@ async def test_ten_thousand_clients_wait_for_nothing(autojump_clock: MockClock, 
     for client in clients:
         await client.aclose()
     await settled()
-    assert len(site.gateway.room) == 0 and site.replica.news.waiting == {}
+    assert len(site.gateway.blocked_clients) == 0 and site.replica.news.waiting == {}
     assert trio.lowlevel.current_statistics().tasks_living == before

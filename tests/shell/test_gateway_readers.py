@@ -26,7 +26,7 @@ async def test_every_reader_gets_what_follows_its_id(autojump_clock: MockClock, 
     assert len(site.replica.submitted) - before == 1 + 3, "nobody else tries"
     await site.ask("xadd t 1-0 a 1")
     assert await said(readers[3]) == entry("t", "1-0")
-    assert len(site.gateway.room) == 0
+    assert len(site.gateway.blocked_clients) == 0
 
 
 async def test_the_last_id_is_that_of_the_first_attempt(autojump_clock: MockClock, site: Site) -> None:
@@ -78,4 +78,4 @@ async def test_the_time_of_a_reader_ends(autojump_clock: MockClock, site: Site, 
     await trio.sleep(0.002)
     assert await said(client) == NULL
     await settled()
-    assert len(site.gateway.room) == 0
+    assert len(site.gateway.blocked_clients) == 0

@@ -45,7 +45,7 @@ class Site:
         self.replica, self.said, self._nursery = FakeReplica(), io.StringIO(), nursery
         self.replica.config = Config.parse(ALONE + USERS)
         self.gateway = Gateway(self.replica, self.replica.config.limits, log=Log("CA", out=self.said))
-        nursery.start_soon(self.gateway.room.run)
+        nursery.start_soon(self.gateway.blocked_clients.run)
 
     async def connect(self, address: object = None) -> trio.abc.Stream:
         mine, theirs = trio.testing.memory_stream_pair()

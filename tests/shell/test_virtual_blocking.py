@@ -31,7 +31,7 @@ class Sites:
         self.wires: dict[str, list[Wire]] = {name: [] for name in cluster.replicas}
         self._nursery = nursery
         for gateway in self.gateways.values():
-            nursery.start_soon(gateway.room.run)
+            nursery.start_soon(gateway.blocked_clients.run)
 
     def call(self, name: str) -> trio.abc.Stream:
         """A connection to the gateway of a replica."""
@@ -87,7 +87,7 @@ async def test_nothing_happens_while_clients_wait(autojump_clock: MockClock, sit
     before = sites.cluster.replicas["CA"].status()["executed"]
     await trio.sleep(60)
     assert sites.cluster.replicas["CA"].status()["executed"] == before
-    assert len(sites.gateways["CA"].room) == 200
+    assert len(sites.gateways["CA"].blocked_clients) == 200
 
 
 class Market:

@@ -71,7 +71,7 @@ async def test_m14_the_cluster_id_protects_while_no_survivor_is_up(
 async def test_m15_a_fork_never_overwrites_the_real_data(
     autojump_clock: MockClock, cluster: Cluster, rule: Rule
 ) -> None:
-    rule.otherwise(Roster, "objection", lambda *_: "")
+    rule.otherwise(Roster, "refusal_reason", lambda *_: "")
     await put(cluster, "CA", b"real")
     await trio.sleep(1)
     await cluster.stop()

@@ -100,10 +100,10 @@ async def test_a_peer_with_a_wrong_certificate_gets_no_link(
     config = cluster.config
     own = certificates_of(config.tls, "test", "VA")  # VA would refuse to load such files
     spoil(config, "VA", how)
-    outbound = context_of(config, "VA")
-    outbound.check_hostname = False
+    calling = context_of(config, "VA")
+    calling.check_hostname = False
     own.loaded.for_peers.load_cert_chain(*config.tls.pair("VA"))
-    own.loaded = own.loaded._replace(outbound=outbound)
+    own.loaded = own.loaded._replace(calling=calling)
     await cluster.start()
     await trio.sleep(0.5)
     assert cause in said(cluster, "CA")

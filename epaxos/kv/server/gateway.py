@@ -147,8 +147,8 @@ class Gateway:
         connected: dict[int, context.Client] = {}
         self.shares = Shares(replica, limits, replica.config.users, connected.values())
         self._server = context.Server(
-            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.blocked_clients, self.channels,
-            self.shares, connected,
+            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.blocked_clients,
+            self.channels, self.shares, connected,
         )  # fmt: skip
         self._ids = itertools.count(1)
 
