@@ -34,7 +34,8 @@ ORDER: Final = (
     *("config", "net", "peers", "security", "monitor", "membership", "shell", "embedding", "backup", "kv", "client"),
     *("topology", "testing", "bench", "cli"),
 )
-"""The folders of the package. Each imports only those before it, except that the shell runs `backup/export.py`."""
+"""The folders of the package. Each imports only those before it, with two exceptions: the shell runs
+`backup/export.py`, and a protocol names its executor."""
 ENGINE_ORDER: Final = ("epochs", "batching", "apply", "snapshot", "learner")
 """The folders of the engine. Each imports only those before it, and `ENGINE_SHARED`."""
 ENGINE_SHARED: Final = {"clock", "freshness", "gate", "output", "submission", "turn"}
@@ -95,7 +96,7 @@ def _parts_imported(package: str, part: str) -> set[str]:
 def test_a_folder_imports_only_those_below_it() -> None:
     assert {path.parent.name for path in ROOT.glob("*/__init__.py")} == {*ORDER, "_ext"}
     upward = {(low, high) for i, low in enumerate(ORDER) for high in _parts_imported("epaxos", low) & {*ORDER[i:]}}
-    assert upward == {("shell", "backup")}
+    assert upward == {("shell", "backup"), ("protocols", "execution")}
     of_shell = {each for name in MODULES if name.startswith("epaxos.shell.") for each in imports()[name]}
     assert {each for each in of_shell if each.startswith("epaxos.backup")} == {"epaxos.backup.export"}
 
