@@ -122,13 +122,13 @@ class _Export:
         engine = self._engine
         applier, checkpoints = engine.applier, engine.checkpoints
         head, is_disputed = self._snapshot()
-        after, last = head.marks[-1].groups if head else 0, applier.groups
+        after, last = head.positions[-1].groups if head else 0, applier.groups
         configuration = engine.history.current.configuration
         origin = self._origin | {"complete": not is_disputed, "disputed_state": is_disputed}
         manifest = Manifest.of(configuration, head, cluster_version=checkpoints.version, **origin)
         self._records = encode(manifest, self._parts(head), self._batches(after, last))
         self._cursor, self._checkpoint = applier.cursor, head.number if head else 0
-        self._estimate_bytes = applier.logged_bytes + (head.size_bytes - head.marks[-1].logged_bytes if head else 0)
+        self._estimate_bytes = applier.logged_bytes + (head.size_bytes - head.positions[-1].logged_bytes if head else 0)
         self._retain()
 
     def _snapshot(self) -> tuple[Head | None, bool]:

@@ -104,7 +104,7 @@ class Manifest:
         snapshot = None
         if head is not None:
             names = "parts", "size_bytes", "digest", "commands", "checksum", "version", "number"
-            snapshot = {name: getattr(head, name) for name in names} | {"newest_ms": head.marks[-1].newest_ms}
+            snapshot = {name: getattr(head, name) for name in names} | {"newest_ms": head.positions[-1].newest_ms}
         kept = {name: getattr(configuration, name) for name in ("epoch", "protocol", "next_id", "base", "token_base")}
         return cls(voters=list(configuration.names), snapshot=snapshot, **kept, **rest)
 
@@ -113,9 +113,9 @@ class Manifest:
         """The snapshot, at the start of a log with one lane."""
         if self.snapshot is None:
             return None
-        mark = CheckpointPosition(self.snapshot["number"], 0, 0, 0, 0, self.snapshot["newest_ms"])
+        position = CheckpointPosition(self.snapshot["number"], 0, 0, 0, 0, self.snapshot["newest_ms"])
         kept = {name: value for name, value in self.snapshot.items() if name in Head._fields}
-        return Head(executed=Frontier((0,), frozenset()), marks=[mark], **kept)
+        return Head(executed=Frontier((0,), frozenset()), positions=[position], **kept)
 
 
 class Backup(NamedTuple):

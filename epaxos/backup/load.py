@@ -53,7 +53,7 @@ def apply(backup: Backup, machine: BatchMachine) -> Applier:
     """Load the snapshot into a new machine, and apply the batches."""
     applier = Applier(machine=machine, log=MemoryDisk(), recall=lambda scc, id_: None)
     if (head := backup.manifest.head) is not None:
-        applier.load(chunks_of(backup.parts()), head.commands, head.marks[-1])
+        applier.load(chunks_of(backup.parts()), head.commands, head.positions[-1])
     for _, batch in backup.batches():
         applier.execute(batch)
     return applier

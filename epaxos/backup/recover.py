@@ -210,7 +210,7 @@ class Recovery:
 
 def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:
     """Return the first checkpoint from this one on after which a copy has its whole log, and that checkpoint's SCC."""
-    places = [(0, 0), *((mark.number, mark.groups) for mark in copy.engine.checkpoints.marks)]
+    places = [(0, 0), *((position.number, position.groups) for position in copy.engine.checkpoints.positions)]
     gone = copy.engine.applier.executed.gone.groups
     return next((number, scc) for number, scc in places if number >= checkpoint and scc >= gone)
 

@@ -128,7 +128,7 @@ def _first(manifest: Manifest, config: Config, owner: Owner, disk: str, token_ba
 def _records(backup: Backup, skipping: Skipping, first: Configuration) -> Iterator[Records]:
     head, base = backup.manifest.head, None
     if head is not None:
-        base = Base(head.marks[-1].floor, head.executed, b"")
+        base = Base(head.positions[-1].floor, head.executed, b"")
         for index, part in enumerate(backup.parts()):
             yield {part_key(head.number, index): part}
     yield seed_records(first._replace(epoch=0), head, base)

@@ -518,7 +518,7 @@ class Engine:
 
     def entries(self, after: int, limit: int) -> list[LogEntry]:
         """Return executed commands behind cursor `after` from the durable log, oldest first."""
-        return self.applier.executed.entries(after, limit, self.checkpoints.marks)
+        return self.applier.executed.entries(after, limit, self.checkpoints.positions)
 
     def timers(self) -> list[tuple[int, Timer]]:
         """Return (due time, name) of every timer of the protocol, the next one first."""

@@ -85,7 +85,7 @@ class LogReader:
                 raise LogTruncated(self._given, driver.engine.applier.executed.gone.cursor, is_foreign=True)
             if self._after is None:
                 self._after = driver.engine.applier.executed.cursor_of(
-                    self._checkpoint, driver.engine.checkpoints.marks
+                    self._checkpoint, driver.engine.checkpoints.positions
                 )
             found = [] if self._after is None else driver.engine.entries(self._after, LOG_CHUNK)
             if not found:

@@ -100,7 +100,7 @@ _ROWS: Final = (
         "voters of a later epoch confirm a snapshot",
         (
             "epaxos.engine.snapshot.checkpoints",
-            "if self._is_present(head.marks[-1]):\n            return",
+            "if self._is_present(head.positions[-1]):\n            return",
             "if True:\n            return",
         ),
     ),

@@ -156,23 +156,23 @@ class ExecutedLog:
             raise damaged(f"instance {id_} was executed, and its decision is not in the log")
         return recalled
 
-    def cursor_of(self, checkpoint: int, marks: Sequence[CheckpointPosition]) -> int | None:
+    def cursor_of(self, checkpoint: int, positions: Sequence[CheckpointPosition]) -> int | None:
         """Return the cursor of a checkpoint, or None if it has not executed here. Raises LogTruncated."""
-        if marks and checkpoint < marks[0].number:
+        if positions and checkpoint < positions[0].number:
             raise LogTruncated(0, self.gone.cursor)
-        return next((mark.cursor for mark in marks if mark.number == checkpoint), None)
+        return next((mark.cursor for mark in positions if mark.number == checkpoint), None)
 
-    def entries(self, after: int, limit: int, marks: Sequence[CheckpointPosition]) -> list[LogEntry]:
+    def entries(self, after: int, limit: int, positions: Sequence[CheckpointPosition]) -> list[LogEntry]:
         """Return at most `limit` executed commands after cursor `after`, oldest first. Queries have no id.
 
-        `marks` are the checkpoints in the log. Raises LogTruncated if some of the commands are deleted.
+        `positions` are the checkpoints in the log. Raises LogTruncated if some of the commands are deleted.
         """
         if after < self.gone.cursor:
             raise LogTruncated(after, self.gone.cursor)
         found: list[LogEntry] = []
         for first, groups, voids in self.groups(max(after >> GROUP_BITS, self.gone.groups + 1)):
             for number, group in enumerate(groups, first):
-                checkpoint = next((mark.number for mark in reversed(marks) if mark.groups < number), 0)
+                checkpoint = next((each.number for each in reversed(positions) if each.groups < number), 0)
                 for place, (batch, at, command) in enumerate(self._commands(number, group)):
                     cursor = (number << GROUP_BITS) + place + 1
                     if cursor > after and (number, place) not in voids:

@@ -173,13 +173,13 @@ class EpochLog:
             raise damaged(f"the base of the checkpoint in SCC {scc} is missing")
         return Base.decode(data)
 
-    def base(self, mark: CheckpointPosition, executed: Frontier) -> Base:
+    def base(self, position: CheckpointPosition, executed: Frontier) -> Base:
         """Return the base of a durable checkpoint, whose state has the ids `executed`."""
-        found = self.pulled_base(mark.groups)
+        found = self.pulled_base(position.groups)
         if found is not None:
             return found
-        protocol = self.protocol(self.at(mark.groups))
+        protocol = self.protocol(self.at(position.groups))
         for lane, slot in enumerate(executed.watermark):
             if slot:  # an unstarted protocol learns only from this how far its log is decided
                 protocol.recall(InstanceId(EPOCH, slot, lane))
-        return Base(mark.floor, executed, protocol.memory(mark.floor, executed))
+        return Base(position.floor, executed, protocol.memory(position.floor, executed))

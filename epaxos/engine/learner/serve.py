@@ -130,8 +130,10 @@ class PullServer:
 
     def _start(self, pull: Pull, epoch: Epoch, executed: Frontier) -> int:
         """Return the number of a durable SCC up to which the requester has all."""
-        marks = (mark.groups for mark in reversed(self._checkpoints.marks) if mark.number <= pull.checkpoint)
-        after = max(pull.after, epoch.after, next(marks, 0))
+        positions = (
+            position.groups for position in reversed(self._checkpoints.positions) if position.number <= pull.checkpoint
+        )
+        after = max(pull.after, epoch.after, next(positions, 0))
         for number, scc, ids in reversed(self._anchors):
             if scc <= after:
                 break
@@ -217,12 +219,12 @@ class PullServer:
 
     def _scc(self, number: int, ids: SccIds) -> Scc:
         payloads = [self._applier.executed.payload(number, id_) for id_ in ids]
-        marks = self._checkpoints.marks
-        at = bisect_left(marks, number, key=lambda mark: mark.groups)
-        if at == len(marks) or marks[at].groups != number:
+        positions = self._checkpoints.positions
+        at = bisect_left(positions, number, key=lambda position: position.groups)
+        if at == len(positions) or positions[at].groups != number:
             return Scc(ids, payloads)
-        executed = executed_at(marks[at].floor, ids, self._history.at(number).configuration.n)
-        return Scc(ids, payloads, self._history.base(marks[at], executed))
+        executed = executed_at(positions[at].floor, ids, self._history.at(number).configuration.n)
+        return Scc(ids, payloads, self._history.base(positions[at], executed))
 
 
 def _executed(pull: Pull, n: int) -> Frontier:

@@ -93,7 +93,7 @@ class Checkpoints:
         self.snapshots = snapshots
         self.pace = Pace(limits.snapshot_step_bytes)
         self.fetcher = SnapshotFetcher()
-        self.marks: deque[CheckpointPosition] = deque()
+        self.positions: deque[CheckpointPosition] = deque()
         """Those that have executed here and whose records are not deleted, and always the newest one."""
         self._proposed_bytes = 0
         """The size of the log when one was last proposed here, or 0 if one has executed since."""
@@ -137,9 +137,9 @@ class Checkpoints:
             self._holders.take(self._me, self._kept(each))
         self._compare(is_withdrawal=False)  # a sole voter is a majority
 
-    def _is_present(self, mark: CheckpointPosition) -> bool:
+    def _is_present(self, position: CheckpointPosition) -> bool:
         """True if a checkpoint is of the present epoch."""
-        return mark.groups > self.history.current.after
+        return position.groups > self.history.current.after
 
     def ignore_snapshots(self) -> None:
         """Discard the snapshots, before `load`. Raises StorageError if the log cannot replace them."""
@@ -162,13 +162,13 @@ class Checkpoints:
         if self.has_state:
             head, chunks = heads[-1], self.snapshots.load()
         else:  # only the position counts, and from an earlier one more snapshots of peers are of use
-            head, chunks = next(each for each in heads if each.marks[-1].groups >= gone), iter([Sessions().save()])
+            head, chunks = next(each for each in heads if each.positions[-1].groups >= gone), iter([Sessions().save()])
             self._frontiers[head.number] = head.executed
-        self.marks.extend(head.marks)
-        self._applier.load(chunks, head.commands, head.marks[-1])
-        if self._is_present(head.marks[-1]):
+        self.positions.extend(head.positions)
+        self._applier.load(chunks, head.commands, head.positions[-1])
+        if self._is_present(head.positions[-1]):
             self.history.executor.resume(head.executed)
-        self.deleted = max((mark.number for mark in head.marks if mark.groups <= gone), default=0)
+        self.deleted = max((position.number for position in head.positions if position.groups <= gone), default=0)
         if self.deleted:  # compaction needed a confirmed snapshot, and only a confirmed one replaces that
             self._confirm(heads[0])  # earlier releases store no verdict
         self._count_own()
@@ -177,7 +177,7 @@ class Checkpoints:
     @property
     def number(self) -> int:
         """That of the newest one that has executed here, or 0 before the first."""
-        return self.marks[-1].number if self.marks else 0
+        return self.positions[-1].number if self.positions else 0
 
     @property
     def floor(self) -> Order | None:
@@ -185,7 +185,7 @@ class Checkpoints:
         return self._floor_in(self.history.current)
 
     def _floor_in(self, epoch: Epoch) -> Order | None:
-        return self.marks[-1].floor if self.marks and self.marks[-1].groups > epoch.after else None
+        return self.positions[-1].floor if self.positions and self.positions[-1].groups > epoch.after else None
 
     @property
     def lags(self) -> bool:
@@ -201,7 +201,7 @@ class Checkpoints:
 
     def is_due(self) -> bool:
         """True if this replica should propose one now. It then counts as proposed."""
-        since_bytes = self._proposed_bytes or (self.marks[-1].logged_bytes if self.marks else 0)
+        since_bytes = self._proposed_bytes or (self.positions[-1].logged_bytes if self.positions else 0)
         is_early = self._applier.logged_bytes - since_bytes < self._limits.checkpoint_bytes
         if self._me is None or (is_early and not self.is_wanted):
             return False
@@ -220,12 +220,12 @@ class Checkpoints:
         if head is None:
             return self._limits.checkpoint_bytes
         commands = self._applier.commands - head.commands
-        are_large = self._applier.logged_bytes - head.marks[-1].logged_bytes >= LARGE_BYTES * commands
+        are_large = self._applier.logged_bytes - head.positions[-1].logged_bytes >= LARGE_BYTES * commands
         return interval_bytes(self._limits.checkpoint_bytes, head.size_bytes, are_large=are_large)
 
     def refresh(self, head: Head) -> bool:
         """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected."""
-        after_bytes = self._applier.logged_bytes - head.marks[-1].logged_bytes
+        after_bytes = self._applier.logged_bytes - head.positions[-1].logged_bytes
         if after_bytes <= max(self._limits.checkpoint_bytes, head.size_bytes // STALE_SHARE):
             return False
         self.is_wanted = not self.snapshots.is_busy
@@ -241,17 +241,17 @@ class Checkpoints:
         applier = self._applier
         floor = self._recall_floor() if floor is None else floor
         size, newest, newest_ms = applier.logged_bytes, applier.newest, applier.newest_ms
-        self.marks.append(CheckpointPosition(self.number + 1, floor, applier.groups, size, newest, newest_ms))
+        self.positions.append(CheckpointPosition(self.number + 1, floor, applier.groups, size, newest, newest_ms))
         self._proposed_bytes = 0
         self.is_wanted = False
         if not self.has_state:
-            self._frontiers[self.number] = self._executed_at(self.marks[-1])
+            self._frontiers[self.number] = self._executed_at(self.positions[-1])
 
-    def _executed_at(self, mark: CheckpointPosition) -> Frontier:
-        if self._is_present(mark):
+    def _executed_at(self, position: CheckpointPosition) -> Frontier:
+        if self._is_present(position):
             return self.history.executor.executed()
-        _, groups, _ = next(self._applier.executed.groups(mark.groups))
-        return executed_at(mark.floor, groups[0], self.history.at(mark.groups).configuration.n)
+        _, groups, _ = next(self._applier.executed.groups(position.groups))
+        return executed_at(position.floor, groups[0], self.history.at(position.groups).configuration.n)
 
     def _recall_floor(self) -> Order:
         id_, scc = self._applier.checkpoint, self._applier.groups
@@ -270,7 +270,7 @@ class Checkpoints:
         unconfirmed snapshot: otherwise two replicas could skip checkpoints in turn for ever, and compare no hashes.
         """
         heads = self.snapshots.heads
-        replaces = len(heads) > 1 and (self.number % 2 == 0 or not self._is_present(heads[-1].marks[-1]))
+        replaces = len(heads) > 1 and (self.number % 2 == 0 or not self._is_present(heads[-1].positions[-1]))
         if replaces and self.confirmed() is not heads[-1]:
             self.snapshots.drop(heads[-1])
         if self.snapshots.is_busy or self.fetcher.transfer is not None:
@@ -282,7 +282,7 @@ class Checkpoints:
             self._fail(f"the state machine cannot be saved: {error!r}")
             return False
         version = self.snapshot_version if self.version >= PACKED_SINCE else None
-        self.snapshots.begin(frozen, self._applier.commands, executed, self.marks, version)
+        self.snapshots.begin(frozen, self._applier.commands, executed, self.positions, version)
         self.pace.begin(self._applier.logged_bytes)
         return True
 
@@ -380,9 +380,9 @@ class Checkpoints:
 
         Only the voters of its own epoch count: a voter that installs it may go on to vote there (S58).
         """
-        if self._is_present(head.marks[-1]):
+        if self._is_present(head.positions[-1]):
             return head.number <= self._holders.common()
-        voters = self.peers.voters_of(self.history.at(head.marks[-1].groups).configuration)
+        voters = self.peers.voters_of(self.history.at(head.positions[-1].groups).configuration)
         holders = sum(voter == self.peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
         is_disputed = self._holders.is_disputed() or self.snapshots.verdict(head).comparison is Comparison.DISPUTED
         return holders >= (len(voters) if is_disputed else quorums(len(voters)).majority)
@@ -406,20 +406,20 @@ class Checkpoints:
         if len(heads) > 1 and confirmed is heads[-1] and heads[0].number not in self._leased(self.sent, now_us):
             self.snapshots.drop(heads[0])
         common = self._holders.common()
-        kept = [mark for mark in self.marks if mark.number <= common]
+        kept = [position for position in self.positions if position.number <= common]
         if kept and kept[-1].number > self._forgotten and self._is_present(kept[-1]):
             self._forgotten = kept[-1].number
             yield Forget(floor=kept[-1].floor)
         if confirmed is None or self.version < DELETED_SINCE:
             return
-        mark = self._deletable(kept, min([heads[0].number, *self._leased(self.retained, now_us)]))
-        if mark is not None and mark.number > self.deleted:
-            self.deleted = mark.number
-            while self.marks[0].number < mark.number:
-                self.marks.popleft()
-            self._applier.executed.delete(Gone(mark.groups, mark.cursor))
-            if self._is_present(mark):
-                yield Delete(floor=mark.floor)
+        position = self._deletable(kept, min([heads[0].number, *self._leased(self.retained, now_us)]))
+        if position is not None and position.number > self.deleted:
+            self.deleted = position.number
+            while self.positions[0].number < position.number:
+                self.positions.popleft()
+            self._applier.executed.delete(Gone(position.groups, position.cursor))
+            if self._is_present(position):
+                yield Delete(floor=position.floor)
 
     def _leased(self, leases: Leases, now_us: int) -> list[int]:
         """Return the leased checkpoints that the disk can afford."""
@@ -427,30 +427,30 @@ class Checkpoints:
         if pressure(self.room, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
             return []
         most_bytes = self._limits.away_bytes + max(LEASED_BYTES, 2 * self._snapshot_bytes())
-        positions = {0: 0} | {mark.number: mark.logged_bytes for mark in self.marks}
+        logged_at = {0: 0} | {position.number: position.logged_bytes for position in self.positions}
         logged_bytes = self._applier.logged_bytes
         return [
             number
             for number in leases.numbers()
-            if number >= self.deleted and logged_bytes - positions.get(number, logged_bytes) <= most_bytes
+            if number >= self.deleted and logged_bytes - logged_at.get(number, logged_bytes) <= most_bytes
         ]
 
     def _deletable(self, kept: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
         """Return the newest mark up to checkpoint `upto` whose records the limits do not retain."""
         logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._holders.numbers), None
-        for mark in kept:
+        for position in kept:
             room_bytes = self._limits.log_bytes
-            if mark.number > everywhere:
+            if position.number > everywhere:
                 room_bytes = max(room_bytes, self._limits.away_bytes)
-            if mark.number <= upto and mark.logged_bytes <= logged_bytes - room_bytes:
-                found = mark
+            if position.number <= upto and position.logged_bytes <= logged_bytes - room_bytes:
+                found = position
         return found
 
     # -- the snapshot of a peer
 
     def base(self, head: Head) -> Base:
         """Return what a voter needs with one of this replica's snapshots."""
-        return self.history.base(head.marks[-1], head.executed)
+        return self.history.base(head.positions[-1], head.executed)
 
     @property
     def _finishes_alone(self) -> bool:
@@ -488,10 +488,10 @@ class Checkpoints:
     def install(self, head: Head, memory: bytes) -> tuple[Install | None, dict[bytes, bytes | None]]:
         """Return the protocol's last event, if it needs one, and the records from which the next incarnation begins."""
         if head.number in self._frontiers:  # the own log goes on from there
-            marks = [mark for mark in self.marks if mark.number <= head.number]
-            own = head._replace(marks=marks, executed=self._frontiers[head.number], configuration=None)
+            positions = [position for position in self.positions if position.number <= head.number]
+            own = head._replace(positions=positions, executed=self._frontiers[head.number], configuration=None)
             return None, fetched_records(own)
-        history, scc, floor = self.history, self._applier.groups + 1, head.marks[-1].floor
+        history, scc, floor = self.history, self._applier.groups + 1, head.positions[-1].floor
         records = head_records(head, scc, self._applier.logged_bytes)
         epoch, theirs, event = history.current, head.configuration, Install(floor=floor, memory=memory)
         if theirs is not None and (epoch is UNKNOWN or theirs.epoch > epoch.number):

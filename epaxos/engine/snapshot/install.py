@@ -15,8 +15,8 @@ from epaxos.protocols.interface import Install, Now, Save, Start
 def head_records(head: Head, scc: int, logged_bytes: int) -> Records:
     """Return the records that give a foreign snapshot the number `scc` in the own log, and compact all before it."""
     gone = Gone(scc, scc << GROUP_BITS)
-    mark = head.marks[-1]._replace(groups=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
-    own = head._replace(marks=[mark], configuration=None)
+    position = head.positions[-1]._replace(groups=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
+    own = head._replace(positions=[position], configuration=None)
     return {**fetched_records(own), **cut_record(gone)}
 
 

@@ -109,9 +109,9 @@ class SnapshotSender:
             held = {each.number for each in self._checkpoints.snapshots.heads}
             self._extras = {number: extras for number, extras in self._extras.items() if number in held}
             _, executed, memory = checkpoints.base(head)
-            offered = head._replace(marks=head.marks[-1:], executed=executed)
+            offered = head._replace(positions=head.positions[-1:], executed=executed)
             if checkpoints.version >= EPOCHS_SINCE:
-                configuration = checkpoints.history.at(head.marks[-1].groups).configuration
+                configuration = checkpoints.history.at(head.positions[-1].groups).configuration
                 offered = offered._replace(configuration=checkpoints.peers.identified(configuration))
             offer = heads_record([offered])
             self._extras[head.number] = offer, memory if head.checksum is None else seal(offer, memory) + memory

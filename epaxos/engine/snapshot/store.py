@@ -80,7 +80,7 @@ class Head(NamedTuple):
     """The commands in the state."""
     executed: Frontier
     """The ids in the state."""
-    marks: list[CheckpointPosition]
+    positions: list[CheckpointPosition]
     """The checkpoints whose records may still be there, and last that of the snapshot."""
     checksum: int | None = None
     """That of the parts. A snapshot from below cluster version 3 has none."""
@@ -92,27 +92,27 @@ class Head(NamedTuple):
     @property
     def number(self) -> int:
         """The number of the checkpoint."""
-        return self.marks[-1].number
+        return self.positions[-1].number
 
     @property
     def row(self) -> list[object]:
-        """The head for CBOR: [parts, bytes, hash, commands, watermark, [id, …], [mark, …], checksum, version]."""
+        """The head for CBOR: [parts, bytes, hash, commands, watermark, [id, …], [position, …], checksum, version]."""
         watermark, beyond = self.executed
         later: tuple[object, ...] = () if self.checksum is None else (self.checksum, self.version)
         if self.configuration is not None:
             later = self.checksum, self.version, self.configuration.encode()
-        return [*self[:4], watermark, sorted(beyond), self.marks, *later]
+        return [*self[:4], watermark, sorted(beyond), self.positions, *later]
 
     @classmethod
     def of(cls, row: list[Any]) -> Head:
         """Return the head of a row."""
-        parts, size_bytes, digest, commands, watermark, beyond, marks, *later = row
+        parts, size_bytes, digest, commands, watermark, beyond, positions, *later = row
         later[2:] = map(Configuration.decode, later[2:])
         executed = Frontier(tuple(watermark), frozenset(InstanceId(*id_) for id_ in beyond))
-        return cls(parts, size_bytes, digest, commands, executed, [_mark(mark) for mark in marks], *later)
+        return cls(parts, size_bytes, digest, commands, executed, [_position(row) for row in positions], *later)
 
 
-def _mark(row: list[Any]) -> CheckpointPosition:
+def _position(row: list[Any]) -> CheckpointPosition:
     number, floor, *rest = row
     return CheckpointPosition(number, tuple(floor) if isinstance(floor, list) else floor, *rest)
 
@@ -268,11 +268,11 @@ class Snapshots:
         frozen: Frozen,
         commands: int,
         executed: Frontier,
-        marks: Iterable[CheckpointPosition],
+        positions: Iterable[CheckpointPosition],
         version: int | None = None,
     ) -> None:
         """Begin to write a state. Without the machine's snapshot `version`, use the format of cluster version 2."""
-        head = Head(0, 0, 0, commands, executed, list(marks))
+        head = Head(0, 0, 0, commands, executed, list(positions))
         if version is None:
             self._writing = _Writing(frozen, plain_parts(frozen), head)
         else:

@@ -310,7 +310,7 @@ def test_a_cursor_beyond_64_bits_survives_compaction_and_a_restart() -> None:
     checkpoint(cluster)
     cluster.crash(0)
     engine = cluster.restart(0).engine
-    (entry,) = engine.entries(engine.checkpoints.marks[-1].cursor, 10)
+    (entry,) = engine.entries(engine.checkpoints.positions[-1].cursor, 10)
     assert entry.cursor > 1 << 64 and entry.keys == (b"after",)
 
 

@@ -83,7 +83,7 @@ def test_large_commands_get_more_log_unless_the_state_is_tiny(monkeypatch, value
     for number in range(400):
         cluster.submit(0, set_(f"k{number % keys}", "v" * value_bytes))
         cluster.wait(100_000)
-    before, last = list(cluster.sites[0].engine.checkpoints.marks)[-2:]
+    before, last = list(cluster.sites[0].engine.checkpoints.positions)[-2:]
     assert least * 10_000 <= last.logged_bytes - before.logged_bytes < most * 10_000
 
 

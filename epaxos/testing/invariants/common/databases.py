@@ -21,7 +21,7 @@ class BehindTheLog(Invariant):
             return
         disk = disks[life.replica]
         head = Snapshots(disk, 1).head
-        if (head is None or head.marks[-1].groups < groups) and not any(
+        if (head is None or head.positions[-1].groups < groups) and not any(
             disk.scan(group_key(APPLIED, groups), APPLIED_END)
         ):
             raise self.no(f"the database of {life} has {groups} groups, and its log has synced fewer")
