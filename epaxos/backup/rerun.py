@@ -14,7 +14,7 @@ from epaxos.backup.file import Progress
 from epaxos.backup.survivors import Survivor, blaming
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration, Member
-from epaxos.engine.epochs.epoch_log import builder
+from epaxos.engine.epochs.history import builder
 from epaxos.engine.snapshot.parts import checksum, plain_parts
 from epaxos.engine.snapshot.store import HEADS, PARTS_END, heads_record, part_key, read_heads
 from epaxos.engine.submission import DEFAULT_LIMITS, PeerEpoch, Submit, Version

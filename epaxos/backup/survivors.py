@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epaxos.engine.epochs.configuration import Configuration, Member
-from epaxos.engine.epochs.epoch_log import stored_epochs
+from epaxos.engine.epochs.history import stored_epochs
 from epaxos.errors import ConfigError, StorageError
 from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView

@@ -14,7 +14,7 @@ from typing import Final
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.epoch_log import builder, stored_epochs
+from epaxos.engine.epochs.history import builder, stored_epochs
 from epaxos.engine.epochs.keys import split_key
 from epaxos.errors import MachineError, StorageError
 from epaxos.machines.empty import EmptyMachine

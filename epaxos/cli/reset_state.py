@@ -11,7 +11,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.epochs.epoch_log import stored_configuration
+from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.snapshot.store import Condition, Snapshots, reset_records
 from epaxos.engine.snapshot.undo import undo_records
 from epaxos.errors import ConfigError

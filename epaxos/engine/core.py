@@ -24,8 +24,8 @@ from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Pressure, pressure, refusal
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
-from epaxos.engine.epochs.epoch_log import UNKNOWN, Build, Epoch, EpochLog
 from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, EpochLog
 from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.freshness import Freshness

@@ -15,7 +15,7 @@ from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
-from epaxos.engine.epochs.epoch_log import UNKNOWN, Epoch
+from epaxos.engine.epochs.history import UNKNOWN, Epoch
 from epaxos.engine.epochs.segment import LogSegment
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.learner.pull import PullClient

@@ -16,7 +16,7 @@ from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.slices import ProposedBatch
 from epaxos.engine.epochs.configuration import is_stop
-from epaxos.engine.epochs.epoch_log import Epoch
+from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.keys import protocol_prefix, pulled_key
 from epaxos.engine.epochs.learner import Position
 from epaxos.engine.epochs.segment import LogSegment, bytes_of

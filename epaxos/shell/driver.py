@@ -20,7 +20,7 @@ from epaxos.config import Config
 from epaxos.engine.batching.pressure import MemoryFull, Pressure, advice, pressure
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.epoch_log import builder
+from epaxos.engine.epochs.history import builder
 from epaxos.engine.submission import Backlog, Cancel, Change, Submit, Version, Waiter
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StateFetched, StorageError

@@ -17,7 +17,7 @@ from epaxos.backup.load import apply
 from epaxos.backup.recover import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration, Member
-from epaxos.engine.epochs.epoch_log import Epoch
+from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.snapshot.store import CONDITION, part_key
 from epaxos.engine.snapshot.verdicts import VERDICTS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from epaxos.engine.epochs.epoch_log import Epoch, EpochLog
+from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.keys import STAGED, VOTES, Records, epoch_key, pulled_key
 from epaxos.protocols.registry import spec_of
 

@@ -17,7 +17,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.epochs.epoch_log import UNKNOWN, Epoch
+from epaxos.engine.epochs.history import UNKNOWN, Epoch
 from epaxos.engine.epochs.position import executed_at
 from epaxos.engine.epochs.segment import LogSegment, Scc, bytes_of, decoding, frontier_of
 from epaxos.engine.freshness import Freshness

@@ -23,7 +23,7 @@ from typing import Final
 from epaxos.engine.apply.applied_log import Gone
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.batching.pressure import Pressure, advice, pressure
-from epaxos.engine.epochs.epoch_log import UNKNOWN, Epoch, EpochLog
+from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
 from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.position import CheckpointPosition, executed_at, floor_of

@@ -13,7 +13,7 @@ from typing import Final
 
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.epoch_log import Epoch, EpochLog
+from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Snapshots

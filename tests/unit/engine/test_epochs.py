@@ -9,8 +9,8 @@ import pytest
 
 from epaxos.command import Batch
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
-from epaxos.engine.epochs.epoch_log import stored_configuration
 from epaxos.engine.epochs.fitness import REPORT_US, Fitness, PeerFitness
+from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.keys import split_key
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.epochs.segment import LogSegment, Scc

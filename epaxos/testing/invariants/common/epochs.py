@@ -8,7 +8,7 @@ from string import ascii_uppercase
 from epaxos.command import Batch, Payload
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.epoch_log import stored_configuration
+from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.position import floor_of, is_checkpoint
 from epaxos.engine.snapshot.store import read_heads
 from epaxos.execution.interface import SccIds
