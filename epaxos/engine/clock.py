@@ -53,7 +53,7 @@ class ClusterClock:
         self._offsets_us = {peer: us for peer, us in self._heard_us.items() if peer in others}
         self._median_us = None
 
-    def hear(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> None:
+    def on_peer_clock(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> None:
         """Take a reading of the peer's wall clock, as in `submission.Clock`.
 
         A reading that has waited on a stalled link looks like a slow clock, and would shorten TTLs. So the known

@@ -221,10 +221,10 @@ class Engine:
             PeerUp: self._peer_up,
             PeerDown: self._peer_down,
             PeerEpoch: self._peer_epoch,
-            PeerFitness: self.preflight.hear,
+            PeerFitness: self.preflight.on_peer_fitness,
             Change: self._reconfiguration.change,
             Rtt: self._take_rtt,
-            Clock: self._hear_clock,
+            Clock: self._on_clock,
             Backlog: self._take_backlog,
             FreeSpace: self._take_room,
             MemoryFull: self._memory.take,
@@ -327,12 +327,12 @@ class Engine:
         if type(message) not in _OWN_MESSAGES:
             self._reconfiguration.runner.receive(item)
         elif isinstance(message, Pull):
-            self.pull_server.hear(item.peer, message)
+            self.pull_server.on_pull(item.peer, message)
         elif isinstance(message, Pulled | Compacted):
-            self._reconfiguration.hear(item.peer, message)
+            self._reconfiguration.on_pulled(item.peer, message)
             self.snapshot_transfer.seek(self._out.now.mono_us)
         else:
-            self.snapshot_transfer.hear(item.peer, message, self._out.now.mono_us)
+            self.snapshot_transfer.on_message(item.peer, message, self._out.now.mono_us)
 
     def _durable(self, item: Durable) -> None:
         self._reconfiguration.runner.durable(item.mark)
@@ -347,33 +347,33 @@ class Engine:
         is_full = pressure(item, self.limits.reserve_bytes) is Pressure.FULL
         self._no_room = refusal(item) if is_full else None
 
-    def _hear_clock(self, item: Clock) -> None:
-        self._clock.hear(item.peer, item.offset_us, item.age_us_max)
+    def _on_clock(self, item: Clock) -> None:
+        self._clock.on_peer_clock(item.peer, item.offset_us, item.age_us_max)
         self._queue.dirty = True
 
     def _take_rtt(self, item: Rtt) -> None:
         self._clock.measured(item.peer, item.rtt_us)
         self.peers.rtts_us[item.peer] = item.rtt_us
-        self._reconfiguration.runner.tell(item)
+        self._reconfiguration.runner.on_link_event(item)
 
     def _take_version(self, item: Version) -> None:
         self._rise(item.number)
-        self.snapshot_transfer.tell(self._out.now.mono_us)
+        self.snapshot_transfer.send_announcement(self._out.now.mono_us)
 
     def _peer_up(self, item: PeerUp) -> None:
         self.peers.linked.add(item.peer)
-        self.snapshot_transfer.tell(self._out.now.mono_us, item.peer)
-        self._reconfiguration.runner.tell(item)
+        self.snapshot_transfer.send_announcement(self._out.now.mono_us, item.peer)
+        self._reconfiguration.runner.on_link_event(item)
 
     def _peer_down(self, item: PeerDown) -> None:
         self.peers.linked.discard(item.peer)
         self.pull_server.drop(item.peer)
         self._reconfiguration.pull_client.drop(item.peer)
-        self._reconfiguration.runner.tell(item)
+        self._reconfiguration.runner.on_link_event(item)
 
     def _peer_epoch(self, item: PeerEpoch) -> None:
-        if self._reconfiguration.hear_epoch(item):
-            self.snapshot_transfer.tell(self._out.now.mono_us, item.peer)
+        if self._reconfiguration.on_peer_epoch(item):
+            self.snapshot_transfer.send_announcement(self._out.now.mono_us, item.peer)
             self.snapshot_transfer.seek(self._out.now.mono_us)
 
     def _step(self, event: Event) -> None:

@@ -87,7 +87,7 @@ class Preflight:
 
     # -- reports
 
-    def hear(self, item: PeerFitness) -> None:
+    def on_peer_fitness(self, item: PeerFitness) -> None:
         """Take the report of a peer. Reports are regular, so they also time this replica's own measurements."""
         now_us = self._out.now.mono_us
         self._reports[item.peer], self._heard_us[item.peer] = item.fitness, now_us

@@ -193,7 +193,7 @@ class Reconfiguration:
 
     # -- pulling
 
-    def hear_epoch(self, item: PeerEpoch) -> bool:
+    def on_peer_epoch(self, item: PeerEpoch) -> bool:
         """Take note of a peer's epoch, and return whether that is news."""
         peers, own = self._peers, self._history.current.number
         if item.epoch <= peers.epochs.setdefault(item.peer, 0):
@@ -202,7 +202,7 @@ class Reconfiguration:
         if item.epoch > own:
             self.is_behind = True
         elif item.epoch == own and item.peer in peers.linked:
-            self.runner.tell(PeerUp(peer=item.peer))  # it has dropped the messages so far
+            self.runner.on_link_event(PeerUp(peer=item.peer))  # it has dropped the messages so far
         return True
 
     def catch_up(self) -> int:
@@ -220,11 +220,11 @@ class Reconfiguration:
             self._out.gate.hurry()
         return NEVER
 
-    def hear(self, peer: PeerId, message: Pulled | Compacted) -> None:
+    def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> None:
         """Take a part of the answer to a Pull."""
         history = self._history
         arrival = (
-            None if history.is_leaving or not self._checkpoints.has_state else self.pull_client.hear(peer, message)
+            None if history.is_leaving or not self._checkpoints.has_state else self.pull_client.on_pulled(peer, message)
         )
         if arrival is None:
             return

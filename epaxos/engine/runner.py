@@ -123,7 +123,7 @@ class ProtocolRunner:
         if lane is not None and item.epoch == self._epoch:
             self.step(item if lane == item.peer else Receive(peer=lane, message=item.message, epoch=item.epoch))
 
-    def tell(self, item: PeerUp | PeerDown | Rtt) -> None:
+    def on_link_event(self, item: PeerUp | PeerDown | Rtt) -> None:
         """Tell the protocol of a link, if it leads to a voter."""
         lane = self._peers.lanes.get(item.peer)
         if lane is not None:
@@ -136,11 +136,11 @@ class ProtocolRunner:
         peers = self._peers
         for peer in peers.lanes:
             if peer in peers.rtts_us:
-                self.tell(Rtt(peer=peer, rtt_us=peers.rtts_us[peer]))
+                self.on_link_event(Rtt(peer=peer, rtt_us=peers.rtts_us[peer]))
             if peer not in peers.linked:
-                self.tell(PeerDown(peer=peer))
+                self.on_link_event(PeerDown(peer=peer))
             elif peers.epochs.get(peer) == self._epoch:
-                self.tell(PeerUp(peer=peer))
+                self.on_link_event(PeerUp(peer=peer))
 
     def durable(self, group: int) -> None:
         """Take note that write batches up to this one are on the disk."""

@@ -150,7 +150,7 @@ class PullClient:
     def _await(self, request: _Request) -> None:
         self._due_us = self._out.now.mono_us + self._patience_us + 2 * self._rtt_us(request.source)
 
-    def hear(self, peer: PeerId, message: Pulled | Compacted) -> Arrival | None:
+    def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> Arrival | None:
         """Return the answer that this message completes. The caller must apply or stage it."""
         request = self._request
         if request is None or (peer, message.request) != (request.source, request.pull.request):

@@ -97,7 +97,7 @@ class PullServer:
         self.anchor_at = scc + self._limits.anchor_sccs
         self._anchors.append((self._history.current.number, scc, self._history.executor.executed()))
 
-    def hear(self, peer: PeerId, pull: Pull) -> None:
+    def on_pull(self, peer: PeerId, pull: Pull) -> None:
         """Take a request."""
         if pull.offset:
             if peer in self._long:

@@ -64,10 +64,10 @@ class SnapshotTransfer:
     def enter(self, now_us: int) -> None:
         """Begin an epoch, with other voters and a new protocol."""
         self._is_fetching = False
-        self.tell(now_us)
+        self.send_announcement(now_us)
         self.seek(now_us)
 
-    def hear(self, peer: PeerId, message: Message, now_us: int) -> None:
+    def on_message(self, peer: PeerId, message: Message, now_us: int) -> None:
         """Take one of `ITS_MESSAGES`."""
         if isinstance(message, Kept):
             self._keeps(peer, message, now_us)
@@ -96,7 +96,7 @@ class SnapshotTransfer:
             self._send(self._peers.others, own)
         self._keeps(self._peers.me, own, now_us)
 
-    def tell(self, now_us: int, peer: PeerId | None = None) -> None:
+    def send_announcement(self, now_us: int, peer: PeerId | None = None) -> None:
         """Tell a peer, or all of them, which snapshot this replica holds."""
         if self._checkpoints.own is not None and self._is_voter:
             self._send(self._peers.others if peer is None else (peer,), self._checkpoints.own)
@@ -107,7 +107,7 @@ class SnapshotTransfer:
         """Announce the snapshot again to peers that may need it. A full queue drops messages on a link that is up."""
         self.remind_us = NEVER
         for peer in self._checkpoints.left_behind():
-            self.tell(now_us, peer)
+            self.send_announcement(now_us, peer)
 
     def _keeps(self, replica: PeerId, kept: Kept, now_us: int) -> None:
         """Record a snapshot on the disk of `replica`, and act on it."""
@@ -133,7 +133,7 @@ class SnapshotTransfer:
             self._note(Note(event="forget" if isinstance(event, Forget) else "delete", detail=f"up to {event.floor}"))
             self._step(event)
             if isinstance(event, Delete):
-                self.tell(now_us)
+                self.send_announcement(now_us)
 
     # -- fetching
 

@@ -18,7 +18,7 @@ def time_s(n: int, own_s: int, *others_s: int, newest_s: int = 0) -> int:
     """The time of a replica whose wall clock is that far ahead of the true time, as those of its peers are."""
     clock = ClusterClock(n)
     for peer, ahead_s in enumerate(others_s, 1):
-        clock.hear(peer, (T_S + ahead_s - UP_S) * 10**6)
+        clock.on_peer_clock(peer, (T_S + ahead_s - UP_S) * 10**6)
     found_ms = clock.time_ms(Now(UP_S * 10**6, (T_S + own_s) * 10**6), newest_s * 1000)
     return found_ms // 1000 - T_S if found_ms else -T_S
 
@@ -58,30 +58,30 @@ def test_a_clock_outside_of_the_format_counts_as_its_end() -> None:
 def test_after_a_sleep_the_peers_have_to_tell_their_clocks_again() -> None:
     clock = ClusterClock(3)
     clock.look(Now(0, 10**12))
-    clock.hear(1, 10**12)
-    clock.hear(2, 10**12)
+    clock.on_peer_clock(1, 10**12)
+    clock.on_peer_clock(2, 10**12)
     clock.look(Now(10**6, 10**12 + 10**6 + 999_999))
     assert clock.time_ms(Now(10**6, 10**12 + 10**6), 0) == 10**9 + 1_000
     woken = Now(2 * 10**6, 10**12 + 7_200 * 10**6)
     clock.look(woken)
     assert clock.time_ms(woken, 0) == 0
-    clock.hear(1, 10**12 + 7_198 * 10**6)
+    clock.on_peer_clock(1, 10**12 + 7_198 * 10**6)
     assert clock.time_ms(woken, 0) == 10**9 + 7_200_000
 
 
 def test_a_replica_knows_how_far_its_clock_is_off() -> None:
     clock = ClusterClock(3)
     assert clock.ahead_us(Now(1, 5)) is None
-    clock.hear(1, 0)
-    clock.hear(2, 1)
+    clock.on_peer_clock(1, 0)
+    clock.on_peer_clock(2, 1)
     assert clock.ahead_us(Now(10, 15)) == 4
     assert clock.ahead_us(Now(10, 3)) == -7
 
 
 def test_what_a_peer_says_last_counts() -> None:
     clock = ClusterClock(2)
-    clock.hear(1, 5_000_000)
-    clock.hear(1, 7_000_000)
+    clock.on_peer_clock(1, 5_000_000)
+    clock.on_peer_clock(1, 7_000_000)
     assert clock.time_ms(Now(0, 9_000_000), 0) == 7_000
     assert clock.time_ms(Now(1_000_000, 10_000_000), 0) == 8_000
 
@@ -91,14 +91,14 @@ def test_a_reading_of_uncertain_age_moves_an_offset_no_further_than_it_must() ->
     clock.look(now)
     for offset_us, age_us_max, ahead_us in [(200, 900, 0), (500, 100, 400), (0, 5_000, 400), (700, 5_000, 300)]:
         for peer in (1, 2):
-            clock.hear(peer, offset_us, age_us_max)
+            clock.on_peer_clock(peer, offset_us, age_us_max)
         assert clock.ahead_us(now) == ahead_us
 
 
 def test_the_time_for_the_protocol_allows_for_the_way_of_each_reading() -> None:
     clock, now = ClusterClock(3), Now(0, 5_000_000)
     for peer, rtt_us in ((1, 60_000), (2, 200_000)):
-        clock.hear(peer, 9_000_000 - rtt_us // 2)
+        clock.on_peer_clock(peer, 9_000_000 - rtt_us // 2)
         clock.measured(peer, rtt_us)
         clock.measured(peer, 3 * rtt_us)
     assert abs(clock.in_cluster(now, 3).cluster_us - 9_000_000) <= 2_000
