@@ -530,7 +530,7 @@ class Engine:
             "protocol": dict(self.protocol.status()),
             "executed": self.applier.commands,
             "behind": self.executor.waiting(),
-            "in_flight": self.admission.flight.undecided,
+            "in_flight": self.admission.in_flight.undecided,
             "pending": self._queue.commands,
             "sessions": len(self.applier.sessions),
             "cluster_version": self._cluster_version,

@@ -167,7 +167,7 @@ class Reconfiguration:
             self._start()
             return
         assert self._applier.stop is not None, "an SCC has executed after the Stop"
-        own = self._admission.flight.answered(self._applier.stop[0])
+        own = self._admission.in_flight.answered(self._applier.stop[0])
         self.pull_client.enter()
         self._enter(following)
         for piece in () if own is None else own.pieces:

@@ -78,7 +78,7 @@ class ProtocolRunner:
         self._out = out
         self._gate = out.gate
         self._admission = admission
-        self._queue, self._flight = admission.queue, admission.flight
+        self._queue, self._in_flight = admission.queue, admission.in_flight
         self._limits = admission.limits
         self._applier = applier
         self._answers = Answers(admission.queue, applier)
@@ -98,8 +98,8 @@ class ProtocolRunner:
             Learn: self._learn,
             Serve: self._await,
             Settle: self._settle,
-            Credit: lambda e: admission.flight.grant(e.n),
-            Scheduled: lambda e: admission.flight.scheduled(out.now.mono_us, e.name),
+            Credit: lambda e: admission.in_flight.grant(e.n),
+            Scheduled: lambda e: admission.in_flight.scheduled(out.now.mono_us, e.name),
             SetTimer: lambda e: self.timers.set(e.timer, e.at_us),
             ClearTimer: lambda e: self.timers.clear(e.timer),
             Note: lambda e: out.turn.notes.append(e if e.peer is None else replace(e, peer=peers.voters[e.peer])),
@@ -152,20 +152,20 @@ class ProtocolRunner:
 
     def propose(self, batches: list[ProposedBatch]) -> None:
         """Give the protocol batches of this replica's clients."""
-        for outstanding in batches:
-            deadlines_us = [piece.deadline_us for piece in outstanding.pieces]
+        for proposed in batches:
+            deadlines_us = [piece.deadline_us for piece in proposed.pieces]
             # A batch is proposed again as a whole. Once one client in it was told that its outcome is unknown, that
             # must not happen, so the earliest deadline counts. Reads have no effect, so the last one does.
-            if outstanding.read:
-                self.step(Read(batch=outstanding.batch, deadline_us=max(deadlines_us)))
+            if proposed.read:
+                self.step(Read(batch=proposed.batch, deadline_us=max(deadlines_us)))
             else:
-                self.step(Propose(batch=outstanding.batch, deadline_us=min(deadlines_us)))
+                self.step(Propose(batch=proposed.batch, deadline_us=min(deadlines_us)))
         if batches:
             self.execute()
 
     def ask_how_fresh(self) -> None:
         """Ask the protocol the next question of `Freshness`."""
-        question = self._freshness.ask(self._flight.new_name(), self._out.now)
+        question = self._freshness.ask(self._in_flight.new_name(), self._out.now)
         if question is not None:
             self.step(question)
             self.execute()
@@ -212,9 +212,9 @@ class ProtocolRunner:
         self.is_dirty = True
         payload = decision.payload
         if isinstance(payload, Batch):
-            outstanding = self._flight.decided(payload.name)
-            if outstanding is not None:
-                self._measure(self._out.turn.commits, outstanding)
+            proposed = self._in_flight.decided(payload.name)
+            if proposed is not None:
+                self._measure(self._out.turn.commits, proposed)
 
     def _learn(self, effect: Learn) -> None:
         self.executor.learn(effect.id, effect.batch)
@@ -223,13 +223,13 @@ class ProtocolRunner:
         self.is_dirty |= self._learned
 
     def _settle(self, effect: Settle) -> None:
-        outstanding = self._flight.answered(effect.name)
-        if outstanding is not None:
-            for piece in outstanding.pieces:
+        proposed = self._in_flight.answered(effect.name)
+        if proposed is not None:
+            for piece in proposed.pieces:
                 piece.fail(effect.outcome)
 
-    def _measure(self, samples: list[tuple[int, int]], outstanding: ProposedBatch) -> None:
-        for at_us, count in outstanding.submitted.items():
+    def _measure(self, samples: list[tuple[int, int]], proposed: ProposedBatch) -> None:
+        for at_us, count in proposed.submitted.items():
             samples.append((self._out.now.mono_us - at_us, count))
 
     # -- execution
@@ -299,12 +299,12 @@ class ProtocolRunner:
 
     def _apply(self, batch: Batch) -> None:
         waits = batch.engine_entries and is_stop(batch.data, HEADER.size)  # for the next epoch, to be answered there
-        outstanding = None if waits else self._flight.answered(batch.name)
-        if outstanding is None:
+        proposed = None if waits else self._in_flight.answered(batch.name)
+        if proposed is None:
             self._applier.execute(batch)
         else:
-            self._answers.apply(outstanding, batch)
-            self._measure(self._out.turn.executions, outstanding)
+            self._answers.apply(proposed, batch)
+            self._measure(self._out.turn.executions, proposed)
 
     def _serve(self) -> None:
         """Answer the reads whose point in the order has been reached. The oldest go first: others may be deferred."""
@@ -312,17 +312,17 @@ class ProtocolRunner:
         if len(self._serving) > 1:
             self._serving.sort(key=lambda serve: serve.name)
         for serve in self._serving:
-            outstanding = self._flight.batches.get(serve.name)
-            if outstanding is None:
+            proposed = self._in_flight.batches.get(serve.name)
+            if proposed is None:
                 if self._freshness.waits(serve, self.executor, self._applier.groups):
                     waiting.append(serve)
                 continue
             served = None
-            if self.executor.reached(serve.order, outstanding.batch):
-                served = self._flight.serve(outstanding)
+            if self.executor.reached(serve.order, proposed.batch):
+                served = self._in_flight.serve(proposed)
             if served is not None:
                 self._answers.read(served)
                 self._measure(self._out.turn.executions, served)
-            if served is not outstanding:
+            if served is not proposed:
                 waiting.append(serve)
         self._serving[:] = waiting

@@ -99,6 +99,6 @@ class Readiness:
     def _sample(self) -> None:
         store, engine = self._store, self._engine
         self._disk_stall_s = self._disk_stall_s + 1 if store.backlog_bytes and store.durable == self._durable else 0
-        has_work = engine.admission.flight.undecided or engine.executor.waiting()
+        has_work = engine.admission.in_flight.undecided or engine.executor.waiting()
         self._stall_s = self._stall_s + 1 if has_work and not self.has_executed else 0
         self._durable, self.has_executed = store.durable, False

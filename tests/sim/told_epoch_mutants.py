@@ -135,7 +135,7 @@ _ROWS: Final = (
         (
             "epaxos.engine.reconfiguration",
             "self._applier.stop[0]",
-            "next((o.batch.name for o in self._admission.flight.batches.values()), self._applier.stop[0])",
+            "next((o.batch.name for o in self._admission.in_flight.batches.values()), self._applier.stop[0])",
         ),
     ),
     (

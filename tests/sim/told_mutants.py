@@ -350,13 +350,13 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.runner",
-                    "                self._measure(self._out.turn.commits, outstanding)\n",
-                    "                self._measure(self._out.turn.commits, outstanding)\n"
+                    "                self._measure(self._out.turn.commits, proposed)\n",
+                    "                self._measure(self._out.turn.commits, proposed)\n"
                     "                from epaxos.kv.keyspace.codes import SET_GET, Op\n"
                     "                from epaxos.packing import decode_run\n"
                     "                entries = [entry for command in decode_run(payload.run) for entry in command]\n"
                     "                if all(e.op in (Op.SET, Op.MSET) and not e.flags & SET_GET for e in entries):\n"
-                    "                    for piece in outstanding.pieces:\n"
+                    "                    for piece in proposed.pieces:\n"
                     "                        waiter, piece.waiter = piece.waiter, None\n"
                     "                        if waiter is not None:\n"
                     "                            for number in piece.numbers:\n"

@@ -44,7 +44,7 @@ _ROWS: Final = (
         "a-stale-read-in-its-connection",
         "write-overtakes-a-stale-read",
         "a write does not wait for a deferred stale read of its connection",
-        (_STREAMS, "if pieces[0].precedes(piece) and (", "if outstanding.submitted and ("),
+        (_STREAMS, "if pieces[0].precedes(piece) and (", "if proposed.submitted and ("),
     ),
     (
         "a-stale-read-in-its-connection",

@@ -26,20 +26,20 @@ class Answers:
         self._queue = queue
         self._applier = applier
 
-    def apply(self, outstanding: ProposedBatch, batch: Batch) -> None:
+    def apply(self, proposed: ProposedBatch, batch: Batch) -> None:
         """Apply a batch. Raises MachineError if the state machine does; the clients are told first."""
         if batch.engine_entries:
-            self._answer_each(outstanding.pieces, batch)
+            self._answer_each(proposed.pieces, batch)
         else:
-            self._answer(outstanding.pieces, batch, self._applier.apply)
+            self._answer(proposed.pieces, batch, self._applier.apply)
 
-    def read(self, outstanding: ProposedBatch) -> None:
+    def read(self, proposed: ProposedBatch) -> None:
         """Answer a batch of reads from the state as it is. Raises as `apply`."""
-        self._answer(outstanding.pieces, outstanding.batch, self._applier.read)
+        self._answer(proposed.pieces, proposed.batch, self._applier.read)
 
-    def read_stale(self, outstanding: ProposedBatch) -> None:
+    def read_stale(self, proposed: ProposedBatch) -> None:
         """Answer the one piece of a batch of stale reads. Ended keys count as absent, and stay. Raises as `apply`."""
-        (piece,), batch = outstanding.pieces, outstanding.batch
+        (piece,), batch = proposed.pieces, proposed.batch
         try:
             (data,) = self._applier.read(batch, [piece.count])
             parts: list[bytes] = []

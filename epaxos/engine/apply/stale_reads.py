@@ -34,7 +34,7 @@ class StaleReads:
         """The deferred reads, the oldest first. Later commands of their streams find them in `InFlight.streams`."""
         self._out = out
         self._admission = admission
-        self._queue, self._streams = admission.queue, admission.flight.streams
+        self._queue, self._streams = admission.queue, admission.in_flight.streams
         self._answers = Answers(admission.queue, applier)
         self._freshness = freshness
         self._time_ms = time_ms
@@ -46,30 +46,30 @@ class StaleReads:
         piece = CommandSlice(read, self._out.now.mono_us, next(self._queue.orders))
         name = BatchNumber(0, 0, next(self._numbers))  # no proposal has this name, which seeds random replies
         batch = Batch.of(name, read.run, time_ms=self._time_ms(), version=self._admission.version)
-        outstanding = ProposedBatch(batch, [piece], READS, NO_KEYS, {})
+        proposed = ProposedBatch(batch, [piece], READS, NO_KEYS, {})
         if self._streams.is_behind(piece):
-            self._streams.enter(outstanding)
-            self.deferred.append((read, outstanding))
+            self._streams.enter(proposed)
+            self.deferred.append((read, proposed))
         else:
-            self._answer(read, outstanding)
+            self._answer(read, proposed)
 
     def proceed(self) -> None:
         """Answer the deferred reads whose predecessors have their outcomes."""
         deferred = []
-        for read, outstanding in self.deferred:
-            if self._streams.is_behind(outstanding.pieces[0], outstanding):
-                deferred.append((read, outstanding))
+        for read, proposed in self.deferred:
+            if self._streams.is_behind(proposed.pieces[0], proposed):
+                deferred.append((read, proposed))
             else:
-                self._streams.leave(outstanding)
-                self._answer(read, outstanding)
+                self._streams.leave(proposed)
+                self._answer(read, proposed)
                 self._queue.wake_us = self._out.now.mono_us  # later commands of the stream may go now
         self.deferred = deferred
 
     def shut(self) -> None:
         """Reject the deferred reads. No more turns will come."""
-        for _, outstanding in self.deferred:
-            outstanding.pieces[0].fail(Rejected("closed", "the replica is shutting down"))
+        for _, proposed in self.deferred:
+            proposed.pieces[0].fail(Rejected("closed", "the replica is shutting down"))
 
-    def _answer(self, read: StaleRead, outstanding: ProposedBatch) -> None:
+    def _answer(self, read: StaleRead, proposed: ProposedBatch) -> None:
         read.aged(self._freshness.age_ms(self._out.now))
-        self._answers.read_stale(outstanding)
+        self._answers.read_stale(proposed)

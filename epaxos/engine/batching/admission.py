@@ -70,7 +70,7 @@ class _Closing:
 
 
 class Admission:
-    """Moves commands from the `queue` of one replica into batches in `flight`."""
+    """Moves commands from the `queue` of one replica into batches in `in_flight`."""
 
     def __init__(
         self, *, me: int, incarnation: int, limits: Limits, entangled: Callable[[bytes], bytes], reads_apart: bool
@@ -78,7 +78,7 @@ class Admission:
         """The engine sets `queue.dirty` when `entangled` may answer differently."""
         self.limits = limits
         self.queue = Queue(limits)
-        self.flight = InFlight(self.queue, limits, me, incarnation)
+        self.in_flight = InFlight(self.queue, limits, me, incarnation)
         self.rounds = Rounds(limits)
         self.awaited_commands = 0
         """See `Turn.awaited_commands`."""
@@ -96,7 +96,7 @@ class Admission:
 
     def enter(self, me: int, entangled: Callable[[bytes], bytes], *, reads_apart: bool) -> None:
         """Begin an epoch as member `me`."""
-        self.flight.enter(me)
+        self.in_flight.enter(me)
         self._entangled, self._reads_apart, self.rounds = entangled, reads_apart, Rounds(self.limits)
 
     def cancel(self, cancels: Iterable[Cancel]) -> None:
@@ -104,7 +104,11 @@ class Admission:
         gone: dict[int, set[int | None]] = defaultdict(set)
         for each in cancels:
             gone[id(each.waiter)].add(each.number)
-        for pieces in (self.queue.pieces, self.queue.parked, *(each.pieces for each in self.flight.batches.values())):
+        for pieces in (
+            self.queue.pieces,
+            self.queue.parked,
+            *(each.pieces for each in self.in_flight.batches.values()),
+        ):
             for at, piece in enumerate(pieces):
                 numbers = gone.get(id(piece.waiter), ())
                 if None in numbers:
@@ -127,8 +131,8 @@ class Admission:
     def shut(self) -> None:
         """Tell all waiters what is known of their commands. No more turns will come."""
         self.queue.reject(Rejected("closed", "the replica is shutting down"))
-        for outstanding in self.flight.batches.values():
-            for piece in outstanding.pieces:
+        for proposed in self.in_flight.batches.values():
+            for piece in proposed.pieces:
                 piece.fail(Unknown("proposed, and the replica is shutting down"))
 
     def close(self, now_us: int, time_ms: int = 0) -> list[ProposedBatch]:
@@ -147,7 +151,7 @@ class Admission:
         in_rounds = self.rounds.applies(queue.commands, queue.bytes)
         if in_rounds:
             due_us = self.rounds.due_us(queue.commands, queue.bytes)
-        elif self.flight.undecided < limits.batch_inflight:
+        elif self.in_flight.undecided < limits.batch_inflight:
             due_us = 0
         else:
             due_us = queue.pieces[0].submitted_us + limits.batch_age_us
@@ -177,7 +181,7 @@ class Admission:
             reads = 0 if piece.stream in logged else READS
             if piece.waiter is None:
                 self.queue.leave(piece)
-            elif closing.full or not (reads or self.flight.credit > 0):
+            elif closing.full or not (reads or self.in_flight.credit > 0):
                 closing.placed[STAYS].append(piece)  # so does the rest of its stream
             else:
                 for part, kind in self._parts(piece, reads):
@@ -190,7 +194,7 @@ class Admission:
         """Separate the entangled commands of a piece from the others, and among them those with a full window."""
         if is_barrier(piece.run):
             return ((piece, BARRIER),)
-        kinds, busy = self._entangled(piece.run), self.flight.busy[reads]
+        kinds, busy = self._entangled(piece.run), self.in_flight.busy[reads]
         if ENTANGLED not in kinds:
             return ((piece, 0),)
         parts = []
@@ -211,21 +215,21 @@ class Admission:
 
     def _place(self, closing: _Closing, piece: CommandSlice, kind: int) -> int:
         """Return `kind` if the piece joins that batch, or where it waits."""
-        if kind & (ENTANGLED | BARRIER) and not self.flight.busy[kind & READS].has_room(piece.run):
+        if kind & (ENTANGLED | BARRIER) and not self.in_flight.busy[kind & READS].has_room(piece.run):
             self.queue.dirty = True
             return PARKED
         if kind == ENTANGLED:
-            due_us = max(piece.submitted_us + closing.age_us, self.flight.pause_until_us)
+            due_us = max(piece.submitted_us + closing.age_us, self.in_flight.pause_until_us)
             if not self._has_come(closing.now_us, due_us):
                 return STAYS
         ahead = closing.ahead.get(piece.stream)
         if (
-            (piece.growth and self.flight.growing >= self.queue.growth_max)
+            (piece.growth and self.in_flight.growing >= self.queue.growth_max)
             or (kind == BARRIER if kind in closing.placed else not self._may_begin(closing, kind))
             or (not self._time_ms and any(op in self.timed for op in operations(piece.run)))
             or (
-                (ahead or piece.stream in self.flight.streams)
-                and self.flight.streams.must_wait(piece, kind, ahead or {}, tells=self._tells(piece))
+                (ahead or piece.stream in self.in_flight.streams)
+                and self.in_flight.streams.must_wait(piece, kind, ahead or {}, tells=self._tells(piece))
             )
         ):
             return STAYS
@@ -235,14 +239,14 @@ class Admission:
             closing.full, self.queue.wake_us = True, closing.now_us
             return STAYS
         closing.entries, closing.commands, closing.bytes = entries, commands, size
-        self.flight.growing += piece.growth
+        self.in_flight.growing += piece.growth
         return kind
 
     def _may_begin(self, closing: _Closing, kind: int) -> bool:
         """True if one more batch of this kind may go. Reads need no credit, so the window bounds them here."""
         if kind & READS:
-            return self.flight.open[kind] < self.limits.window
-        return self.flight.credit > len(closing.placed.keys() & (0, ENTANGLED, BARRIER))
+            return self.in_flight.open[kind] < self.limits.window
+        return self.in_flight.credit > len(closing.placed.keys() & (0, ENTANGLED, BARRIER))
 
     def _tells(self, piece: CommandSlice) -> bool:
         found = operations(piece.run)
@@ -252,11 +256,11 @@ class Admission:
         run = merge_runs([piece.run for piece in pieces])
         if self._time_ms and not kind & READS and may_overtake(run):
             run = merge_runs(firm(pieces))
-        batch = Batch.of(self.flight.new_name(), run, count_engine_entries(run), self._time_ms, self.version)
+        batch = Batch.of(self.in_flight.new_name(), run, count_engine_entries(run), self._time_ms, self.version)
         for piece in pieces:
             piece.is_proposed = True
             self.queue.leave(piece)
         busy = keys_of(run) if kind & (ENTANGLED | BARRIER) else NO_KEYS
-        outstanding = ProposedBatch(batch, pieces, kind, busy, submission_times(pieces))
-        self.flight.add(outstanding)
-        return outstanding
+        proposed = ProposedBatch(batch, pieces, kind, busy, submission_times(pieces))
+        self.in_flight.add(proposed)
+        return proposed

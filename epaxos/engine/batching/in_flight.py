@@ -49,21 +49,21 @@ class InFlight:
         self._queue.dirty = True
         self.credit += batches
 
-    def add(self, outstanding: ProposedBatch) -> None:
+    def add(self, proposed: ProposedBatch) -> None:
         """Take a batch that is proposed now."""
-        self.batches[outstanding.batch.name] = outstanding
-        self.busy[outstanding.kind & READS].enter(outstanding.busy)
-        self.streams.enter(outstanding)
+        self.batches[proposed.batch.name] = proposed
+        self.busy[proposed.kind & READS].enter(proposed.busy)
+        self.streams.enter(proposed)
         self.undecided += 1
-        self.open[outstanding.kind] += 1
-        self.credit -= not outstanding.kind & READS
+        self.open[proposed.kind] += 1
+        self.credit -= not proposed.kind & READS
 
     def scheduled(self, now_us: int, name: BatchNumber) -> None:
         """Let more batches follow one that the protocol has scheduled, at even intervals."""
-        outstanding = self.batches.get(name)
-        if outstanding is not None and outstanding.kind == ENTANGLED and not outstanding.is_scheduled:
-            outstanding.is_scheduled = True
-            if self.busy[0].leave(outstanding.busy, WEIGHT - 1):
+        proposed = self.batches.get(name)
+        if proposed is not None and proposed.kind == ENTANGLED and not proposed.is_scheduled:
+            proposed.is_scheduled = True
+            if self.busy[0].leave(proposed.busy, WEIGHT - 1):
                 self._queue.unpark()
             self.pause_until_us = now_us + PAUSE_US * min(self._scheduled, self._scheduled_max)
             self._scheduled += 1
@@ -71,48 +71,48 @@ class InFlight:
     def decided(self, name: BatchNumber) -> ProposedBatch | None:
         """Mark a batch as decided and return it, or None if it is not of this replica. Its streams may continue, except
         behind a read."""
-        outstanding = self.batches.get(name)
-        if outstanding is None or outstanding.decided:
+        proposed = self.batches.get(name)
+        if proposed is None or proposed.decided:
             return None
-        outstanding.decided = self._queue.dirty = True
+        proposed.decided = self._queue.dirty = True
         self.undecided -= 1
-        return outstanding
+        return proposed
 
     def answered(self, name: BatchNumber) -> ProposedBatch | None:
         """Forget a batch that was executed or settled and return it, or None if it is not of this replica."""
-        outstanding = self.batches.get(name)
-        if outstanding is not None:
+        proposed = self.batches.get(name)
+        if proposed is not None:
             self.decided(name)
-            self._release(outstanding.pieces)
+            self._release(proposed.pieces)
             del self.batches[name]
-            self.streams.leave(outstanding)
-            self.open[outstanding.kind] -= 1
-            self._scheduled -= outstanding.is_scheduled
-            if self.busy[outstanding.kind & READS].leave(outstanding.busy, 1 if outstanding.is_scheduled else WEIGHT):
+            self.streams.leave(proposed)
+            self.open[proposed.kind] -= 1
+            self._scheduled -= proposed.is_scheduled
+            if self.busy[proposed.kind & READS].leave(proposed.busy, 1 if proposed.is_scheduled else WEIGHT):
                 self._queue.unpark()
-        return outstanding
+        return proposed
 
-    def serve(self, outstanding: ProposedBatch) -> ProposedBatch | None:
+    def serve(self, proposed: ProposedBatch) -> ProposedBatch | None:
         """Take the reads that may be answered now out of a batch of reads, and return them as a batch, if any.
 
         The deferred ones stay under its name, and count as entangled. So they hold up no read of another stream.
         """
-        deferred = self.streams.deferred(outstanding)
+        deferred = self.streams.deferred(proposed)
         if not deferred:
-            return self.answered(outstanding.batch.name)
-        self.decided(outstanding.batch.name)
-        self.open[outstanding.kind] -= 1
-        outstanding.kind |= ENTANGLED
-        self.open[outstanding.kind] += 1
+            return self.answered(proposed.batch.name)
+        self.decided(proposed.batch.name)
+        self.open[proposed.kind] -= 1
+        proposed.kind |= ENTANGLED
+        self.open[proposed.kind] += 1
         stays = set(deferred)
-        ready = [piece for piece in outstanding.pieces if piece not in stays]
+        ready = [piece for piece in proposed.pieces if piece not in stays]
         if not ready:
             return None
-        served = ProposedBatch(_part(outstanding.batch, ready), ready, READS, NO_KEYS, submission_times(ready))
-        self.streams.leave(outstanding)
-        outstanding.batch, outstanding.pieces = _part(outstanding.batch, deferred), deferred
-        outstanding.submitted = submission_times(deferred)
-        self.streams.enter(outstanding)
+        served = ProposedBatch(_part(proposed.batch, ready), ready, READS, NO_KEYS, submission_times(ready))
+        self.streams.leave(proposed)
+        proposed.batch, proposed.pieces = _part(proposed.batch, deferred), deferred
+        proposed.submitted = submission_times(deferred)
+        self.streams.enter(proposed)
         self._release(ready)
         return served
 
@@ -124,12 +124,12 @@ class InFlight:
 
     def enter(self, me: int) -> None:
         """Begin an epoch as member `me`. Unanswered batches never execute, so their commands wait again."""
-        for name, outstanding in list(self.batches.items()):
+        for name, proposed in list(self.batches.items()):
             self.answered(name)
             first = 0
-            for piece in outstanding.pieces:
+            for piece in proposed.pieces:
                 if piece.waiter is not None:  # its client still waits
-                    self._queue.put_back(piece, cut_run(outstanding.batch.data, first, piece.count, HEADER.size))
+                    self._queue.put_back(piece, cut_run(proposed.batch.data, first, piece.count, HEADER.size))
                 first += piece.count
         self._me, self.credit = me, 0
         self._queue.unpark()

@@ -32,21 +32,21 @@ class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
         super().__init__()
         self._queued = queued
 
-    def enter(self, outstanding: ProposedBatch) -> None:
+    def enter(self, proposed: ProposedBatch) -> None:
         """Add a batch that is proposed."""
-        for piece in outstanding.pieces:
+        for piece in proposed.pieces:
             if piece.stream in self:
-                self[piece.stream].setdefault(outstanding, []).append(piece)
+                self[piece.stream].setdefault(proposed, []).append(piece)
             else:
-                self[piece.stream] = {outstanding: [piece]}
+                self[piece.stream] = {proposed: [piece]}
 
-    def leave(self, outstanding: ProposedBatch) -> None:
+    def leave(self, proposed: ProposedBatch) -> None:
         """Remove a batch that is answered."""
-        for stream in {piece.stream for piece in outstanding.pieces}:
+        for stream in {piece.stream for piece in proposed.pieces}:
             if len(self[stream]) == 1:
                 del self[stream]
             else:
-                del self[stream][outstanding]
+                del self[stream][proposed]
 
     def must_wait(self, piece: CommandSlice, kind: int, ahead: Mapping[int, list[bytes]], *, tells: bool) -> bool:
         """True if a piece may not join the next batch of this kind.
@@ -57,27 +57,27 @@ class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
             if other != kind and (tells or overlaps(runs, piece.run)):
                 return True
         run = piece.run if kind & READS else exclusive_run(piece.run)
-        for outstanding, pieces in self.get(piece.stream, {}).items():
-            if outstanding.kind & kind & READS:  # `deferred` orders two unlogged reads
+        for proposed, pieces in self.get(piece.stream, {}).items():
+            if proposed.kind & kind & READS:  # `deferred` orders two unlogged reads
                 continue
-            if pieces[0].precedes(piece) and (tells or _blocks(outstanding, pieces, piece, run)):
+            if pieces[0].precedes(piece) and (tells or _blocks(proposed, pieces, piece, run)):
                 return True
         return False
 
-    def deferred(self, outstanding: ProposedBatch) -> list[CommandSlice]:
+    def deferred(self, proposed: ProposedBatch) -> list[CommandSlice]:
         """Return the pieces of a batch of reads that may not read the state yet."""
         found: list[CommandSlice] = []
-        for piece in outstanding.pieces:
+        for piece in proposed.pieces:
             if piece.waiter is None or (len(self[piece.stream]) == 1 and piece.stream not in self._queued):
                 continue
-            if self.is_behind(piece, outstanding) or (found and _follows(piece, found)):
+            if self.is_behind(piece, proposed) or (found and _follows(piece, found)):
                 found.append(piece)
         return found
 
     def is_behind(self, piece: CommandSlice, own: ProposedBatch | None = None) -> bool:
         """True if a client awaits an earlier command of this stream on a key of this piece, outside the batch `own`."""
-        for outstanding, pieces in self.get(piece.stream, {}).items():
-            if outstanding is not own and pieces[0].order <= piece.order and _follows(piece, pieces):
+        for proposed, pieces in self.get(piece.stream, {}).items():
+            if proposed is not own and pieces[0].order <= piece.order and _follows(piece, pieces):
                 return True
         return piece.stream in self._queued and _follows(piece, self._queued[piece.stream])
 
@@ -93,11 +93,11 @@ def _follows(piece: CommandSlice, others: Iterable[CommandSlice]) -> bool:
     return overlaps((each.run for each in earlier if each.waiter not in (None, NO_CLIENT)), piece.run)
 
 
-def _blocks(outstanding: ProposedBatch, pieces: list[CommandSlice], piece: CommandSlice, run: bytes) -> bool:
-    if len(pieces) > 1 and not conflicting(outstanding.batch.data, run, HEADER.size):  # one call instead of many
+def _blocks(proposed: ProposedBatch, pieces: list[CommandSlice], piece: CommandSlice, run: bytes) -> bool:
+    if len(pieces) > 1 and not conflicting(proposed.batch.data, run, HEADER.size):  # one call instead of many
         return False
     return any(
-        not outstanding.decided or any(read_mask(before.run))
+        not proposed.decided or any(read_mask(before.run))
         for before in pieces
         if conflicting(before.run, run) and before.precedes(piece)
     )

@@ -28,17 +28,17 @@ READS: Final[tuple[Mutant, ...]] = (
     _bug(
         "read-before-execution",
         "a read is answered before its dependencies have executed",
-        ("epaxos.engine.runner", "if self.executor.reached(serve.order, outstanding.batch):", "if True:"),
+        ("epaxos.engine.runner", "if self.executor.reached(serve.order, proposed.batch):", "if True:"),
     ),
     _bug(
         "write-overtakes-a-read",
         "a write does not wait for an unlogged read of its connection",
-        (_STREAMS, "if outstanding.kind & kind & READS:", "if outstanding.kind & READS:"),
+        (_STREAMS, "if proposed.kind & kind & READS:", "if proposed.kind & READS:"),
     ),
     _bug(
         "reads-in-any-order",
         "an unlogged read is answered before an earlier read of its connection",
-        ("epaxos.engine.batching.in_flight", "self.streams.deferred(outstanding)", "[]"),
+        ("epaxos.engine.batching.in_flight", "self.streams.deferred(proposed)", "[]"),
     ),
     _bug(
         "logged-reads-in-any-order",

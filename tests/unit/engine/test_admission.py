@@ -60,7 +60,7 @@ def admission(*hot: bytes, credit: int = 100, reads_apart: bool = False, **limit
     made = Admission(
         me=1, incarnation=3, limits=Limits(**limits), entangled=blocked_keys(*hot), reads_apart=reads_apart
     )
-    made.flight.credit = credit
+    made.in_flight.credit = credit
     return made
 
 
@@ -113,8 +113,8 @@ def test_without_credit_nothing_closes() -> None:
     adm = admission(credit=0)
     submit(adm, write(b"a"))
     assert adm.close(10_000) == []
-    adm.flight.credit = 1
-    assert len(adm.close(10_000)) == 1 and adm.flight.credit == 0
+    adm.in_flight.credit = 1
+    assert len(adm.close(10_000)) == 1 and adm.in_flight.credit == 0
 
 
 def test_entangled_commands_wait_a_moment_and_then_go_apart() -> None:
@@ -149,7 +149,7 @@ def test_a_stream_keeps_its_order_across_a_command_that_stays() -> None:
     assert keys(clean) == [b"y", b"x"], "stream 7's x waits behind its multi-key command; stream 8 does not"
     batches = adm.close(1_000)
     assert [keys(batch) for batch in batches] == [[b"hot", b"x"]]
-    adm.flight.decided(batches[0].batch.name)
+    adm.in_flight.decided(batches[0].batch.name)
     assert [keys(batch) for batch in adm.close(1_000)] == [[b"x"]]
 
 
@@ -163,8 +163,8 @@ def test_a_conflicting_command_of_the_stream_waits_until_its_predecessor_is_deci
     (second,) = adm.close(0)
     assert keys(second) == [b"k", b"other"]
     assert [piece.stream for piece in second.pieces] == [2, 1]
-    assert adm.flight.decided(first.batch.name) is first
-    assert adm.flight.decided(first.batch.name) is None, "a decision counts once"
+    assert adm.in_flight.decided(first.batch.name) is first
+    assert adm.in_flight.decided(first.batch.name) is None, "a decision counts once"
     (third,) = adm.close(0)
     assert keys(third) == [b"k"]
 
@@ -186,12 +186,12 @@ def test_reads_go_apart_when_the_protocol_serves_them() -> None:
     submit(adm, read(b"b"), stream=2)
     (reads,) = adm.close(0)
     assert reads.read and keys(reads) == [b"b"]
-    adm.flight.credit = 1
+    adm.in_flight.credit = 1
     (writes,) = adm.close(0)
     assert not writes.read and keys(writes) == [b"a", b"a"], "apart, the read would take a second round trip"
     submit(adm, read(b"a"), stream=1)
     assert adm.close(0) == [], "the read of a waits for the write before it"
-    adm.flight.answered(writes.batch.name)
+    adm.in_flight.answered(writes.batch.name)
     (late,) = adm.close(0)
     assert late.read and keys(late) == [b"a"]
 
@@ -204,7 +204,7 @@ def test_unanswered_batches_of_reads_are_bounded_and_then_clients_are_told_busy(
         sealed += close(adm)
     assert len(sealed) == 2
     assert submit(adm, read(b"a"), stream=4).reason == "busy"
-    adm.flight.answered(sealed[0].batch.name)
+    adm.in_flight.answered(sealed[0].batch.name)
     assert [len(outstanding.pieces) for outstanding in close(adm)] == [1]
 
 
@@ -245,7 +245,7 @@ def test_past_the_deadline_waiting_is_rejected_and_proposed_is_unknown() -> None
     adm.queue.expire(100)
     assert isinstance(proposed.failures[0][2], Unknown)
     assert waiting.reason == "deadline"
-    adm.flight.credit = 1
+    adm.in_flight.credit = 1
     assert adm.close(100) == [] and adm.queue.commands == 0, "what was rejected is never proposed"
 
 
@@ -294,17 +294,17 @@ def test_cancelled_commands_are_dropped_or_unheard() -> None:
     assert adm.close(0) == [] and adm.queue.commands == 0
     adm.queue.expire(50)
     assert not proposed.failures and not waiting.failures
-    assert adm.flight.answered(batch.batch.name) is batch
-    assert adm.flight.answered(batch.batch.name) is None
+    assert adm.in_flight.answered(batch.batch.name) is batch
+    assert adm.in_flight.answered(batch.batch.name) is None
 
 
 def test_batches_of_others_and_of_earlier_lives_are_not_ours() -> None:
     adm = admission()
     submit(adm, write(b"a"))
     (batch,) = adm.close(0)
-    assert adm.flight.answered(batch.batch.name._replace(origin=2)) is None
-    assert adm.flight.answered(batch.batch.name._replace(incarnation=2)) is None
-    assert adm.flight.answered(batch.batch.name) is batch
+    assert adm.in_flight.answered(batch.batch.name._replace(origin=2)) is None
+    assert adm.in_flight.answered(batch.batch.name._replace(incarnation=2)) is None
+    assert adm.in_flight.answered(batch.batch.name) is batch
 
 
 def test_shutting_tells_everybody_what_is_known() -> None:
@@ -334,9 +334,9 @@ def test_a_busy_key_has_so_many_batches_under_way_and_what_waits_travels_togethe
     for stream in (1, 2, 3):
         submit(adm, write(b"hot"), stream=stream)
     assert len(sealed) == 2 and close(adm) == []
-    adm.flight.decided(sealed[0].batch.name)
+    adm.in_flight.decided(sealed[0].batch.name)
     assert close(adm) == [], "decided is not executed: it may still come to depend on what follows"
-    adm.flight.answered(sealed[0].batch.name)
+    adm.in_flight.answered(sealed[0].batch.name)
     (outstanding,) = close(adm)
     assert keys(outstanding) == [b"hot"] * 3
     assert adm.queue.commands == 0 and adm.queue.bytes == 0
@@ -357,7 +357,7 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
         return bytes(any(entry.key in hot for entry in command) for command in decode_run(packed))
 
     adm = Admission(me=1, incarnation=3, limits=Limits(entangled_window=1), entangled=entangled, reads_apart=False)
-    adm.flight.credit = 100
+    adm.in_flight.credit = 100
     submit(adm, write(b"hot"))
     (first,) = close(adm)
     submit(adm, write(b"hot", b"a"), stream=7)
@@ -366,7 +366,7 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
     submit(adm, write(b"a"), stream=8)
     (other,) = close(adm)
     assert [piece.stream for piece in other.pieces] == [8], "stream 7 said hot first"
-    adm.flight.answered(first.batch.name)
+    adm.in_flight.answered(first.batch.name)
     hot.clear()
     (both,) = close(adm)
     assert keys(both) == [b"hot", b"a", b"a"]
@@ -378,7 +378,7 @@ def test_barriers_have_a_window_too() -> None:
         adm.queue.submit(0, Submit(Waiter(), stream, barrier_run(), 1, FAR_US))
     (first,) = close(adm)
     assert close(adm) == []
-    adm.flight.answered(first.batch.name)
+    adm.in_flight.answered(first.batch.name)
     assert len(close(adm)) == 1
 
 
@@ -395,7 +395,7 @@ def test_who_waits_for_the_window_is_told_when_he_leaves_when_it_is_late_and_whe
     assert late.reason == "deadline" and leaves.failures == []
     adm.shut()
     assert stays.reason == "closed"
-    adm.flight.answered(first.batch.name)
+    adm.in_flight.answered(first.batch.name)
     assert close(adm) == [] and adm.queue.commands == 0
 
 
@@ -426,9 +426,9 @@ def test_a_message_shares_the_batch_of_what_its_stream_did_or_waits_until_that_h
     submit(adm, write(b"b"), tell(b"old"), write(b"c"))
     (second,) = adm.close(0)
     assert keys(second) == [b"news of others"]
-    adm.flight.decided(first.batch.name)
+    adm.in_flight.decided(first.batch.name)
     assert adm.close(0) == []
-    adm.flight.answered(first.batch.name)
+    adm.in_flight.answered(first.batch.name)
     (third,) = adm.close(0)
     assert keys(third) == [b"b", b"old", b"c"]
 
@@ -442,7 +442,7 @@ def test_a_message_does_not_wait_for_what_its_stream_does_later() -> None:
     submit(adm, write(b"b"))
     (second,) = adm.close(0)
     assert keys(second) == [b"b"]
-    adm.flight.answered(first.batch.name)
+    adm.in_flight.answered(first.batch.name)
     (third,) = adm.close(0)
     assert keys(third) == [b"news"]
 
@@ -454,9 +454,9 @@ def test_a_message_waits_for_an_earlier_command_that_goes_apart_or_stays() -> No
     assert adm.close(0) == []
     (hot,) = adm.close(1_000)
     assert keys(hot) == [b"hot"]
-    adm.flight.decided(hot.batch.name)
+    adm.in_flight.decided(hot.batch.name)
     assert adm.close(1_000) == []
-    adm.flight.answered(hot.batch.name)
+    adm.in_flight.answered(hot.batch.name)
     (news,) = adm.close(1_000)
     assert keys(news) == [b"news"]
 
@@ -501,8 +501,8 @@ def test_near_replicas_go_in_rounds_that_a_blocked_key_does_not_stop() -> None:
     cold, hot = crowd(adm, 1, 0)
     assert keys(hot) == [b"hot"]
     assert crowd(adm, 2, 5_000) == [] and adm.queue.wake_us == ROUND_MAX_US
-    adm.flight.answered(cold.batch.name)
-    adm.flight.decided(hot.batch.name)
+    adm.in_flight.answered(cold.batch.name)
+    adm.in_flight.decided(hot.batch.name)
     assert adm.close(6_000) == [] and adm.queue.wake_us == 9_000
     assert adm.awaited_commands == INTERNAL_LIMITS.round_commands + 1
     assert len(keys(crowd(adm, 3, 6_100)[0])) == 2 * INTERNAL_LIMITS.round_commands and adm.awaited_commands == 0

@@ -285,7 +285,7 @@ def test_the_window_bounds_what_is_submitted_and_not_executed() -> None:
     cluster.turn(0)
     cluster.settle()
     assert all(waiter.replies for waiter in waiters)
-    assert cluster.sites[0].engine.admission.flight.credit == 2
+    assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
 def test_links_lose_so_everything_is_sent_again() -> None:

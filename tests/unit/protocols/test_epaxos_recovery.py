@@ -152,9 +152,9 @@ def test_the_window_counts_what_an_earlier_life_left_unexecuted() -> None:
     cluster.drop()
     cluster.crash(0)
     cluster.restart(0)
-    assert cluster.sites[0].engine.admission.flight.credit == 0
+    assert cluster.sites[0].engine.admission.in_flight.credit == 0
     cluster.heal()
-    assert cluster.sites[0].engine.admission.flight.credit == 2
+    assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
 def test_a_smaller_window_counts_what_a_larger_one_let_in() -> None:
@@ -166,9 +166,9 @@ def test_a_smaller_window_counts_what_a_larger_one_let_in() -> None:
     cluster.crash(0)
     cluster.limits = cluster.limits._replace(window=2)
     cluster.restart(0)
-    assert cluster.sites[0].engine.admission.flight.credit == 0
+    assert cluster.sites[0].engine.admission.in_flight.credit == 0
     cluster.heal()
-    assert cluster.sites[0].engine.admission.flight.credit == 2
+    assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
 def test_a_slot_that_others_spent_as_a_gap_makes_the_window_no_larger() -> None:
@@ -176,7 +176,7 @@ def test_a_slot_that_others_spent_as_a_gap_makes_the_window_no_larger() -> None:
     cluster.poke(1, lambda protocol: protocol.recovery.start([protocol.state.touch(A1)]))
     cluster.settle()
     assert cluster.sites[0].engine.executor.executed().watermark == (1, 0, 0)
-    assert cluster.sites[0].engine.admission.flight.credit == 2
+    assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
 def test_blocked_execution_asks_the_coordinator_and_then_everybody() -> None:
