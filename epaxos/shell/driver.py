@@ -46,7 +46,7 @@ from epaxos.runtime.clock import WALL
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.tls import Tls
 from epaxos.shell.memory import MemoryLimit
-from epaxos.shell.pools import Pools
+from epaxos.shell.pools import Coalescer
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
@@ -108,7 +108,7 @@ class Driver:
         machine_name = getattr(machine, "machine_name", BatchMachine.machine_name)
         self.exports = Exports(self.engine, config, name, machine_name, self.put)
         self.loop = Loop()
-        self.pools = Pools(config, self.cancel, self.loop.wake)
+        self.pools = Coalescer(config, self.cancel, self.loop.wake)
         self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
         self.rollback_check = RollbackCheck(
             hello=hello,

@@ -90,7 +90,7 @@ class RunPool:
 _Pool = TypeVar("_Pool", TaskPool, RunPool)
 
 
-class Pools:
+class Coalescer:
     """The pools of the next turn."""
 
     def __init__(self, config: Config, cancel: Canceller, wake: Callable[[], None]) -> None:

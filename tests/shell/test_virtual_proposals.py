@@ -15,7 +15,7 @@ from epaxos.machines.opaque import opaque_command
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.interface import Propose
 from epaxos.replica import Replica
-from epaxos.shell.pools import Pools
+from epaxos.shell.pools import Coalescer
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.shell.virtual import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
 
@@ -257,7 +257,7 @@ async def test_a_callers_deadline_does_not_become_that_of_its_batch(autojump_clo
 async def test_the_time_of_a_pool_begins_with_its_turn(autojump_clock, cluster):
     """Commands join it until then, also after the process was frozen."""
     config = cluster.replicas["CA"].config
-    pools = Pools(config, lambda waiter, number: None, lambda: None)
+    pools = Coalescer(config, lambda waiter, number: None, lambda: None)
     pools.join(opaque_command(b"before the freeze", writes=[b"k"]), count())
     turn_us = cluster.replicas["CA"].now_us() + 60_000_000
     (submit,) = pools.take(turn_us)
