@@ -20,7 +20,7 @@ cdef struct Item:
     int32_t low
 
 
-cdef struct Strip:
+cdef struct SlotList:
     Item *items
     uint32_t head
     uint32_t end
@@ -30,13 +30,13 @@ cdef struct Strip:
     uint64_t stamp
 
 
-cdef struct Row:
+cdef struct KeyIndex:
     uint32_t writers
     uint32_t readers
-    Strip strips[1]
+    SlotList strips[1]
 
 
-cdef inline uint32_t after(const Strip *strip, int64_t slot, uint32_t first, uint32_t end) noexcept nogil:
+cdef inline uint32_t after(const SlotList *strip, int64_t slot, uint32_t first, uint32_t end) noexcept nogil:
     """Where in [first, end) the slots above `slot` begin."""
     cdef uint32_t middle
     if end > first and strip.items[end - 1].slot <= slot:
@@ -50,7 +50,7 @@ cdef inline uint32_t after(const Strip *strip, int64_t slot, uint32_t first, uin
     return first
 
 
-cdef int spread(Strip *strip) except -1:
+cdef int spread(SlotList *strip) except -1:
     """Make room at both ends."""
     cdef size_t count = strip.end - strip.head, room = 2 * count + 4
     items = <Item *>malloc(room * sizeof(Item))
@@ -64,7 +64,7 @@ cdef int spread(Strip *strip) except -1:
     return 0
 
 
-cdef int put(Strip *strip, int64_t slot, void *node) except -1:
+cdef int put(SlotList *strip, int64_t slot, void *node) except -1:
     """1 when it was put in, 0 when it was there."""
     cdef uint32_t at = after(strip, slot, strip.head, strip.end)
     if at > strip.head and strip.items[at - 1].slot == slot:
@@ -85,7 +85,7 @@ cdef int put(Strip *strip, int64_t slot, void *node) except -1:
     return 1
 
 
-cdef int take(Strip *strip, int64_t slot) noexcept nogil:
+cdef int take(SlotList *strip, int64_t slot) noexcept nogil:
     """1 when it was taken away, 0 when it was not there."""
     cdef uint32_t at = after(strip, slot, strip.head, strip.end)
     if at == strip.head or strip.items[at - 1].slot != slot:
@@ -104,14 +104,14 @@ cdef int take(Strip *strip, int64_t slot) noexcept nogil:
     return 1
 
 
-cdef Row *new_row(int n) except NULL:
-    row = <Row *>calloc(1, sizeof(Row) + (2 * <size_t>n - 1) * sizeof(Strip))
+cdef KeyIndex *new_row(int n) except NULL:
+    row = <KeyIndex *>calloc(1, sizeof(KeyIndex) + (2 * <size_t>n - 1) * sizeof(SlotList))
     if row == NULL:
         raise MemoryError
     return row
 
 
-cdef void free_row(Row *row, int n) noexcept nogil:
+cdef void free_row(KeyIndex *row, int n) noexcept nogil:
     cdef int i
     if row != NULL:
         for i in range(2 * n):
@@ -119,13 +119,13 @@ cdef void free_row(Row *row, int n) noexcept nogil:
         free(row)
 
 
-cdef inline bint has_conflict(const Row *row, bint write) noexcept nogil:
+cdef inline bint has_conflict(const KeyIndex *row, bint write) noexcept nogil:
     return row.writers > 0 or (write and row.readers > 0)
 
 
-cdef bint has_under(const Row *row, int n, const int64_t *vector, bint write) noexcept nogil:
+cdef bint has_under(const KeyIndex *row, int n, const int64_t *vector, bint write) noexcept nogil:
     cdef int i
-    cdef const Strip *strip
+    cdef const SlotList *strip
     for i in range(2 * n if write else n):
         strip = &row.strips[i]
         if strip.head < strip.end and strip.items[strip.head].slot <= vector[i if i < n else i - n]:
@@ -133,9 +133,9 @@ cdef bint has_under(const Row *row, int n, const int64_t *vector, bint write) no
     return False
 
 
-cdef int row_add(Row *row, int n, int lane, int64_t slot, void *node, bint write) except -1:
+cdef int row_add(KeyIndex *row, int n, int lane, int64_t slot, void *node, bint write) except -1:
     """1 when it is wanted here."""
-    cdef Strip *strip = &row.strips[lane if write else n + lane]
+    cdef SlotList *strip = &row.strips[lane if write else n + lane]
     if write:
         row.writers += put(strip, slot, node)
     else:
@@ -143,7 +143,7 @@ cdef int row_add(Row *row, int n, int lane, int64_t slot, void *node, bint write
     return slot <= strip.want
 
 
-cdef void row_remove(Row *row, int n, int lane, int64_t slot) noexcept nogil:
+cdef void row_remove(KeyIndex *row, int n, int lane, int64_t slot) noexcept nogil:
     row.writers -= take(&row.strips[lane], slot)
     row.readers -= take(&row.strips[n + lane], slot)
 
@@ -163,7 +163,7 @@ cdef class Node:
     cdef int64_t slot
     cdef int64_t *deps
     cdef int state
-    cdef Lot lot
+    cdef WaitList lot
     cdef bint announced
     cdef uint64_t stamp
     cdef int32_t index
@@ -195,39 +195,39 @@ cdef class Node:
         return 0
 
 
-cdef class Lot:
-    """See `rows.Lot`."""
+cdef class WaitList:
+    """See `rows.WaitList`."""
 
     cdef Node owner
     cdef list members
     cdef list parts
-    cdef Lot into
+    cdef WaitList into
     cdef bint woken
 
-    cdef Lot top(self):
-        cdef Lot lot = self
+    cdef WaitList top(self):
+        cdef WaitList lot = self
         while lot.into is not None:
             if lot.into.into is not None:
                 lot.into = lot.into.into
             lot = lot.into
         return lot
 
-    cdef int put_into(self, Lot other) except -1:
+    cdef int put_into(self, WaitList other) except -1:
         self.into = other
         other.parts.append(self)
         return 0
 
     cdef list all_members(self):
         cdef list lots = [self], found = []
-        cdef Lot lot
+        cdef WaitList lot
         while lots:
-            lot = <Lot>lots.pop()
+            lot = <WaitList>lots.pop()
             lots.extend(lot.parts)
             found.extend(lot.members)
         return found
 
 
-cdef Lot new_lot(Node owner):
-    lot = <Lot>Lot.__new__(Lot)
+cdef WaitList new_lot(Node owner):
+    lot = <WaitList>WaitList.__new__(WaitList)
     lot.owner, lot.members, lot.parts = owner, [], []
     return lot

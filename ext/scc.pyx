@@ -45,8 +45,8 @@ cdef class GraphExecutor(Lanes):
     cdef tuple missing_
 
     cdef Table table
-    cdef Row *whole
-    cdef Row *all
+    cdef KeyIndex *whole
+    cdef KeyIndex *all
 
     cdef uint64_t stamp
     cdef list path
@@ -77,7 +77,7 @@ cdef class GraphExecutor(Lanes):
         if self.table.slots != NULL:
             for i in range(<size_t>1 << self.table.bits):
                 if self.table.slots[i].who & ROW:
-                    free_row(<Row *>(self.table.slots[i].who & ~<uintptr_t>ROW), self.n)
+                    free_row(<KeyIndex *>(self.table.slots[i].who & ~<uintptr_t>ROW), self.n)
         free(self.table.slots)
         free(self.reach)
         free_row(self.whole, self.n)
@@ -151,7 +151,7 @@ cdef class GraphExecutor(Lanes):
     def reached(self, order, batch):
         """See `graph.PyGraphExecutor.reached`."""
         cdef Node node = Node.__new__(Node), other
-        cdef Row *row
+        cdef KeyIndex *row
         cdef uintptr_t who
         cdef uint32_t at
         cdef bint write = False
@@ -283,7 +283,7 @@ cdef class GraphExecutor(Lanes):
                 there.who = <uintptr_t>address | (WRITES if write else 0)
                 self.table.keys += 1
             elif there.who & ROW:
-                wanted |= row_add(<Row *>(there.who & ~<uintptr_t>ROW), n, lane, slot, address, write)
+                wanted |= row_add(<KeyIndex *>(there.who & ~<uintptr_t>ROW), n, lane, slot, address, write)
             elif there.who & ~<uintptr_t>WRITES == <uintptr_t>address:
                 there.who |= WRITES if write else 0
             else:
@@ -294,10 +294,10 @@ cdef class GraphExecutor(Lanes):
         self.became_known(lane, slot)
         return 0
 
-    cdef Row *crowd(self, Slot *there) except NULL:
+    cdef KeyIndex *crowd(self, Slot *there) except NULL:
         node = <Node><void *>(there.who & ~<uintptr_t>WRITES)
         cdef bint write = there.who & WRITES != 0
-        cdef Row *row = new_row(self.n)
+        cdef KeyIndex *row = new_row(self.n)
         there.who = <uintptr_t>row | ROW
         row_add(row, self.n, node.lane, node.slot, <void *>node, write)
         if node.announced:
@@ -307,7 +307,7 @@ cdef class GraphExecutor(Lanes):
     cdef int forget(self, Node node) except -1:
         cdef const Entry *entries = node.entries
         cdef Slot *there
-        cdef Row *row
+        cdef KeyIndex *row
         cdef uint32_t i
         row_remove(self.all, self.n, node.lane, node.slot)
         if node.whole_write or node.whole_read:
@@ -321,7 +321,7 @@ cdef class GraphExecutor(Lanes):
             if not there.who:
                 continue
             if there.who & ROW:
-                row = <Row *>(there.who & ~<uintptr_t>ROW)
+                row = <KeyIndex *>(there.who & ~<uintptr_t>ROW)
                 row_remove(row, self.n, node.lane, node.slot)
                 if row.writers or row.readers:
                     continue
@@ -333,7 +333,7 @@ cdef class GraphExecutor(Lanes):
 
     cdef int became_known(self, int lane, int64_t slot) except -1:
         cdef int64_t known = self.known[lane]
-        cdef Lot lot
+        cdef WaitList lot
         gaps = <set>self.gaps[lane]
         if gaps and slot in gaps:
             gaps.remove(slot)
@@ -355,11 +355,11 @@ cdef class GraphExecutor(Lanes):
     # ---------------------------------------------------------------------------------------------------- conflicts
 
     cdef inline bint conflicts(self, uintptr_t who, bint write, const void *me) noexcept nogil:
-        cdef const Row *row
+        cdef const KeyIndex *row
         if not who:
             return False
         if who & ROW:
-            row = <Row *>(who & ~<uintptr_t>ROW)
+            row = <KeyIndex *>(who & ~<uintptr_t>ROW)
             return has_conflict(row, write) if me == NULL else row.writers + row.readers > 1
         return who & ~<uintptr_t>WRITES != <uintptr_t>me and (write or who & WRITES)
 
@@ -379,7 +379,7 @@ cdef class GraphExecutor(Lanes):
                 return True
         return False
 
-    cdef inline Row *target(self, Node node, uint32_t at, bint *write) noexcept:
+    cdef inline KeyIndex *target(self, Node node, uint32_t at, bint *write) noexcept:
         """The row to look into, if there is one."""
         cdef uintptr_t who
         cdef const Entry *entry
@@ -394,16 +394,16 @@ cdef class GraphExecutor(Lanes):
         if entry.flags & WHOLE:
             return NULL
         who = find(&self.table, entry.key_hash).who
-        return <Row *>(who & ~<uintptr_t>ROW) if who & ROW else NULL
+        return <KeyIndex *>(who & ~<uintptr_t>ROW) if who & ROW else NULL
 
     # ---------------------------------------------------------------------------------------------------------- waiting
 
-    cdef int row_want(self, Row *row, const int64_t *deps, bint write) except -1:
-        """`Row.want`, and mark what is wanted first."""
+    cdef int row_want(self, KeyIndex *row, const int64_t *deps, bint write) except -1:
+        """`KeyIndex.want`, and mark what is wanted first."""
         cdef int i
         cdef uint32_t at
         cdef int64_t slot
-        cdef Strip *strip
+        cdef SlotList *strip
         cdef Node node
         for i in range(2 * self.n if write else self.n):
             strip = &row.strips[i]
@@ -433,7 +433,7 @@ cdef class GraphExecutor(Lanes):
     cdef int announce(self, Node node) except -1:
         cdef int lane
         cdef uint32_t at
-        cdef Row *row
+        cdef KeyIndex *row
         cdef bint write = False
         node.announced = True
         for lane in range(self.n):
@@ -446,7 +446,7 @@ cdef class GraphExecutor(Lanes):
                 self.row_want(row, node.deps, write)
         return 0
 
-    cdef int park(self, Lot lot) except -1:
+    cdef int park(self, WaitList lot) except -1:
         cdef Node node
         for node in self.stack:
             node.state = PARKED
@@ -457,7 +457,7 @@ cdef class GraphExecutor(Lanes):
         lot.members.extend(self.stack)
         return 0
 
-    cdef int wake(self, Node node, Lot lot) except -1:
+    cdef int wake(self, Node node, WaitList lot) except -1:
         node.lot = None
         if lot is not None:
             lot.woken = True
@@ -466,9 +466,9 @@ cdef class GraphExecutor(Lanes):
 
     cdef int drain(self, list groups) except -1:
         cdef Node node, other
-        cdef Lot lot
+        cdef WaitList lot
         for entry in self.ready:
-            node, lot = <Node>(<tuple>entry)[0], <Lot>(<tuple>entry)[1]
+            node, lot = <Node>(<tuple>entry)[0], <WaitList>(<tuple>entry)[1]
             if node.state == READY:
                 self.walk(node, groups)
             if lot is None:
@@ -483,7 +483,7 @@ cdef class GraphExecutor(Lanes):
         self.ready.clear()
         return 0
 
-    cdef Lot barrier(self, Node node):
+    cdef WaitList barrier(self, Node node):
         if node.state == UNDECIDED and node.lot is None:
             node.lot = new_lot(node)
         if node.lot is None:
@@ -495,7 +495,7 @@ cdef class GraphExecutor(Lanes):
 
     cdef int walk(self, Node root, list groups) except -1:
         cdef Node node, found
-        cdef Lot lot
+        cdef WaitList lot
         self.stamp += 1
         lot = self.enter(root)
         while lot is None and self.path:
@@ -518,7 +518,7 @@ cdef class GraphExecutor(Lanes):
         self.closed.clear()
         return 0
 
-    cdef Lot enter(self, Node node):
+    cdef WaitList enter(self, Node node):
         cdef int lane
         node.state = READY
         node.lot = None
@@ -545,7 +545,7 @@ cdef class GraphExecutor(Lanes):
         cdef uint32_t targets = 2 + node.count, at
         cdef bint write = False
         cdef int parts
-        cdef Row *row
+        cdef KeyIndex *row
         cdef void *found
         while node.step < targets:
             at = node.hint + node.step  # both are below `targets`, and a division would cost more than the lookup
@@ -561,7 +561,7 @@ cdef class GraphExecutor(Lanes):
             node.part = 0
         return None
 
-    cdef void *go_past(self, Strip *strip, Node node) noexcept:
+    cdef void *go_past(self, SlotList *strip, Node node) noexcept:
         """`PyGraphExecutor._pass`."""
         cdef int64_t bound = node.deps[node.part if node.part < self.n else node.part - self.n]
         cdef Item *items = strip.items

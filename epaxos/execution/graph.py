@@ -26,7 +26,19 @@ from heapq import heappop, heappush
 from epaxos.accel import choose
 from epaxos.command import CONT, READ, WHOLE, Batch, Nop, Payload
 from epaxos.execution.interface import GAPS_MAX, SccIds
-from epaxos.execution.rows import EXECUTED, NOTHING, PARKED, READY, UNDECIDED, Lot, Node, Row, Strip, Touch, touched
+from epaxos.execution.rows import (
+    EXECUTED,
+    NOTHING,
+    PARKED,
+    READY,
+    UNDECIDED,
+    KeyIndex,
+    Node,
+    SlotList,
+    Touch,
+    WaitList,
+    touched,
+)
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, Lane, Vector, Watermarks
 from epaxos.packing import walk
 from epaxos.protocols.interface import Order
@@ -49,17 +61,17 @@ class PyGraphExecutor:
         self._known = [0] * n
         """For each lane, the slot up to which everything is known or executed."""
         self._nodes: list[dict[int, Node]] = [{} for _ in range(n)]
-        self._keys: dict[int, Sole | Row] = {}
-        self._whole = Row(n)
+        self._keys: dict[int, Sole | KeyIndex] = {}
+        self._whole = KeyIndex(n)
         """The ids that touch the whole state."""
-        self._all = Row(n)
+        self._all = KeyIndex(n)
         """All ids. One that writes anything is a writer."""
         self._waiting = 0
         self._begun = False
 
-        self._ready: list[tuple[Node, Lot | None]] = []
+        self._ready: list[tuple[Node, WaitList | None]] = []
         """Ids to walk next, each with the woken lot that it owns."""
-        self._lots: list[dict[int, list[Lot]]] = [{} for _ in range(n)]
+        self._lots: list[dict[int, list[WaitList]]] = [{} for _ in range(n)]
         """Lane and slot -> the lots whose owners wait until everything up to that slot is known."""
         self._lot_slots: list[list[int]] = [[] for _ in range(n)]
         """The slots in `_lots`, as heaps."""
@@ -151,7 +163,7 @@ class PyGraphExecutor:
         if self._first_unknown(vector) is not None:
             return False
         for there, write in self._targets(touched(batch)):
-            if isinstance(there, Row):
+            if isinstance(there, KeyIndex):
                 if there.has_under(vector, write):
                     return False
             elif (write or there[1]) and there[0].slot <= vector[there[0].lane]:
@@ -228,7 +240,7 @@ class PyGraphExecutor:
             there = self._keys.get(hash_)
             if there is None:
                 self._keys[hash_] = (node, write)
-            elif isinstance(there, Row):
+            elif isinstance(there, KeyIndex):
                 wanted |= there.add(lane, slot, write)
             elif there[0] is node:
                 self._keys[hash_] = (node, write or there[1])
@@ -238,10 +250,10 @@ class PyGraphExecutor:
             self._want(lane, slot)
         self._became_known(lane, slot)
 
-    def _crowd(self, hash_: int, sole: Sole) -> Row:
+    def _crowd(self, hash_: int, sole: Sole) -> KeyIndex:
         """Return a new row for a key that a second id touches."""
         node, write = sole
-        row = self._keys[hash_] = Row(self._n)
+        row = self._keys[hash_] = KeyIndex(self._n)
         row.add(node.lane, node.slot, write)
         if node.announced:
             row.want(node.deps, write)
@@ -256,7 +268,7 @@ class PyGraphExecutor:
             self._whole.remove(lane, slot)
         for hash_, _ in touch.keys:
             there = self._keys.get(hash_)
-            if isinstance(there, Row):
+            if isinstance(there, KeyIndex):
                 there.remove(lane, slot)
                 if there.writers or there.readers:
                     continue
@@ -286,7 +298,7 @@ class PyGraphExecutor:
                 return lane
         return None
 
-    def _target(self, touch: Touch, at: int) -> tuple[Sole | Row | None, bool]:
+    def _target(self, touch: Touch, at: int) -> tuple[Sole | KeyIndex | None, bool]:
         """Return the `at`-th place to look for conflicts with `touch`, and True if it counts as a writer there."""
         if at == 0:
             return self._whole, touch.writes
@@ -295,7 +307,7 @@ class PyGraphExecutor:
         hash_, write = touch.keys[at - 2]
         return self._keys.get(hash_), write
 
-    def _targets(self, touch: Touch) -> Iterator[tuple[Sole | Row, bool]]:
+    def _targets(self, touch: Touch) -> Iterator[tuple[Sole | KeyIndex, bool]]:
         """Yield all places that may hold conflicts with `touch`."""
         for at in range(2 + len(touch.keys)):
             there, write = self._target(touch, at)
@@ -311,11 +323,11 @@ class PyGraphExecutor:
         )
 
     @staticmethod
-    def _conflicts(there: Sole | Row | None, write: bool, me: Node | None) -> bool:
+    def _conflicts(there: Sole | KeyIndex | None, write: bool, me: Node | None) -> bool:
         """True if there is a conflict with a writer, or with a reader."""
         if there is None:
             return False
-        if isinstance(there, Row):
+        if isinstance(there, KeyIndex):
             return there.has_conflict(write) if me is None else there.writers + there.readers > 1
         return there[0] is not me and (write or there[1])
 
@@ -346,11 +358,11 @@ class PyGraphExecutor:
                 self._reach[lane] = slot
                 self._missing = None
         for there, write in self._targets(node.touch):
-            if isinstance(there, Row):
+            if isinstance(there, KeyIndex):
                 for lane, slot in there.want(node.deps, write):
                     self._want(lane, slot)
 
-    def _park(self, lot: Lot) -> None:
+    def _park(self, lot: WaitList) -> None:
         """Abandon the walk, and park its whole stack in `lot`."""
         for node in self._stack:
             node.state = PARKED
@@ -360,7 +372,7 @@ class PyGraphExecutor:
                 self._announce(node)
         lot.members += self._stack
 
-    def _wake(self, node: Node, lot: Lot | None) -> None:
+    def _wake(self, node: Node, lot: WaitList | None) -> None:
         """Walk a node again. `lot` is the one that it owns."""
         node.lot = None
         if lot is not None:
@@ -384,10 +396,10 @@ class PyGraphExecutor:
         self._ready.clear()
 
     @staticmethod
-    def _barrier(node: Node) -> Lot | None:
+    def _barrier(node: Node) -> WaitList | None:
         """Return the lot in which a walk that reaches `node` must park, or None if it can go on."""
         if node.state == UNDECIDED and node.lot is None:
-            node.lot = Lot(node)
+            node.lot = WaitList(node)
         lot = None if node.lot is None else node.lot.top()
         return None if lot is None or lot.woken else lot
 
@@ -412,7 +424,7 @@ class PyGraphExecutor:
         for trail in (self._path, self._stack, self._visited, self._closed):
             trail.clear()
 
-    def _enter(self, node: Node) -> Lot | None:
+    def _enter(self, node: Node) -> WaitList | None:
         """Visit `node`. Return the lot to park in if something under it is unknown."""
         node.state = READY
         node.lot = None
@@ -425,7 +437,7 @@ class PyGraphExecutor:
         lane = self._first_unknown(node.deps)
         if lane is None:
             return None
-        slot, lot = node.deps[lane], Lot(node)
+        slot, lot = node.deps[lane], WaitList(node)
         if slot not in self._lots[lane]:
             self._lots[lane][slot] = []
             heappush(self._lot_slots[lane], slot)
@@ -437,7 +449,7 @@ class PyGraphExecutor:
         targets = node.targets
         while node.step < targets:
             there, write = self._target(node.touch, (node.hint + node.step) % targets)
-            if isinstance(there, Row) and there.has_conflict(write):
+            if isinstance(there, KeyIndex) and there.has_conflict(write):
                 strips = there.conflicting(write)
                 while node.part < len(strips):
                     found = self._pass(strips[node.part], node)
@@ -448,7 +460,7 @@ class PyGraphExecutor:
             node.part = 0
         return None
 
-    def _pass(self, strip: Strip, node: Node) -> Node | None:
+    def _pass(self, strip: SlotList, node: Node) -> Node | None:
         """Pass the dependencies of `node` in `strip` that were visited. Return the first that was not."""
         if strip.head == len(strip.slots):
             return None

@@ -65,10 +65,10 @@ class Node:
         self.touch = touch
         self.deps: Vector = ()
         self.state = UNDECIDED
-        self.lot: Lot | None = None
+        self.lot: WaitList | None = None
         """The lot in which it was parked last. While it is undecided, the lot of the ids that wait for its decision."""
         self.announced = False
-        """True if its rows know what it waits for (`Row.want`)."""
+        """True if its rows know what it waits for (`KeyIndex.want`)."""
         self.stamp = 0
         """The walk that visited it last. The next four fields belong to that walk."""
         self.index = 0
@@ -86,7 +86,7 @@ class Node:
         return 2 + len(self.touch.keys)
 
 
-class Lot:
+class WaitList:
     """Ids that reach one id, the owner, and wait as long as the owner waits.
 
     The owner waits for one event: its own decision, or that a lane is known up to a slot. The event wakes the lot. If
@@ -100,12 +100,12 @@ class Lot:
         self.owner = owner
         self.members: list[Node] = []
         """Some of them may have moved to another lot since."""
-        self.parts: list[Lot] = []
+        self.parts: list[WaitList] = []
         """Lots that are parts of this one."""
-        self.into: Lot | None = None
+        self.into: WaitList | None = None
         self.woken = False
 
-    def top(self) -> Lot:
+    def top(self) -> WaitList:
         """Return the lot that this one is a part of in the end, or itself."""
         lot = self
         while lot.into is not None:
@@ -114,7 +114,7 @@ class Lot:
             lot = lot.into
         return lot
 
-    def put_into(self, other: Lot) -> None:
+    def put_into(self, other: WaitList) -> None:
         """Become a part of `other`."""
         self.into = other
         other.parts.append(self)
@@ -129,7 +129,7 @@ class Lot:
         return found
 
 
-class Strip:
+class SlotList:
     """The ids of one row, lane and mode, in the order of their slots."""
 
     __slots__ = ("lane", "slots", "head", "want", "stamp", "lows")
@@ -191,18 +191,18 @@ class Strip:
         return self.head < len(self.slots) and self.slots[self.head] <= slot
 
 
-class Row:
+class KeyIndex:
     """The known, unexecuted ids that touch one key. An id that reads and writes it counts as both."""
 
     __slots__ = ("strips", "writers", "readers")
 
     def __init__(self, n: int) -> None:
-        self.strips = [Strip(lane) for lane in (*range(n), *range(n))]
+        self.strips = [SlotList(lane) for lane in (*range(n), *range(n))]
         """The writers of each lane, then the readers of each lane."""
         self.writers = 0
         self.readers = 0
 
-    def conflicting(self, write: bool) -> list[Strip]:
+    def conflicting(self, write: bool) -> list[SlotList]:
         """Return the strips that conflict with a writer, or with a reader."""
         return self.strips if write else self.strips[: len(self.strips) // 2]
 
