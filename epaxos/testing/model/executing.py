@@ -125,11 +125,11 @@ class ExecutingSite(Site):
 
     def _take(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and type(event.message) in ITS_MESSAGES:
-            self._exchange.hear(event.source, event.message, self._fetch_us)
+            self._exchange.on_message(event.source, event.message, self._fetch_us)
             return self._left()
         said = super().take(event)
         if isinstance(event, Resend):
-            self._exchange.tell(self._fetch_us)
+            self._exchange.send_announcement(self._fetch_us)
             if self.fetches:
                 self._fetch_us = self.checkpoints.fetcher.wake_us
                 self._exchange.seek(self._fetch_us)
