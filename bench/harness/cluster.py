@@ -25,7 +25,7 @@ import trio
 
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.config import Config
-from epaxos.config.writing import rewritten
+from epaxos.config.writing import replica_tables, rewritten
 from epaxos.errors import EpaxosError
 from epaxos.security import handshake
 from epaxos.security.certificates import client_context
@@ -119,7 +119,7 @@ class LocalCluster:
         path, own = self.config_at(name), {}
         for key, (host, port) in (("peer", self._peer[name]), ("client", self._client[name])):
             own[key], own[f"{key}_listen"] = f"127.0.0.2:{port}", f"{host}:{port}"
-        rows = [{"name": each, **(own if each == name else {})} for each in self.spec.names]
+        rows = [table | own if table["name"] == name else table for table in replica_tables(path)]
         hidden = path.with_name(f"replica.{name}.toml")
         hidden.write_text(rewritten(path, rows), encoding="utf-8")
         return hidden

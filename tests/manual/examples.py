@@ -38,7 +38,7 @@ NOT_RUN: Final = {
     r"python \w+\.py": "the program needs its peers; tests/field/test_examples.py runs them together",
     "docker |kubectl |cd deploy/": "it needs Docker or Kubernetes; tests/deploy runs the command lines of their files",
     "mkdir try": "tests/field/test_tutorial.py types this block into a shell",
-    "epaxos (members (add|remove|replace)|protocol|replica .*--(join|read-replica))": (
+    "epaxos (members (add|remove|replace)|protocol|replica (SG |.*--(join|read-replica)))": (
         "it changes the cluster; tests/field/test_members.py runs these pages in their order"
     ),
     "for name in ": "it restarts the replicas; tests/field/test_health.py runs it",
