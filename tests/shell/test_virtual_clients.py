@@ -14,6 +14,7 @@ from trio.testing import MockClock
 
 from epaxos.client import Client
 from epaxos.config import Address, Config
+from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.connection import Connection
@@ -443,3 +444,15 @@ async def test_a_command_after_an_unknown_outcome_stays_in_its_stream(autojump_c
     crowd.send("SET a 2", "APPEND k yz")
     assert await crowd.replies() == [b"+OK\r\n", b":3\r\n"]
     assert crowd.streams[2:] == crowd.streams[1::-1]
+
+
+async def test_the_clients_of_a_pool_that_is_rejected_in_part_hear_the_truth(autojump_clock, site, monkeypatch):
+    crowd, driver = Crowd(site, monkeypatch, 4), site.gateways["CA"].replica._driver
+    crowd.send("SET a 1", "SET b 1", "SET c 1", "SET d 1")
+    await crowd.replies()
+    monkeypatch.setattr(type(driver.memory), "look", lambda self: False)
+    driver._inbox.put(MemoryFull(driver.engine.me, "delete data", MIB))
+    await trio.sleep(1)
+    crowd.send("DEL a", "DEL b", "SET c 2", "DEL d")
+    assert [reply[:4] for reply in await crowd.replies()] == [b":1\r\n", b":1\r\n", b"-OOM", b":1\r\n"]
+    assert len(crowd.streams) == 4

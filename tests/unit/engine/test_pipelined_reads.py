@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import random
 import re
+from itertools import product
 
 import pytest
 
-from epaxos.engine.submission import Clock
+from epaxos.engine.submission import Clock, SubmitSingly
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import encode_run
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.testing.byhand import SECRET, ByHand, Waiter
+from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter
 from tests.unit.kv.test_kv import command
 
 EVERY_PROTOCOL = pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -74,6 +75,26 @@ def test_a_counter_never_falls_whatever_the_order_of_messages(protocol: str, see
     cluster.heal(3_000_000)
     counts = [count for run in runs for count in run.counts()]
     assert len(counts) == sent and counts == sorted(counts) and counts[-1] > counts[0]
+
+
+@pytest.mark.parametrize("first", ["mget aa brief", "mget aa bb brief"])
+def test_no_read_overtakes_any_of_several_that_are_proposed_again(first: str) -> None:
+    """Another client creates aa and bb between the two executions of the first read. Their values are their names."""
+    cluster = begun("raft")
+    later = ("get aa", "get bb", "mget aa bb", "mget bb short", "keys *")
+    for rest in product(later, repeat=3):
+        texts, waiter = (first, *rest), Connection()
+        cluster.submit(0, *map(command, ("del aa bb", "set brief x px 1", "set short x px 1")))
+        cluster.settle()
+        cluster.wait(5_000)
+        run = encode_run(SECRET, map(command, texts))
+        cluster.turn(0, SubmitSingly(waiter, STREAM, run, len(texts), cluster.clock_us(0) + FOREVER_US))
+        cluster.submit(0, command("mset aa aa bb bb"))
+        cluster.settle()
+        assert b"aa" in waiter.parts[0], texts
+        for key in "aa", "bb":
+            seen = [key.encode() in waiter.parts[at] for at, text in enumerate(texts) if key in text or "*" in text]
+            assert seen == sorted(seen), texts
 
 
 def hops(cluster: ByHand, runs: list[Connection]) -> int:

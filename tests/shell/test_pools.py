@@ -1,0 +1,51 @@
+"""The clients that share a pool: each gets the outcome of its own command, once, whatever the others get."""
+
+from __future__ import annotations
+
+from itertools import combinations, count
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from epaxos.errors import Rejected, Unknown
+from epaxos.packing import encode_run
+from epaxos.shell.pools import Coalescer
+from epaxos.testing.byhand import Waiter, set_
+from tests.conftest import MakeConfig
+
+pytestmark = pytest.mark.trio
+
+CLIENTS = 4
+
+
+@pytest.mark.parametrize("are_tasks", [False, True], ids=["connections", "tasks"])
+@pytest.mark.parametrize("error", [Rejected("no_memory", "full"), Unknown("late")], ids=["rejected", "unknown"])
+async def test_a_failure_of_a_part_of_a_pool_reaches_only_its_clients(
+    autojump_clock: MockClock, make_config: MakeConfig, error: Rejected | Unknown, are_tasks: bool
+) -> None:
+    """At the memory limit, for example, the engine applies the deletions of a pool and rejects its other writes."""
+    config, streams = make_config(1), count(1)
+    coalescer = Coalescer(config, lambda waiter, number: None, lambda: None)
+
+    async def call(waiter: Waiter) -> None:
+        if not are_tasks:
+            assert coalescer.add(waiter, encode_run(config.secret, [set_("k", "v")]), streams)
+            return
+        outcome = await trio.lowlevel.wait_task_rescheduled(coalescer.join(set_("k", "v"), streams))
+        (waiter.reply if isinstance(outcome, bytes) else waiter.fail)(0, 1, outcome)
+
+    for first, end in combinations(range(CLIENTS + 1), 2):
+        waiters = [Waiter() for _ in range(CLIENTS)]
+        with trio.fail_after(1):
+            async with trio.open_nursery() as nursery:
+                for waiter in waiters:
+                    nursery.start_soon(call, waiter)
+                    await wait_all_tasks_blocked()
+                (submit,) = coalescer.take(0)
+                submit.waiter.fail(first, end - first, error)
+                for number in (*range(first), *range(end, CLIENTS)):
+                    submit.waiter.reply(number, 1, b"%d" % number)
+        for number, waiter in enumerate(waiters):
+            expected = ([], [type(error)]) if first <= number < end else ([b"%d" % number], [])
+            assert (waiter.replies, list(map(type, waiter.errors))) == expected, (first, end, number)
