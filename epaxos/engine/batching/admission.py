@@ -1,15 +1,15 @@
-"""Admission and batching: which waiting commands form a batch, and when.
+"""Admission: decides which waiting commands form a batch, and when.
 
-This is pure and the same for every protocol. These rules shape a batch:
+`Engine.turn` calls `Admission.close`, and proposes the batches that it returns. These rules shape a batch:
 
 - A batch closes when fewer than `batch_inflight` own batches are undecided, or when its oldest command has waited
-  `batch_age_us`. So a lone command never waits. Near replicas under load go in rounds instead (`batching/rounds`).
-- A command is *entangled* if one of its keys has an unexecuted predecessor. It never shares a batch with other
+  `batch_age_us`. So a lone command never waits. Near replicas under load go in rounds instead (`rounds.py`).
+- A command is *contended* if one of its keys has an unexecuted predecessor. It never shares a batch with other
   commands. Otherwise 1 % of commands on one blocked key would hold up nearly all others. It waits while the window of
   one of its keys is full (`batching/hot_keys.py`).
-- Reads that the protocol can answer without the log get batches of their own. If other commands of their stream wait
-  too, they are logged with those: apart, they might take a second round trip.
-- The commands of a stream keep their order (`batching/streams`).
+- Reads that the protocol can answer without the log get batches of their own. If other commands of their connection
+  wait too, they are logged with those: apart, they might take a second round trip.
+- The commands of a connection keep their order (`batching/streams.py`).
 - Large commands wait while the unexecuted ones may need `growth_max` bytes: the memory limit cannot refuse those.
 """
 
@@ -33,27 +33,29 @@ from epaxos.protocols.interface import NEVER
 from epaxos.storage.identity import FIRST_VERSION
 
 STAYS: Final = -1
+"""In place of a kind of batch: the slice stays in the queue, and the next pass looks at it again."""
 PARKED: Final = -2
-"""As STAYS, until the window of its key has room."""
+"""In place of a kind of batch: the slice is set aside until the window of its hot key is no longer full."""
 _INVERSE: Final = bytes.maketrans(b"\0\1", b"\1\0")
 
 
 class _Closing:
-    """One pass over the queue."""
+    """The state of one pass over the queue: where each slice goes, and the size of the batches so far."""
 
     def __init__(self, now_us: int, age_us: int) -> None:
         self.now_us = now_us
         self.age_us = age_us
-        """How long an entangled command waits. It may be free in a moment, and a batch of its own is expensive."""
+        """The time that a contended command waits. Its key may be free soon, and a batch of its own is expensive."""
         self.placed: dict[int, list[CommandSlice]] = defaultdict(list)
-        """Kind of batch, STAYS or PARKED -> pieces, in order."""
+        """For each kind of batch, and for STAYS and PARKED: the slices that go there, in order."""
         self.ahead: dict[int, dict[int, list[bytes]]] = {}
-        """The same for each stream, as runs."""
+        """For each connection: the packed commands of its slices so far, by the place where they go."""
         self.commands = self.entries = self.bytes = 0
         self.full = False
+        """True once a slice has not fitted the limits of a batch. All later slices wait for the next pass."""
 
     def put(self, piece: CommandSlice, place: int) -> None:
-        """Give the next piece its place."""
+        """Record where the next slice goes: into a kind of batch, STAYS or PARKED."""
         self.placed[place].append(piece)
         if piece.stream in self.ahead:
             self.ahead[piece.stream].setdefault(place, []).append(piece.run)
@@ -61,7 +63,7 @@ class _Closing:
             self.ahead[piece.stream] = {place: [piece.run]}
 
     def entangles(self, piece: CommandSlice) -> bool:
-        """True if the piece only reads, and shares a key with an entangled command of its stream that goes now.
+        """True if the slice only reads, and shares a key with a contended command of its connection that goes now.
 
         It joins that batch. Otherwise a pipeline that alternates between both kinds would take a round trip for each.
         """
@@ -75,7 +77,7 @@ class Admission:
     def __init__(
         self, *, me: int, incarnation: int, limits: Limits, entangled: Callable[[bytes], bytes], reads_apart: bool
     ) -> None:
-        """The engine sets `queue.dirty` when `entangled` may answer differently."""
+        """`entangled` is `Executor.entangled`. The engine sets `queue.dirty` when it may answer differently."""
         self.limits = limits
         self.queue = Queue(limits)
         self.in_flight = InFlight(self.queue, limits, me, incarnation)
@@ -83,9 +85,9 @@ class Admission:
         self.awaited_commands = 0
         """See `Turn.awaited_commands`."""
         self.timed: Collection[int] = ()
-        """The operations that need a batch with a time. They wait while there is none."""
+        """The operations that need a batch with a time. They wait while the cluster time is unknown."""
         self.telling = b""
-        """The operations that publish a message."""
+        """The operations that publish a pub/sub message, one byte each."""
         self.one_key_reads_since = NEVER
         """See `Protocol.one_key_reads_since`."""
         self.version = FIRST_VERSION
@@ -118,7 +120,7 @@ class Admission:
         self.queue.dirty = True
 
     def _without(self, piece: CommandSlice, numbers: Collection[int | None]) -> CommandSlice:
-        """Return what takes the place of a waiting piece, once the commands at these positions are withdrawn."""
+        """Return the slice that replaces a waiting one, once the commands at these positions are withdrawn."""
         stays = bytes(number not in numbers for number in piece.numbers)
         if not any(stays):
             piece.waiter = None
@@ -129,7 +131,7 @@ class Admission:
         return piece
 
     def shut(self) -> None:
-        """Tell all waiters what is known of their commands. No more turns will come."""
+        """Reject the waiting commands, and report the proposed ones as unknown. No turn may follow."""
         self.queue.reject(Rejected("closed", "the replica is shutting down"))
         for proposed in self.in_flight.batches.values():
             for piece in proposed.pieces:
@@ -166,13 +168,13 @@ class Admission:
         return batches
 
     def _has_come(self, now_us: int, due_us: int) -> bool:
-        """True if it is that late. Otherwise the queue is looked at again then."""
+        """True if `due_us` has been reached. Otherwise this schedules another pass over the queue for that time."""
         if due_us > now_us:
             self.queue.wake_us = min(self.queue.wake_us, due_us)
         return due_us <= now_us
 
     def _sort(self, closing: _Closing) -> dict[int, list[CommandSlice]]:
-        """Give each waiting piece its place."""
+        """Decide for each waiting slice whether it joins a batch, and of which kind. Return the slices by place."""
         keys_max = MAX_ENTRIES if self._reads_apart else int(self.version >= self.one_key_reads_since)
         logged = {piece.stream for piece in self.queue.pieces if not 0 < keys_read(piece.run) <= keys_max}
         for piece in self.queue.parked:
@@ -191,7 +193,7 @@ class Admission:
         return closing.placed
 
     def _parts(self, piece: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
-        """Separate the entangled commands of a piece from the others, and among them those with a full window."""
+        """Separate the contended commands of a slice from the others, and among them those with a full window."""
         if is_barrier(piece.run):
             return ((piece, BARRIER),)
         kinds, busy = self._entangled(piece.run), self.in_flight.busy[reads]
@@ -204,7 +206,7 @@ class Admission:
         return parts
 
     def _divide(self, piece: CommandSlice, mask: bytes) -> Sequence[tuple[CommandSlice, int]]:
-        """Separate the commands with 0 from those with 1: in two parts, unless their order matters."""
+        """Separate the commands with 0 in `mask` from those with 1: into two slices, unless their order matters."""
         if 1 - mask[0] not in mask:
             return ((piece, mask[0]),)
         zeros, ones = piece.select(mask.translate(_INVERSE)), piece.select(mask)
@@ -214,7 +216,7 @@ class Admission:
         return parts
 
     def _place(self, closing: _Closing, piece: CommandSlice, kind: int) -> int:
-        """Return `kind` if the piece joins that batch, or where it waits."""
+        """Return `kind` if the slice joins the batch of that kind. Otherwise return STAYS or PARKED."""
         if kind & (ENTANGLED | BARRIER) and not self.in_flight.busy[kind & READS].has_room(piece.run):
             self.queue.dirty = True
             return PARKED
@@ -249,10 +251,12 @@ class Admission:
         return self.in_flight.credit > len(closing.placed.keys() & (0, ENTANGLED, BARRIER))
 
     def _tells(self, piece: CommandSlice) -> bool:
+        """True if the slice has a command that publishes a message."""
         found = operations(piece.run)
         return len(found.translate(None, self.telling)) < len(found)
 
     def _seal(self, pieces: list[CommandSlice], kind: int) -> ProposedBatch:
+        """Merge slices into a batch, and move them from the queue to the batches in flight."""
         run = merge_runs([piece.run for piece in pieces])
         if self._time_ms and not kind & READS and may_overtake(run):
             run = merge_runs(firm(pieces))

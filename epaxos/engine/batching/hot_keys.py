@@ -1,11 +1,13 @@
-"""The window of a busy key: how many own batches of entangled commands on it may be unexecuted here.
+"""The window of a hot key: a bound on this replica's unexecuted batches of contended commands on that key.
 
-A command is *entangled* if one of its keys has an unexecuted predecessor. It depends on that predecessor, and the
+A command is *contended* if one of its keys has an unexecuted predecessor. It depends on that predecessor, and the
 predecessor may come to depend on it. While such commands arrive faster than they execute, they form one growing cycle,
 and none executes before the cycle ends. The window ends it. Commands that wait for the window share the next batch, so
 the key loses no throughput.
 
 Batches that the protocol has scheduled seldom form cycles, so they take less of the window.
+
+`InFlight` counts the batches in and out, and `Admission` parks the commands whose key has a full window.
 """
 
 from __future__ import annotations
@@ -22,21 +24,24 @@ Keys = frozenset[int]
 NO_KEYS: Final[Keys] = frozenset()
 
 WEIGHT: Final = 8
-"""A batch takes as much of a window as this many scheduled ones."""
+"""The share of a window that an ordinary batch takes. A scheduled batch takes 1."""
 
 
 def keys_of(run: bytes) -> Keys:
-    """Return the keys that a run touches."""
+    """Return the hashes of the keys that these packed commands touch."""
     return frozenset(entry[0] for entry in walk(run))
 
 
 class HotKeyWindow:
-    """For every key, the weight of own batches of entangled commands that are unexecuted here."""
+    """For every key, the weight of this replica's unexecuted batches of contended commands."""
 
     def __init__(self, size: int) -> None:
         self._size = size * WEIGHT
+        """The weight at which the window of a key is full."""
         self._batches: Counter[int] = Counter()
+        """The weight of the batches on each key, by the key's hash."""
         self._full: set[int] = set()
+        """The hashes of the keys whose window is full."""
 
     def has_room(self, run: bytes) -> bool:
         """True if a batch with these commands may be proposed now."""
@@ -52,14 +57,14 @@ class HotKeyWindow:
         return bytes(mask)
 
     def enter(self, keys: Keys) -> None:
-        """Count a batch of entangled commands that is proposed."""
+        """Count a batch of contended commands that is proposed."""
         for key in keys:
             self._batches[key] += WEIGHT
             if self._batches[key] >= self._size:
                 self._full.add(key)
 
     def leave(self, keys: Keys, weight: int) -> bool:
-        """Remove a batch's weight, or a part of it. Return True if a full window has room now."""
+        """Remove a batch's weight, or a part of it. Return True if some window is no longer full."""
         full = len(self._full)
         for key in keys:
             left = self._batches[key] - weight

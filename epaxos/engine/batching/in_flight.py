@@ -1,4 +1,8 @@
-"""The batches of this replica from proposal to answer, and the room that they leave for further ones."""
+"""Tracks this replica's batches from proposal to answer, and the capacity that they leave for further batches.
+
+`Admission` adds the batches, and `ProtocolRunner` reports when they are scheduled, decided and answered. Every change
+that frees capacity must set `Queue.dirty`, or the waiting commands would not be looked at again.
+"""
 
 from __future__ import annotations
 
@@ -14,28 +18,34 @@ from epaxos.ids import BatchNumber
 from epaxos.packing import cut_run, merge_runs
 
 PAUSE_US: Final = 250
-"""Entangled commands pause after a scheduled batch, this long for each unanswered one. The window then never fills."""
+"""The pause of contended commands after a scheduled batch, for each other one that is unanswered.
+
+With this pause the window never fills.
+"""
 
 
 class InFlight:
-    """The unanswered batches. Whatever makes room stirs the queue."""
+    """The batches in flight. When one is decided or answered, admission runs again."""
 
     def __init__(self, queue: Queue, limits: Limits, me: int, incarnation: int) -> None:
         self.batches: dict[BatchNumber, ProposedBatch] = {}
+        """The batches that are proposed and not answered, by name."""
         self.undecided = 0
+        """The number of those batches that are not decided yet."""
         self.credit = 0
-        """The logged batches that the protocol will take."""
+        """The number of further logged batches that the protocol will take."""
         self.open = [0] * (BARRIER + 1)
-        """The number of batches of each kind."""
+        """The number of unanswered batches, indexed by their kind."""
         self.busy = {0: HotKeyWindow(limits.entangled_window), READS: HotKeyWindow(limits.entangled_window * WEIGHT)}
-        """The windows of logged batches, and of reads. Those form no cycles, so theirs is larger."""
+        """The hot-key windows of logged batches (0) and of reads. Reads form no cycles, so theirs is larger."""
         self.streams = Streams(queue.streams)
         self.growing = 0
-        """The memory that the large pieces may need."""
+        """The bytes of memory that the large slices in flight may need when they execute."""
         self.pause_until_us = 0
-        """See `PAUSE_US`."""
+        """The time before which no further contended batch is proposed. See `PAUSE_US`."""
         self._queue = queue
         self._scheduled = 0
+        """The number of unanswered batches that the protocol has scheduled."""
         self._scheduled_max = WEIGHT * limits.entangled_window
         self._me, self._incarnation, self._number = me, incarnation, 0
 
@@ -50,7 +60,7 @@ class InFlight:
         self.credit += batches
 
     def add(self, proposed: ProposedBatch) -> None:
-        """Take a batch that is proposed now."""
+        """Begin to track a batch that is proposed now. A logged one uses up one credit."""
         self.batches[proposed.batch.name] = proposed
         self.busy[proposed.kind & READS].enter(proposed.busy)
         self.streams.enter(proposed)
@@ -69,8 +79,10 @@ class InFlight:
             self._scheduled += 1
 
     def decided(self, name: BatchNumber) -> ProposedBatch | None:
-        """Mark a batch as decided and return it, or None if it is not of this replica. Its streams may continue, except
-        behind a read."""
+        """Mark a batch as decided and return it, or None if it is not in flight here or was decided before.
+
+        Later commands of its connections may be proposed now, except behind a read.
+        """
         proposed = self.batches.get(name)
         if proposed is None or proposed.decided:
             return None
@@ -79,7 +91,7 @@ class InFlight:
         return proposed
 
     def answered(self, name: BatchNumber) -> ProposedBatch | None:
-        """Forget a batch that was executed or settled and return it, or None if it is not of this replica."""
+        """Remove a batch that was executed or given up and return it, or None if it is not in flight here."""
         proposed = self.batches.get(name)
         if proposed is not None:
             self.decided(name)
@@ -95,7 +107,7 @@ class InFlight:
     def serve(self, proposed: ProposedBatch) -> ProposedBatch | None:
         """Take the reads that may be answered now out of a batch of reads, and return them as a batch, if any.
 
-        The deferred ones stay under its name, and count as entangled. So they hold up no read of another stream.
+        The deferred ones stay under its name, and count as contended. So they hold up no read of another connection.
         """
         deferred = self.streams.deferred(proposed)
         if not deferred:
@@ -136,6 +148,6 @@ class InFlight:
 
 
 def _part(batch: Batch, pieces: list[CommandSlice]) -> Batch:
-    """Return a batch of reads with only these pieces."""
+    """Return a batch of reads with only these slices."""
     run = merge_runs([piece.run for piece in pieces])
     return Batch.of(batch.name, run, time_ms=batch.time_ms, version=batch.version)

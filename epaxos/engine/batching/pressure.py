@@ -1,10 +1,12 @@
-"""What a replica does while its disk, or its map, fills up: it warns, and then refuses what its clients want to write.
+"""Disk and memory pressure: a replica warns while its disk or its LMDB map fills up, and then refuses writes.
 
-Every replica stores the commands of all, so all of them may fill up together. The last part is a reserve for what still
-has to be written: reads, which some protocols log, and the commands of other replicas.
+Every replica stores the commands of all, so all of them may fill up together. The last free space is a reserve for
+records that cannot be refused: reads, which some protocols log, and the commands of other replicas.
 
 Memory has no such reserve, since a replica cannot skip a decided command. So while any linked replica is at its memory
 limit, all refuse the commands that may need more. Reads, deletes and the entries of sessions go on.
+
+The shell measures both, and passes `FreeSpace` and `MemoryFull` as inputs. `Engine._submit` applies the refusals.
 """
 
 from __future__ import annotations
@@ -22,17 +24,17 @@ from epaxos.storage.interface import FreeSpace
 
 
 class Pressure(IntEnum):
-    """How short of room a replica is."""
+    """The level of pressure on a replica's disk or memory. The thresholds below are those of the disk."""
 
     NONE = 0
     LOW = 1
-    """Less is left than a tenth of the whole, or than two reserves. The replica warns."""
+    """Less is free than a tenth of the total size, or than two reserves. The replica warns."""
     FULL = 2
-    """Less is left than the reserve: `limits.reserve_bytes`, or a quarter of the whole. No client may write."""
+    """Less is free than the reserve: `limits.reserve_bytes`, at most a quarter of the total. No client may write."""
 
 
 def pressure(room: FreeSpace, reserve_bytes: int) -> Pressure:
-    """Return how short this room is. `reserve_bytes` is the limit of that name."""
+    """Return the disk pressure at this much free space. `reserve_bytes` is the limit of that name."""
     reserve_bytes = min(reserve_bytes, room.size_bytes // 4)
     if room.free_bytes < reserve_bytes:
         return Pressure.FULL
@@ -40,29 +42,29 @@ def pressure(room: FreeSpace, reserve_bytes: int) -> Pressure:
 
 
 def advice(room: FreeSpace) -> str:
-    """Return what is left, and how to get more."""
+    """Return a text for the operator: how much space is free, and how to get more."""
     if room.map_bytes < room.disk_bytes:
         return f"{room.map_bytes / 1e6:.0f} MB are left of limits.map_bytes: raise it, then restart the replica"
     return f"{room.disk_bytes / 1e6:.0f} MB are left on the disk: delete other files there, or enlarge it"
 
 
 def refusal(room: FreeSpace) -> Rejected:
-    """Return the outcome of a command that would write."""
+    """Return the rejection that a write gets while the disk is full."""
     return Rejected("no_room", f"this replica takes no writes: {advice(room)}")
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryFull:
-    """An input: a replica is at its memory limit, as `advice` explains. Without advice it no longer is."""
+    """An input: a replica is at its memory limit, as `advice` explains. With an empty `advice` it no longer is."""
 
     replica: PeerId
     advice: str
     limit_bytes: int = 0
-    """The limit, if it is this replica and has one."""
+    """The memory limit, if the input is about this replica and it has one. Otherwise 0."""
 
 
 class MemoryPressure:
-    """The replicas that are at their memory limits, and the commands that go on meanwhile."""
+    """Tracks which replicas are at their memory limits, and selects the commands that are admitted meanwhile."""
 
     def __init__(self, machine: BatchMachine, queue: Queue) -> None:
         queue.growth = machine.growth
@@ -73,7 +75,7 @@ class MemoryPressure:
         self._harmless = {*machine.freeing(), *range(SESSION_OPEN_OP, 256)}
         self._advice: dict[PeerId, str] = {}
         self.refusal: Rejected | None = None
-        """The outcome of the other commands, while some replica is full."""
+        """The rejection of commands that may need memory, or None while no replica is at its limit."""
 
     def enter(self, n: int) -> None:
         """Share the spare memory among `n` voters."""
@@ -82,7 +84,7 @@ class MemoryPressure:
             self._queue.growth_max = max(1, self._limit_bytes // (4 * self._n))
 
     def take(self, news: MemoryFull) -> None:
-        """Take note of one replica."""
+        """Record whether one replica is at its limit. While any is, large commands that wait are rejected too."""
         self._advice[news.replica] = news.advice
         advice = "; ".join(filter(None, self._advice.values()))
         self.refusal = Rejected("no_memory", advice) if advice else None
@@ -92,11 +94,11 @@ class MemoryPressure:
             self._queue.refuse_large(self.refusal, self.passes)
 
     def is_full(self, replica: PeerId) -> bool:
-        """True if this replica, or that voter, is at its memory limit."""
+        """True if that replica, this one or a peer, is at its memory limit."""
         return bool(self._advice.get(replica))
 
     def passes(self, run: bytes) -> bytes:
-        """Return a byte for each command: 1 if it goes on."""
+        """Return a byte for each command: 1 if it is admitted under memory pressure."""
         return bytes(all(map(self._goes_on, command)) for command in decode_run(run))
 
     def _goes_on(self, entry: Entry) -> bool:

@@ -1,6 +1,8 @@
-"""The commands that wait for a batch: their bounds, their order and their deadlines.
+"""The queue of commands that wait for a batch, with their bounds, their order and their deadlines.
 
-What is rejected here is certainly not applied.
+The engine submits to it, and `Admission` takes from it. It admits at most `limits.pending_commands` commands and
+`limits.pending_bytes` bytes. A command that the queue rejects is certainly not applied. The queue also watches the
+deadlines of proposed commands, whose outcome is unknown once the deadline has passed.
 """
 
 from __future__ import annotations
@@ -18,35 +20,36 @@ from epaxos.packing import read_mask
 from epaxos.protocols.interface import NEVER
 
 LARGE_BYTES: Final = 1 << 14
-"""A run that needs less memory never waits for `growth_max`."""
+"""A slice that may need this much memory is *large*. Smaller ones never wait for `growth_max`."""
 
 
 class Queue:
-    """The waiting commands of one replica. A piece without a waiter stays until admission comes across it."""
+    """The waiting commands of one replica. A slice without a waiter stays until admission comes across it."""
 
     def __init__(self, limits: Limits) -> None:
         self.dirty = False
         """True if something happened that may let a waiting command go."""
         self.wake_us = NEVER
-        """When the next command is old enough to go or reaches its deadline, if nothing else happens."""
+        """The time of the next pass even without an event: a command is old enough to go, or reaches its deadline."""
         self.pieces: list[CommandSlice] = []
+        """The waiting slices that are not parked."""
         self.parked: list[CommandSlice] = []
-        """Entangled commands whose key has no room in its window. They are not looked at until `unpark`."""
+        """The contended slices with a key whose window is full. They are not looked at until `unpark`."""
         self.commands = self.bytes = 0
-        """Of both lists."""
+        """The number of commands in `pieces` and `parked`, and their packed size."""
         self.streams: dict[int, dict[CommandSlice, None]] = {}
-        """stream -> its pieces in both lists."""
+        """For each connection, its slices in `pieces` and `parked`, as an ordered set."""
         self.growth: Callable[[bytes], int] = lambda run: 0
         """See `BatchMachine.growth`."""
         self.growth_max = 0
-        """The memory that the large pieces of unanswered batches may need, or 0 without a memory limit."""
+        """The bytes of memory that the large slices of unanswered batches may need, or 0 without a memory limit."""
         self.newer: Mapping[int, int] = {}
         """The operations that some member may not know, each with the cluster version that it waits for."""
         self.orders = count()
         """Numbers the submissions, and the entries of `_deadlines`."""
         self._limits = limits
         self._deadlines: list[tuple[int, int, CommandSlice]] = []
-        """Also of pieces that are proposed."""
+        """A heap of (deadline, tie-breaker, slice), of waiting slices and of proposed ones."""
         self._is_sorted = True
 
     # -- in
@@ -59,9 +62,10 @@ class Queue:
         writes: Rejected | None = None,
         passes: Callable[[bytes], bytes] = read_mask,
     ) -> None:
-        """Queue a run, or reject it.
+        """Queue a submission, or reject it if it is too large or the queue is full.
 
-        With `writes` only Barriers and the commands that `passes` marks are queued. That is the outcome of the others.
+        If the error `writes` is set, queue only barriers and the commands that `passes` selects. Fail the others with
+        that error.
         """
         self.dirty = True
         piece = CommandSlice(submit, now_us - submit.waited_us, next(self.orders))
@@ -81,20 +85,24 @@ class Queue:
             self._sift(piece, writes, passes)
 
     def again(self, piece: CommandSlice, number: int, run: bytes) -> None:
-        """Queue a read of an answered piece that got no reply, as this run. It keeps its place in its stream."""
+        """Queue command `number` of an executed slice again, packed as `run`: it is a read that got no reply.
+
+        The command keeps its place in the order of its connection.
+        """
         if piece.waiter is not None:
             self._enqueue(piece.part(run, [number]))
             self.wake_us = min(self.wake_us, piece.submitted_us)
             self.unpark()
 
     def put_back(self, piece: CommandSlice, run: bytes) -> None:
-        """Queue a piece whose batch will never execute. It keeps its place, and its deadline is still watched."""
+        """Queue a slice whose batch will never execute. It keeps its place, and its deadline is still watched."""
         piece.run, piece.is_proposed = run, False
         self.pieces.append(piece)
         self._enter(piece)
         self.unpark()
 
     def _sift(self, piece: CommandSlice, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+        """Queue the commands of a slice that `passes` selects, and reject the others."""
         for part, goes in piece.split(passes(piece.run)):
             if goes:
                 self._enqueue(part)
@@ -131,11 +139,11 @@ class Queue:
     # -- order
 
     def unpark(self) -> None:
-        """Have all pieces looked at again, in the order of their submission."""
+        """Have all slices looked at again, in the order of their submission."""
         self.dirty, self._is_sorted = True, False
 
     def sort(self) -> None:
-        """Carry out `unpark`."""
+        """After an `unpark`, merge the parked slices with the others in the order of their submission."""
         if not self._is_sorted:
             self.pieces = sorted((*self.parked, *self.pieces), key=lambda piece: piece.place)
             self.parked, self._is_sorted = [], True
@@ -143,7 +151,7 @@ class Queue:
     # -- out
 
     def leave(self, piece: CommandSlice) -> None:
-        """Count a piece no more. The caller takes it out of its list."""
+        """Remove a slice from the counts and from `streams`. The caller takes it out of its list."""
         self.dirty = True
         others = self.streams[piece.stream]
         del others[piece]
@@ -153,14 +161,14 @@ class Queue:
         self.bytes -= len(piece.run)
 
     def replace(self, piece: CommandSlice, parts: Iterable[CommandSlice]) -> None:
-        """Count the parts of a piece in its place."""
+        """Count the parts of a divided slice instead of the slice. The caller puts them into a list."""
         self.leave(piece)
         for part in parts:
             self._count(part)
         piece.waiter, piece.run = None, b""  # its deadline may be watched for long
 
     def reject(self, refusal: Rejected, applies: Callable[[bytes], bool] = bool) -> None:
-        """Reject the waiting commands, or the runs that `applies` selects."""
+        """Reject the waiting slices whose packed commands `applies` selects: by default, all of them."""
         self.unpark()
         self.sort()
         waiting, self.pieces = self.pieces, []
@@ -172,7 +180,7 @@ class Queue:
                 self.pieces.append(piece)
 
     def refuse_large(self, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
-        """Reject the commands of large pieces, except those that `passes` marks."""
+        """Reject the commands of large slices, except those that `passes` selects."""
         for piece in (*self.pieces, *self.parked):
             if piece.growth and piece.waiter is not None and not all(passes(piece.run)):
                 self._sift(piece, refusal, passes)
@@ -181,11 +189,11 @@ class Queue:
 
     @property
     def deadline_us(self) -> int:
-        """When `expire` may have something to do."""
+        """The earliest deadline that is watched, or NEVER. `expire` may have work then."""
         return self._deadlines[0][0] if self._deadlines else NEVER
 
     def expire(self, now_us: int) -> None:
-        """Tell commands past their deadline their outcome: rejected if they wait, unknown if they were proposed."""
+        """Fail the commands past their deadline: as rejected if they still wait, as unknown if they were proposed."""
         deadlines = self._deadlines
         while deadlines and (deadlines[0][0] <= now_us or deadlines[0][2].waiter is None):
             _, _, piece = heapq.heappop(deadlines)

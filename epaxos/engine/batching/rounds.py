@@ -1,4 +1,4 @@
-"""When the next batches close.
+"""Rounds: the rule by which `Admission` closes batches under load when all voters are near.
 
 Between far replicas the round trip dominates, so many small batches are in flight. Between near replicas under load the
 fixed cost of a batch dominates. There, batches go in rounds: the next round begins when the last one is decided and its
@@ -13,13 +13,13 @@ from epaxos.engine.batching.slices import ENTANGLED, READS, ProposedBatch
 from epaxos.engine.submission import Limits
 
 CROWD_BYTES: Final = 1 << 18
-"""The size of the commands from which on there are rounds, also if they are fewer than `round_commands`."""
+"""Commands of this total size go in rounds, even if they are fewer than `round_commands`."""
 ROUND_MAX_US: Final = 50_000
 """The longest wait for the decision of a round."""
 
 
 class Rounds:
-    """The last round, and the distances of the peers."""
+    """Tracks the last round and the round-trip times to the voters, and says when the next round begins."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -27,14 +27,18 @@ class Rounds:
         self._rtts_us: dict[int, int] = {}
         """The shortest round trip of each link. Longer ones have waited in a queue."""
         self._is_near = False
+        """True if there are measured links, and all have round trips below `limits.near_us`."""
         self._undecided: list[ProposedBatch] = []
+        """The batches whose decision ends the last round. It is empty once `look` has seen them all decided."""
         self._commands = self._bytes = 0
+        """The number of commands in the last round, and the size of its batches."""
         self._expected = 0
-        """The commands that wait once the clients have returned, or 0 before the decision."""
+        """The number of commands that will wait once the round's clients have returned, or 0 before its decision."""
         self._began_us = self._until_us = 0
+        """The time at which the last round began, and the time until which the next one waits at most."""
 
     def measured(self, peer: int, rtt_us: int | None) -> None:
-        """Take a round trip to a voter, or None if its link is down."""
+        """Record a round-trip time to a voter, or None if its link is down."""
         if rtt_us is None:
             self._rtts_us.pop(peer, None)
         else:
@@ -54,7 +58,7 @@ class Rounds:
         return self._until_us if self.awaited_commands(waiting) > 0 and size_bytes < self._limits.batch_bytes else 0
 
     def begin(self, now_us: int, batches: list[ProposedBatch]) -> None:
-        """Take note of batches that have closed."""
+        """Begin a round with the batches that have just closed, if the voters are near."""
         if self._is_near:
             self._began_us = now_us
             self._undecided = [each for each in batches if each.kind != READS | ENTANGLED]

@@ -1,4 +1,8 @@
-"""Waiting commands, and the batches that they form."""
+"""The units of admission: a slice of submitted commands, and the proposed batch that slices form.
+
+Admission divides a submission when its commands go into different batches. Each slice remembers the positions of its
+commands in the submission, so that the waiter can match the outcomes to them.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,15 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.packing import cut_run, select_run
 
 ENTANGLED: Final = 1
+"""A flag in the kind of a batch: its commands are contended. An ordinary logged batch has the kind 0."""
 READS: Final = 2
-"""A batch of reads that are not logged. It may be `ENTANGLED` too."""
+"""A flag in the kind of a batch: it has only reads, and is not logged. It may be `ENTANGLED` too."""
 BARRIER: Final = 4
-"""The kinds of batches. The usual one is 0."""
+"""The kind of a batch that has one barrier and nothing else."""
 
 
 class CommandSlice:
-    """Commands of one submitted run, waiting or in a batch."""
+    """Some or all commands of one submission, which wait or are in a batch. Most fields are those of `Submit`."""
 
     __slots__ = (
         "waiter", "stream", "run", "numbers", "count", "singly", "submitted_us", "deadline_us", "order", "is_proposed",
@@ -32,22 +37,23 @@ class CommandSlice:
 
     def __init__(self, submit: Submit, submitted_us: int, order: int) -> None:
         self.waiter: Waiter | None = submit.waiter
+        """The receiver of the outcomes. None once they are delivered, or the slice is cancelled or replaced."""
         self.stream = submit.stream
         self.run = submit.run
         self.numbers: Sequence[int] = range(submit.count)
-        """The positions of its commands in the submitted run, ascending."""
+        """The positions of its commands in the submission, ascending."""
         self.count = submit.count
         self.singly = submit.singly
         self.submitted_us = submitted_us
         self.deadline_us = submit.deadline_us
         self.order = order
-        """The number of its submission. Pieces of one run share it."""
+        """The sequence number of its submission. Slices of one submission share it."""
         self.is_proposed = False
         self.growth = 0
-        """The memory that it may need, if it is large."""
+        """The bytes of memory that its commands may need, or 0 if the slice is not large."""
 
     def part(self, run: bytes, numbers: Sequence[int]) -> CommandSlice:
-        """Return some of its commands as a piece of the same submission."""
+        """Return some of its commands as a slice of the same submission."""
         assert self.waiter is not None
         part = CommandSlice(
             Submit(self.waiter, self.stream, run, len(numbers), self.deadline_us), self.submitted_us, self.order
@@ -56,11 +62,11 @@ class CommandSlice:
         return part
 
     def cut(self, first: int, count: int) -> CommandSlice:
-        """Return commands first … first+count-1 of this piece."""
+        """Return commands first … first+count-1 of this slice."""
         return self.part(cut_run(self.run, first, count), self.numbers[first : first + count])
 
     def select(self, mask: bytes) -> CommandSlice:
-        """Return the commands whose byte is 1."""
+        """Return a slice of the commands whose byte in `mask` is 1."""
         return self.part(select_run(self.run, mask), list(compress(self.numbers, mask)))
 
     def split(self, kinds: bytes) -> Iterator[tuple[CommandSlice, int]]:
@@ -73,15 +79,15 @@ class CommandSlice:
 
     @property
     def place(self) -> tuple[int, int]:
-        """Its position among all submitted commands."""
+        """The sort key that orders slices as their first commands were submitted."""
         return self.order, self.numbers[0]
 
     def precedes(self, other: CommandSlice) -> bool:
-        """True if it was submitted before `other`."""
+        """True if this slice was submitted before `other`."""
         return self.order < other.order or (self.order == other.order and self.numbers[0] < other.numbers[0])
 
     def spans(self) -> tuple[Sequence[int], Sequence[int]]:
-        """Return the arguments `first` of all calls of its waiter, and their `count`."""
+        """Return the `first` and the `count` arguments of the calls that its waiter gets, as two sequences."""
         numbers = self.numbers
         if self.singly:
             return numbers, (1,) * self.count
@@ -91,7 +97,7 @@ class CommandSlice:
         return [numbers[at] for at in begins], [end - at for at, end in pairwise((*begins, self.count))]
 
     def fail(self, error: Rejected | Unknown) -> None:
-        """Tell the waiter, once."""
+        """Give the waiter this error for all commands of the slice, unless the slice has no waiter any more."""
         waiter, self.waiter = self.waiter, None
         if waiter is not None:
             for first, count in zip(*self.spans(), strict=True):
@@ -113,15 +119,17 @@ class ProposedBatch:
 
     batch: Batch
     pieces: list[CommandSlice]
+    """The slices whose commands the batch has, in the same order."""
     kind: int
+    """0, `BARRIER`, or a combination of `ENTANGLED` and `READS`."""
     busy: Keys
     """The keys in whose windows the batch counts."""
     submitted: dict[int, int]
-    """Time of submission -> number of its commands. Those of a turn or of a pool share theirs."""
+    """The number of commands for each time of submission. Commands of one turn or one pool share a time."""
     decided: bool = False
     is_scheduled: bool = False
 
     @property
     def read(self) -> bool:
-        """True if it only reads, and is not logged."""
+        """True if the batch only reads, and is not logged."""
         return bool(self.kind & READS)

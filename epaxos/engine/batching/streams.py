@@ -1,4 +1,4 @@
-"""The order of one stream (a connection) across batches: its commands on one key take effect as sent, reads included.
+"""Keeps the order of a connection across batches: its commands on one key take effect as sent, reads included.
 
 - A logged command waits in the queue while an earlier conflicting one is in an undecided batch, since that batch may
   be given up and proposed again later.
@@ -7,11 +7,11 @@
 - An unlogged read does not wait in the queue for earlier reads, which would cost it a second round trip. It asks its
   quorum at once, and is *deferred* if the answers come first: it reads the state only after those reads. The state of a
   replica never goes back, so it finds nothing older. A stale read is deferred in the same way.
-- A message tells others of all that its stream did before. So it waits until every earlier command of its stream has
-  executed, or shares a batch with it. Decided is not enough: an undecided command that conflicts with the earlier one
-  may still be ordered before it, and after the commands of a receiver of the message.
+- A published message implies all that its connection did before. So it waits until every earlier command of its
+  connection has executed, or shares a batch with it. Decided is not enough: an undecided command that conflicts with
+  the earlier one may still be ordered before it, and after the commands of a receiver of the message.
 
-`engine/apply/replies.py` keeps the order within a batch.
+`Admission`, `InFlight` and `StaleReads` consult these rules. `engine/apply/replies.py` keeps the order within a batch.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from epaxos.packing import conflicting, exclusive_run, firm_reads, read_mask
 
 
 class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
-    """stream -> unanswered batch -> the pieces of the stream in it, in order."""
+    """For each connection: its unanswered batches, each with the connection's slices in it, in order."""
 
     def __init__(self, queued: Mapping[int, Collection[CommandSlice]]) -> None:
-        """`queued` has the pieces of each stream that wait for a batch."""
+        """`queued` has the slices of each connection that wait for a batch."""
         super().__init__()
         self._queued = queued
 
@@ -49,9 +49,10 @@ class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
                 del self[stream][proposed]
 
     def must_wait(self, piece: CommandSlice, kind: int, ahead: Mapping[int, list[bytes]], *, tells: bool) -> bool:
-        """True if a piece may not join the next batch of this kind.
+        """True if a slice may not join the next batch of this kind.
 
-        `ahead` has the earlier waiting runs of its stream, by where they go. `tells` is true if it has a message.
+        `ahead` has the packed commands of its connection's earlier waiting slices, by where they go. `tells` is true if
+        the slice publishes a message.
         """
         for other, runs in ahead.items():
             if other != kind and (tells or overlaps(runs, piece.run)):
@@ -65,7 +66,7 @@ class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
         return False
 
     def deferred(self, proposed: ProposedBatch) -> list[CommandSlice]:
-        """Return the pieces of a batch of reads that may not read the state yet."""
+        """Return the slices of a batch of reads that may not read the state yet."""
         found: list[CommandSlice] = []
         for piece in proposed.pieces:
             if piece.waiter is None or (len(self[piece.stream]) == 1 and piece.stream not in self._queued):
@@ -75,7 +76,9 @@ class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
         return found
 
     def is_behind(self, piece: CommandSlice, own: ProposedBatch | None = None) -> bool:
-        """True if a client awaits an earlier command of this stream on a key of this piece, outside the batch `own`."""
+        """True if a client awaits an earlier command of this connection on a key of this slice, outside the batch
+        `own`.
+        """
         for proposed, pieces in self.get(piece.stream, {}).items():
             if proposed is not own and pieces[0].order <= piece.order and _follows(piece, pieces):
                 return True
@@ -104,7 +107,7 @@ def _blocks(proposed: ProposedBatch, pieces: list[CommandSlice], piece: CommandS
 
 
 def firm(pieces: list[CommandSlice]) -> list[bytes]:
-    """Return the runs of a batch, in which no write overtakes an earlier read of its stream."""
+    """Return each slice's packed commands, such that no write overtakes an earlier read of its connection."""
     written: dict[int, set[int]] = {}
     runs = [firm_reads(piece.run, written.setdefault(piece.stream, set())) for piece in reversed(pieces)]
     return runs[::-1]
