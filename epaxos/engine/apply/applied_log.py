@@ -1,10 +1,13 @@
-"""The record of what has executed here: restarts continue from it, and users iterate it.
+"""The applied log: the durable record of the order in which this replica has executed.
 
-Groups (whole strongly connected components) are numbered as they execute. Each turn writes one *apply mark* with the
-ids of its groups, under the number of the last one. It is written after the decisions it rests on, so every mark that
-survives a crash speaks only of decisions that survived as well.
+A restart replays it, `PullServer` sends it to peers, and users iterate it through `Engine.entries`.
 
-Once no consumer will read them any more, marks are deleted, a few with each new one.
+Strongly connected components (SCCs, `groups` in identifiers) are numbered from 1 as they execute. Each turn that
+executes some writes one *applied record* with their ids, under the number of the last one. The record is never written
+before the decisions that it rests on. So an applied record that survives a crash names only decisions that survived as
+well. The numbers have no gaps.
+
+Compaction deletes old applied records, a few with each new one.
 """
 
 from __future__ import annotations
@@ -27,31 +30,40 @@ from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged, newer
 
 APPLIED: Final = b"a"
-"""Key: the letter and the number of the last group (u64, big-endian). Value: CBOR [version, [group, …], [void, …]], a
-group being [[epoch, slot, lane], …], and a void command [number of its group, its place in the group]."""
+"""The key prefix of the applied records. The number of the record's last SCC follows (u64, big-endian).
+
+Value: CBOR [version, [SCC, …], [void, …]]. An SCC is [[epoch, slot, lane], …], and a void command is [number of its
+SCC, its place in the SCC].
+"""
 APPLIED_END: Final = b"b"
 VERSION: Final = 1
 CUT: Final = APPLIED + bytes(8)
-"""Key of the record that says what is deleted. It sorts before all marks. Value: CBOR [version, group, cursor]: marks
-up to that group are deleted, and no command in them has a higher cursor."""
+"""The key of the compaction record, which sorts before all applied records.
+
+Value: CBOR [version, SCC, cursor]. The applied records up to that SCC are deleted, and no command in them has a higher
+cursor.
+"""
 CUT_VERSION: Final = 2
-"""0.1.0 takes the record for an apply mark, and refuses its version."""
+"""The version of the compaction record. 0.1.0 takes that record for an applied record, and refuses this version."""
 
 RESULTS: Final = b"r"
-"""Key: as above. Value: CBOR [version, [[origin, incarnation, number of the session, number, result], …]]: the results
-that these groups gave to sessions. Only for a machine with a database, which does not run the commands again."""
+"""The key prefix of the results that SCCs gave to sessions. The rest of the key is as for `APPLIED`.
+
+Value: CBOR [version, [[origin, incarnation, number of the session, number, result], …]]. It is written only for a
+machine with a database, which does not run the commands again.
+"""
 RESULTS_END: Final = b"s"
 
 DELETED_AT_ONCE: Final = 2
-"""The marks that are deleted with each new one. Above 1, so that deletion keeps up."""
+"""The number of old applied records that are deleted with each new one. Above 1, so that deletion keeps up."""
 
 GROUP_BITS: Final = 32
-"""A cursor is the group's number and, in the lower bits, the command's place in the group, from 1."""
+"""A cursor is the SCC's number and, in the lower bits, the command's place in the SCC, from 1."""
 
 Recall = Callable[[int, InstanceId], Payload | None]
-"""`EpochLog.payload`."""
+"""The type of `EpochLog.payload`, which finds the payload of an executed instance."""
 Recorded = tuple[int, list[SccIds], set[tuple[int, int]]]
-"""The number of the first group of a mark, its groups, and its void commands."""
+"""A decoded applied record: the number of its first SCC, its SCCs, and its void commands."""
 
 
 class _Fields(NamedTuple):
@@ -69,29 +81,30 @@ class LogEntry(_Fields):
     """
 
     id: str = ""
-    """The same at every replica, and unique in the cluster."""
+    """The id of the command, which is the same at every replica and unique in the cluster. A query has none."""
     checkpoint: int = 0
     """The last checkpoint before the entry. `log(checkpoint=…)` continues from there, at any replica."""
 
 
 class Gone(NamedTuple):
-    """What is deleted."""
+    """The point up to which the applied log is compacted."""
 
     groups: int
-    """Marks of groups up to this number."""
+    """The number of the last compacted SCC."""
     cursor: int
-    """That of the last command in them."""
+    """The cursor of the last compacted command."""
 
 
 class ExecutedLog:
-    """The apply marks of one replica."""
+    """Writes, reads and compacts the applied records of one replica."""
 
     def __init__(self, log: LogView, recall: Recall, found_max: int) -> None:
-        """One scan finds at most `found_max` marks to delete."""
+        """One scan finds at most `found_max` applied records to delete."""
         self._found_max = found_max
         self._log = log
         self._recall = recall
         self.gone = Gone(0, 0)
+        """The point of compaction. Records before it may still be on disk, but `entries` returns none of them."""
         value = log.get(CUT)
         if value is not None:
             version, *fields = cbor2.loads(value)
@@ -101,16 +114,16 @@ class ExecutedLog:
         self._is_cut = False
         """True if `gone` is not written yet."""
         self._outdated: deque[int] = deque()
-        """The numbers of marks to delete."""
+        """The numbers of applied records to delete."""
         self._looked_up = 0
-        """Marks up to this number are in `_outdated`, or deleted."""
+        """Applied records up to this number are in `_outdated`, or deleted."""
         if self.gone.groups:
             self._find_outdated()
 
     # -- writing
 
     def mark(self, last: int, groups: list[SccIds], voids: list[tuple[int, int]]) -> dict[bytes, bytes | None]:
-        """Return the records for groups that have executed up to number `last`."""
+        """Return the applied record of the SCCs that have executed up to number `last`, and a few deletions."""
         records: dict[bytes, bytes | None] = {group_key(APPLIED, last): cbor.dumps([VERSION, groups, voids])}
         if self._is_cut:
             self._is_cut = False
@@ -123,7 +136,7 @@ class ExecutedLog:
         return records
 
     def delete(self, gone: Gone) -> None:
-        """Delete marks sooner or later, and give consumers no command of them."""
+        """Move the point of compaction. The records before it are deleted with the next applied records."""
         self.gone, self._is_cut = gone, True
         self._find_outdated()
 
@@ -136,7 +149,7 @@ class ExecutedLog:
     # -- reading
 
     def groups(self, begin: int) -> Iterator[Recorded]:
-        """Yield the marks from group `begin` on. Raises StorageError at a gap."""
+        """Yield the applied records from SCC `begin` on. Raises StorageError at a gap."""
         for key, value in self._log.scan(group_key(APPLIED, begin), APPLIED_END):
             version, groups, voids = cbor2.loads(value)
             if version != VERSION:
@@ -150,7 +163,7 @@ class ExecutedLog:
             yield first, decoded, {(number, place) for number, place in voids}
 
     def payload(self, group: int, id_: InstanceId) -> Payload:
-        """Return what an id of that group has decided. Raises StorageError if the log lacks it."""
+        """Return the decided payload of an instance in that SCC. Raises StorageError if the log lacks it."""
         recalled = self._recall(group, id_)
         if recalled is None:
             raise damaged(f"instance {id_} was executed, and its decision is not in the log")
@@ -199,12 +212,12 @@ def _entry(cursor: int, checkpoint: int, batch: Batch, at: int, command: Command
 
 
 def cut_record(gone: Gone) -> dict[bytes, bytes]:
-    """Return the record that says what is deleted."""
+    """Return the compaction record."""
     return {CUT: cbor.dumps([CUT_VERSION, *gone])}
 
 
 def group_key(letter: bytes, group: int) -> bytes:
-    """Return the key of a record whose last group has that number."""
+    """Return the key of a record whose last SCC has that number."""
     return letter + group.to_bytes(8, "big")
 
 

@@ -1,12 +1,14 @@
-"""Applying the ordered commands to the state machine.
+"""Applies ordered commands to the state machine, and records what was applied.
 
-After a restart the groups that `applied_log.py` has recorded are applied again in the recorded order, and only then
-does the executor continue: never inside a group (S39). What a snapshot has is not applied again.
+`ProtocolRunner` passes in each strongly connected component (SCC, `group` in identifiers) that the executor returns.
+
+After a restart the SCCs that `applied_log.py` has recorded are applied again in the recorded order, and only then
+does the executor continue: never inside an SCC (S39). The SCCs that a snapshot covers are not applied again.
 
 The session table sees a batch with session entries first, and the machine runs the commands that it lets through. The
 others are void: they have no effect and no place in the log that users iterate.
 
-A machine may have a database of its own, which a restart continues from. Its position is a number of groups. After a
+A machine may have a database of its own, which a restart continues from. Its position is a number of SCCs. After a
 power cut the lost end of the log may execute in another order, and then that number means something else. So the
 database commits only when all that was executed is durable. Under steady load such a moment may never come by itself:
 execution then waits for one sync (`is_full`).
@@ -38,11 +40,11 @@ from epaxos.sessions.table import Outcome, Sessions
 from epaxos.storage.damage import damaged, newer
 
 INSTANCE_BYTES: Final = 200
-"""What an instance takes in the log beside its batch: its record, its keys, its apply mark."""
+"""The space that an instance takes in the log beside its batch: its record, its keys, and its applied record."""
 
 
 class Applier:
-    """The state machine, and what it has applied."""
+    """Owns the state machine and the session table, and counts the SCCs and commands applied to them."""
 
     def __init__(
         self,
@@ -55,39 +57,42 @@ class Applier:
         limits: InternalLimits = INTERNAL_LIMITS,
     ) -> None:
         self.payloads: dict[InstanceId, Payload] = {}
-        """Payloads that are decided and not executed."""
+        """The payloads of the instances that are decided and not executed."""
         self.commands = 0
-        """Commands applied in this life, replay included. It is equal at all replicas that have caught up."""
+        """The number of logged commands in the state. It is equal at all replicas that have caught up."""
         self.executed = ExecutedLog(log, recall, limits.outdated_marks)
         self.reads = 0
-        """Reads that were run without the log in this incarnation."""
+        """The number of reads that were run without the log in this incarnation."""
         self.sessions = Sessions()
         self.groups = 0
-        """The number of the last group that has executed."""
+        """The number of the last SCC that has executed."""
         self.logged_bytes = 0
-        """The size of all that has executed, in the log."""
+        """The estimated size in the log of all executed instances, compacted ones included."""
         self.newest = 0
         """The cursor of the last command, void ones included."""
         self.newest_ms = 0
-        """The latest time of a batch that has executed."""
+        """The latest cluster time that an executed batch carried."""
         self.checkpoint: InstanceId | None = None
-        """The checkpoint in the last group. Of several the last one counts (S54); beside a Stop none."""
+        """The checkpoint in the last SCC, or None. Of several the last one counts (S54); beside a Stop none does."""
         self.stop: tuple[BatchNumber, Configuration] | None = None
-        """The first Stop in the last group, if there is one."""
+        """The first Stop in the last SCC, if there is one: the name of its batch, and the next configuration."""
         self._machine = machine
         self._log = log
         self._place = 0
-        """The position of the next batch's first command in the group that is being executed."""
+        """The position of the next batch's first command in the SCC that is being executed."""
         self._unrecorded: list[SccIds] = []
+        """The SCCs that have executed since the last call of `records`."""
         self._voids: list[tuple[int, int]] = []
+        """The void commands in those SCCs, each as (number of the SCC, position in it)."""
         self._database = database
         self._uncommitted_max = uncommitted_max
         self._results_bytes_max = limits.results_bytes
         self._committed = 0
-        """The number of groups that the database has."""
+        """The number of SCCs that the database has committed."""
         self._has_looked = False
-        """True if the database was asked for that."""
+        """True once `_committed` was read from the database."""
         self._committed_commands = 0
+        """The value of `commands` at the last commit of the database."""
         self._results: list[tuple[int, int, int, int, bytes]] = []
         self._results_bytes = 0
 
@@ -99,7 +104,7 @@ class Applier:
     # -- applying
 
     def take(self, group: SccIds) -> Iterator[Batch]:
-        """Yield the batches of a group to apply, in order. NOPs have no effect."""
+        """Count an SCC as executed, and yield its batches in order, for the caller to apply. NOPs are skipped."""
         self.groups += 1
         self._unrecorded.append(group)
         return self._batches(group, self.payloads.pop)
@@ -117,7 +122,7 @@ class Applier:
                 yield payload
 
     def _notice(self, id_: InstanceId, batch: Batch) -> None:
-        """Take note of a checkpoint or a Stop."""
+        """Set `checkpoint` or `stop` if the batch is a checkpoint or a Stop."""
         if is_checkpoint(batch):
             self.checkpoint = id_
         elif (following := stop_of(batch)) is not None:
@@ -150,7 +155,7 @@ class Applier:
         return self._machine.read_unexpired(batch)
 
     def has_ends(self) -> bool:
-        """True if some key has an end, so that a read may stay unanswered."""
+        """True if some key has an expiry time, so that a read may stay unanswered."""
         return self._machine.has_ends()
 
     def apply_judged(self, batch: Batch) -> list[Outcome | None]:
@@ -170,7 +175,7 @@ class Applier:
         return outcomes
 
     def _judge_all(self, batch: Batch) -> tuple[list[Stamp | Opening | None], list[Outcome | None]]:
-        """Show a batch with engine entries to the session table. Return the mark and the judgement of each command."""
+        """Show a batch with engine entries to the session table. Return each command's session entry and verdict."""
         first = self._place
         self._count(batch)
         found: list[Stamp | Opening | None] = [None]
@@ -211,7 +216,7 @@ class Applier:
                 yield outcome
 
     def _run(self, batch: Batch, spans: Sequence[int], kept: Sequence[bool] = ()) -> list[bytes]:
-        """Run the machine. `kept` marks the commands of the logged batch that this one has, if it lacks some."""
+        """Run the state machine. If `batch` is only a part of a logged batch, `kept` selects its commands there."""
         try:
             return self._machine.apply_batch(batch, spans)
         except MachineError as error:
@@ -230,7 +235,7 @@ class Applier:
         self.newest_ms = max(self.newest_ms, batch.time_ms)
 
     def records(self) -> dict[bytes, bytes | None]:
-        """Return the records of the groups executed since the last call: their apply mark, and results for sessions."""
+        """Return the records of the SCCs executed since the last call: an applied record, and sessions' results."""
         groups, self._unrecorded = self._unrecorded, []
         voids, self._voids = self._voids, []
         records = self.executed.mark(self.groups, groups, voids)
@@ -247,7 +252,7 @@ class Applier:
         return self._database is not None and self.commands - self._committed_commands >= self._uncommitted_max
 
     def durable(self, cursor: int) -> None:
-        """Take note that the log is durable up to `cursor`. The database commits if nothing was executed behind it."""
+        """Let the database commit if the log, which is durable up to `cursor`, has all that was executed."""
         if self._database is not None and cursor == self.cursor:
             self._commit(self._database)
 
@@ -258,7 +263,7 @@ class Applier:
             self._committed = self.groups
 
     def _keep(self, stamp: Stamp, result: bytes) -> None:
-        """Have a result recorded, for copies of its command in later lives."""
+        """Have a result recorded, so that a later incarnation can answer a retry of its command."""
         self._results_bytes += len(result)
         if self._results_bytes <= self._results_bytes_max:
             self._results.append((*stamp.session, stamp.number, result))
@@ -292,7 +297,7 @@ class Applier:
     # -- after a restart
 
     def replay(self) -> Iterator[tuple[list[InstanceId], int]]:
-        """Apply the recorded groups again. Yields (ids of a group, commands applied so far)."""
+        """Apply the recorded SCCs again. Yields (ids of an SCC, commands applied so far)."""
         self._look_at_database()
         for first, groups, _ in self.executed.groups(self.groups + 1):
             for self.groups, group in enumerate(groups, first):
@@ -315,7 +320,7 @@ class Applier:
             self._committed = self._database.committed()
 
     def _apply_again(self, batch: Batch) -> None:
-        """Run a batch of an earlier life. Only the session table sees what the machine's database has."""
+        """Replay a batch. If the machine's database has it already, only the session table sees it."""
         if self.groups > self._committed:
             self.execute(batch)
         elif batch.engine_entries:
@@ -324,7 +329,7 @@ class Applier:
             self._count(batch)
 
     def _recall_results(self) -> None:
-        """Give the session table the results that earlier lives recorded."""
+        """Give the session table the results that earlier incarnations recorded."""
         for _, value in self._log.scan(RESULTS, RESULTS_END):
             version, rows = cbor2.loads(value)
             if version != VERSION:
@@ -336,6 +341,7 @@ class Applier:
 
 
 def _repair(batch: Batch, position: int | None) -> str:
+    """Return the advice for an operator whose state machine raised on that command or batch."""
     id_ = ".".join(map(str, batch.name if position is None else (*batch.name, position)))
     return (
         "Remove the cause, and restart. If no replica can apply the command, stop all of them, then run "

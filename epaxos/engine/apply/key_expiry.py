@@ -1,6 +1,7 @@
-"""Proposes to remove ended keys that no command has touched since.
+"""Active expiry: proposes the removal of expired keys that no command has touched since they expired.
 
-Ended keys are invisible already, so this frees memory and decides nothing.
+Expired keys are invisible already, so this only frees memory. `Engine._submit_own` queues each removal as a logged
+command, so all replicas remove the same keys at the same point of the order.
 """
 
 from __future__ import annotations
@@ -16,40 +17,40 @@ from epaxos.packing import encode_run
 from epaxos.protocols.interface import NEVER
 
 LOOK_US: Final = 1_000_000
-"""The time between two looks at the ends, while some key has one."""
+"""The time between two searches for expired keys, while some key has an expiry time."""
 AGAIN_US: Final = 20_000
 """The shortest time between two removals."""
 WAIT_US: Final = 60_000_000
-"""How long a removal may wait for its turn."""
+"""The deadline of a removal, counted from its submission."""
 UNDER_WAY_MAX: Final = 8
 """The most removals without an outcome. So distant replicas remove more keys a second than one round trip allows."""
 
 
 class ActiveExpiry:
-    """The removals of one replica."""
+    """Asks the state machine for expired keys, and paces the commands that remove them."""
 
     def __init__(self, *, secret: bytes, machine: BatchMachine, most_bytes: int) -> None:
         """A removal has keys of `most_bytes` at most."""
         self.wake_us = 0
-        """When to look next."""
+        """The time at which to call `step` next, or NEVER."""
         self._me: ReplicaId | None = None
         self._n = 0
         self._secret = secret
         self._machine = machine
         self._most_bytes = most_bytes
         self._under_way: set[bytes] = set()
-        """The keys whose removal has no outcome."""
+        """The keys whose removal has no outcome yet."""
         self._removals = 0
-        """How many removals have none."""
+        """The number of removals without an outcome."""
         self._again_us = 0
-        """When the next removal may follow the last one."""
+        """The earliest time of the next removal."""
 
     def enter(self, lane: ReplicaId | None, n: int) -> None:
         """Begin an epoch of `n` voters. A learner removes nothing."""
         self._me, self._n = lane, n
 
     def follow(self, now_us: int) -> None:
-        """Take note that commands have executed, and may have given keys an end."""
+        """Resume the search if it rests, and the commands that just executed have given a key an expiry time."""
         if self.wake_us == NEVER and self._removals == 0 and self._machine.has_ends():
             self.wake_us = now_us + LOOK_US
 
@@ -68,7 +69,7 @@ class ActiveExpiry:
         return Submit(_Removal(self, command), 0, encode_run(self._secret, [command]), 1, now_us + WAIT_US)
 
     def ended(self, command: Command, rest_us: int) -> None:
-        """Take note of the outcome of a removal. Rest before the next one."""
+        """Record that a removal has its outcome, and delay the next one by `rest_us`."""
         self._removals -= 1
         self._under_way.difference_update(entry.key for entry in command)
         self.wake_us = self._again_us + rest_us
@@ -86,5 +87,5 @@ class _Removal:
         self._active_expiry.ended(self._command, 0)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """As `Waiter.fail`. What is left is proposed again."""
+        """As `Waiter.fail`. A later search finds the keys that are left, and proposes them again."""
         self._active_expiry.ended(self._command, LOOK_US)

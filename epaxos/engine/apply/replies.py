@@ -1,4 +1,8 @@
-"""What the clients of a batch hear once it has executed."""
+"""Runs the batches of this replica's own clients, and delivers each command's outcome to its waiter.
+
+`ProtocolRunner` calls it for logged batches and unlogged reads, and `StaleReads` for stale reads. Afterwards the slices
+of a logged or unlogged batch have no waiter, so that a deadline cannot give a command a second outcome.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,10 @@ from epaxos.sessions.table import Outcome
 
 
 class Answers:
-    """Has batches of this replica applied or read, and answers their clients.
+    """Passes this replica's batches to the applier, and hands the replies to their waiters.
 
-    A read may find a key that has just ended, and then gets no reply: it is queued again as a write. Later reads of
-    its stream in the same batch must not overtake it. Those that share a key with it are queued again behind it.
+    A read may find a key that has just expired, and then gets no reply: it is queued again as a write. Later reads of
+    its connection in the same batch must not overtake it. Those that share a key with it are queued again behind it.
     """
 
     def __init__(self, queue: Queue, applier: Applier) -> None:
@@ -27,7 +31,7 @@ class Answers:
         self._applier = applier
 
     def apply(self, proposed: ProposedBatch, batch: Batch) -> None:
-        """Apply a batch. Raises MachineError if the state machine does; the clients are told first."""
+        """Apply a logged batch and answer it. Raises MachineError if the machine raises; the clients are told first."""
         if batch.engine_entries:
             self._answer_each(proposed.pieces, batch)
         else:
@@ -38,7 +42,7 @@ class Answers:
         self._answer(proposed.pieces, proposed.batch, self._applier.read)
 
     def read_stale(self, proposed: ProposedBatch) -> None:
-        """Answer the one piece of a batch of stale reads. Ended keys count as absent, and stay. Raises as `apply`."""
+        """Answer the one slice of a batch of stale reads. Expired keys count as absent. Raises as `apply`."""
         (piece,), batch = proposed.pieces, proposed.batch
         try:
             (data,) = self._applier.read(batch, [piece.count])
@@ -55,11 +59,12 @@ class Answers:
         piece.waiter.reply(0, piece.count, b"".join((*parts, data[start:])))
 
     def _answer(self, pieces: list[CommandSlice], batch: Batch, run: Callable[[Batch, list[int]], list[bytes]]) -> None:
+        """Run a batch without engine entries through `run`, and give each slice its replies."""
         spans = list(map(CommandSlice.spans, pieces))
         counts: list[int] = []
         for _, of_piece in spans:
             counts += of_piece
-        # Only separate replies can be withheld. Reads of one key need none: all or none of them find it ended.
+        # Only separate replies can be withheld. Reads of one key need none: all or none of them find it expired.
         is_apart = self._applier.has_ends() and may_overtake(batch.data, HEADER.size)
         try:
             replies = run(batch, [1] * sum(counts) if is_apart else counts)
@@ -133,7 +138,7 @@ class Answers:
 
 
 class _Keys:
-    """The keys of the reads of one stream that are queued again."""
+    """The keys of the reads of one connection that are queued again."""
 
     def __init__(self) -> None:
         self.hashes: set[int] = set()
@@ -156,7 +161,7 @@ def _overtakes(batch: Batch, number: int, requeued: _Keys | None) -> bool:
 
 
 def _command(batch: Batch, number: int) -> bytes:
-    """Return one command of a batch as a run."""
+    """Return one command of a batch, packed."""
     return cut_run(batch.data, number, 1, HEADER.size)
 
 

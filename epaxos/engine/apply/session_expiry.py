@@ -1,4 +1,7 @@
-"""The expiry of idle sessions, which a replica proposes by its own clock."""
+"""The expiry of idle sessions, which a replica proposes by its own clock.
+
+`Engine` calls it. A session ends only through a logged command, so the session table stays equal at all replicas.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ class SessionExpiry:
             self._applier.sessions.touched.update(dict.fromkeys(self._applier.sessions))
 
     def follow(self, now_us: int) -> None:
-        """Take note of the sessions that were active since the last call."""
+        """Restart the idle time of the sessions that were active since the last call, and drop the ended ones."""
         sessions = self._applier.sessions
         for session in sessions.touched:
             if session in sessions:

@@ -1,4 +1,8 @@
-"""Stale reads: commands that only read, answered from the state of this replica without asking any other."""
+"""Stale reads: commands that only read, answered from the state of this replica without asking any other.
+
+`Engine` passes in each `StaleRead`, and calls `proceed` in every turn while some are deferred. The client learns the
+age of the state (`engine/freshness.py`) before it gets the replies.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +25,10 @@ from epaxos.ids import BatchNumber
 class StaleReads:
     """Answers stale reads between two batches, so that the state is that of a moment.
 
-    A stale read is deferred while its client awaits an earlier command of its stream on one of its keys. The deadline
-    of that command bounds the wait. A connection sends its replies in order, so the wait delays none of them. Keys
-    expire by the time of its arrival, so that it sees none gone which a later command of the stream still finds.
+    A stale read is deferred while its client awaits an earlier command of its connection on one of its keys. The
+    deadline of that command bounds the wait. A connection sends its replies in order, so the wait delays none of them.
+    Keys expire by the time of its arrival, so that it sees none gone which a later command of the connection still
+    finds.
     """
 
     def __init__(
@@ -31,7 +36,7 @@ class StaleReads:
     ) -> None:
         """`time_ms` returns the time by which keys expire."""
         self.deferred: list[tuple[StaleRead, ProposedBatch]] = []
-        """The deferred reads, the oldest first. Later commands of their streams find them in `InFlight.streams`."""
+        """The deferred reads, the oldest first. Later commands of their connections find them in `InFlight.streams`."""
         self._out = out
         self._admission = admission
         self._queue, self._streams = admission.queue, admission.in_flight.streams
@@ -66,7 +71,7 @@ class StaleReads:
         self.deferred = deferred
 
     def shut(self) -> None:
-        """Reject the deferred reads. No more turns will come."""
+        """Reject the deferred reads. No turn may follow."""
         for _, proposed in self.deferred:
             proposed.pieces[0].fail(Rejected("closed", "the replica is shutting down"))
 
