@@ -1,17 +1,21 @@
-"""Checkpoints: places in the order at which all replicas have the same state, so that older records can go.
+"""Checkpoints: points in the order at which all replicas have the same state, so that the log before can be compacted.
 
 A checkpoint is a Barrier with a payload of its own. It conflicts with every command, so every command stands before it
-or behind it at all replicas alike. The state behind its group is therefore the same everywhere.
+or behind it at all replicas alike. The state behind its SCC is therefore the same everywhere.
 
 1. A replica proposes one when the log has grown by `limits.checkpoint_bytes` since the last, or by the size of the last
-   snapshot if that is more. Large commands get more room. Replicas differ in how much they wait for, so that
-   usually only one proposes.
+   snapshot if that is more. Large commands get a longer interval. Replicas differ in how much growth they wait for, so
+   that usually only one proposes.
 2. Where it executes, each replica freezes its state and writes it to its disk as a snapshot (`store.py`).
 3. Once that is durable, the replica tells the others its number and its hash (`holders.py`).
-4. What a majority keeps, the protocol forgets (`Forget`, D8). Its records go later (`Delete`): consumers of the log may
-   read them (`limits.log_bytes`), and a replica that is away will ask for them (`limits.away_bytes`).
-5. A replica that was away for longer fetches a snapshot that a majority keeps (`fetch.py`, `send.py`).
+4. Once a majority holds a snapshot, the protocol garbage-collects the instances that it covers (`Forget`, D8). Their
+   records are compacted later (`Delete`): consumers of the log may read them (`limits.log_bytes`), and a replica that
+   is away will ask for them (`limits.away_bytes`).
+5. A replica that was away for longer fetches a snapshot that a majority holds (`fetch.py`, `send.py`).
    Its peers retain that snapshot and the log after it meanwhile (`leases.py`).
+
+`Engine` asks when a checkpoint is due, `ProtocolRunner` reports its execution, and `SnapshotTransfer` passes in the
+announcements of peers. The log is never compacted beyond the oldest snapshot on this replica's own disk.
 """
 
 from __future__ import annotations
@@ -47,20 +51,21 @@ from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import FreeSpace
 
 RANKS: Final = 4
-"""A replica waits for this part more of growth for each one that comes before it."""
+"""A replica waits for 1/RANKS of an interval longer for each replica that comes before it in the rotation."""
 LARGE_BYTES: Final = 512
 """Commands of this size on average are replayed several times as fast as small ones, byte for byte."""
 LARGE_SNAPSHOTS: Final = 8
+"""With large commands, the log may grow to this many times the snapshot's size between two checkpoints."""
 LARGE_INTERVAL_BYTES: Final = 1 << 27
-"""So their log may grow to so many snapshots, up to this size, unless `limits.checkpoint_bytes` is lowered."""
+"""The bound on that longer interval. Neither applies if `limits.checkpoint_bytes` is below its default."""
 STALE_SHARE: Final = 8
-"""A peer gets a new snapshot if the log after the last exceeds this part of its size, and `limits.checkpoint_bytes`."""
+"""A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`."""
 LEASED_BYTES: Final = 1 << 30
 """A lease retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
 PACKED_SINCE: Final = 3
 """The cluster version from which on snapshots have packed parts, a checksum and a snapshot version."""
 DELETED_SINCE: Final = 2
-"""The cluster version from which on the log is deleted. 0.1.0 cannot start on a part of it, nor fetch a snapshot."""
+"""The first cluster version that compacts the log. 0.1.0 cannot start on a part of it, nor fetch a snapshot."""
 
 
 def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: bool) -> int:
@@ -71,7 +76,7 @@ def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: boo
 
 
 class Checkpoints:
-    """The checkpoints of one replica, from the proposal to the deletion of what they replace."""
+    """The checkpoints of one replica, from their proposal to the compaction of the log that they replace."""
 
     def __init__(
         self,
@@ -94,10 +99,11 @@ class Checkpoints:
         self.pace = Pace(limits.snapshot_step_bytes)
         self.fetcher = SnapshotFetcher()
         self.positions: deque[CheckpointPosition] = deque()
-        """Those that have executed here and whose records are not deleted, and always the newest one."""
+        """The executed checkpoints from the point of compaction on, oldest first. The newest one always stays."""
         self._proposed_bytes = 0
-        """The size of the log when one was last proposed here, or 0 if one has executed since."""
+        """The size of the log when this replica last proposed a checkpoint, or 0 if one has executed since."""
         self._forgotten = 0
+        """The number of the checkpoint up to which the protocol was told to garbage-collect."""
         self._held: dict[PeerId, int] = {}
         """Replica -> the checkpoint of the newest snapshot that it has announced, in any epoch."""
         self.deleted = 0
@@ -105,18 +111,19 @@ class Checkpoints:
         self.version = FIRST_VERSION
         """The cluster version."""
         self.room = FreeSpace(NEVER, NEVER, NEVER)
+        """The free space of the disk, as the driver last reported it."""
         self.is_wanted = False
         """True if a checkpoint is due because a peer waits for a new snapshot."""
         self.sent = Leases()
-        """The snapshots that peers are fetching."""
+        """The leases on the snapshots that peers or backups are fetching."""
         self.retained = Leases()
-        """The checkpoints after which peers need the log."""
+        """The leases on the log: each names the checkpoint after which a peer or a backup needs it."""
         self.has_state = snapshots.condition is Condition.SOUND
         """False if the state has diverged or was discarded. Nothing is executed or served then."""
         self.failure: MachineError | None = None
-        """Why the replica stops at its next turn. The present one records the reason on the disk."""
+        """The error that the next turn raises. The present turn still records the divergence on the disk."""
         self._frontiers: dict[int, Frontier] = {}
-        """Without a state: checkpoint -> the ids that had executed here up to it."""
+        """Only while the state is discarded: for each checkpoint, the ids that had executed here up to it."""
         self._count_voters()
 
     def _count_voters(self) -> None:
@@ -176,12 +183,12 @@ class Checkpoints:
 
     @property
     def number(self) -> int:
-        """That of the newest one that has executed here, or 0 before the first."""
+        """The number of the last checkpoint that this replica has executed, or 0."""
         return self.positions[-1].number if self.positions else 0
 
     @property
     def floor(self) -> Order | None:
-        """The floor of the newest one that has executed in the present epoch, or None before the first."""
+        """The low watermark of the last checkpoint that has executed in the present epoch, or None if none has."""
         return self._floor_in(self.history.current)
 
     def _floor_in(self, epoch: Epoch) -> Order | None:
@@ -200,7 +207,7 @@ class Checkpoints:
     # -- when
 
     def is_due(self) -> bool:
-        """True if this replica should propose one now. It then counts as proposed."""
+        """True if this replica should propose a checkpoint now. The checkpoint then counts as proposed."""
         since_bytes = self._proposed_bytes or (self.positions[-1].logged_bytes if self.positions else 0)
         is_early = self._applier.logged_bytes - since_bytes < self._limits.checkpoint_bytes
         if self._me is None or (is_early and not self.is_wanted):
@@ -237,7 +244,7 @@ class Checkpoints:
     # -- execution
 
     def executed(self, floor: Order | None = None) -> None:
-        """Take note of the checkpoint in the group that was applied last. One that was just pulled brings its floor."""
+        """Record the checkpoint in the SCC that was applied last. A pulled one brings its low watermark, `floor`."""
         applier = self._applier
         floor = self._recall_floor() if floor is None else floor
         size, newest, newest_ms = applier.logged_bytes, applier.newest, applier.newest_ms
@@ -264,10 +271,13 @@ class Checkpoints:
         return floor_of(recalled[1], self._floor_in(epoch))
 
     def freeze(self, later: Sequence[SccIds]) -> bool:
-        """Begin a snapshot of this moment, and return True. The executor has given out the `later` groups already.
+        """Begin a snapshot of the present state if one can begin, and return whether it did.
 
-        One is written at a time. A checkpoint that executes meanwhile has none. Every second one replaces an
-        unconfirmed snapshot: otherwise two replicas could skip checkpoints in turn for ever, and compare no hashes.
+        The executor has returned the `later` SCCs already, but the state does not have them.
+
+        One snapshot is written at a time, and a checkpoint that executes meanwhile gets none. Every second checkpoint
+        replaces an unconfirmed snapshot: otherwise two replicas could skip checkpoints in turn for ever, and compare no
+        hashes.
         """
         heads = self.snapshots.heads
         replaces = len(heads) > 1 and (self.number % 2 == 0 or not self._is_present(heads[-1].positions[-1]))
@@ -331,7 +341,10 @@ class Checkpoints:
         return Kept(number=head.number, digest=head.digest, deleted=self.deleted)
 
     def keeps(self, replica: PeerId, kept: Kept) -> int:
-        """Record the snapshot of a replica. Return how many others have another state than this one there."""
+        """Record that a replica holds a snapshot. Return how many others differ from this one at that checkpoint.
+
+        If a majority agrees on another state, this replica has diverged, and its next turn raises `failure`.
+        """
         holders = self._holders
         self._held[replica] = max(self._held.get(replica, 0), kept.number)
         if replica != self.peers.me and replica not in self.peers.lanes:
@@ -349,7 +362,7 @@ class Checkpoints:
         return differ
 
     def _compare(self, *, is_withdrawal: bool) -> None:
-        """Store what the voters have said of the own hashes. Only a majority or a peer's reset ends a dispute."""
+        """Store how this replica's hashes compare with the voters'. Only a majority or a reset ends a dispute."""
         for head in self.snapshots.heads if self.has_state else ():
             verdict = self.snapshots.verdict(head)
             if verdict.comparison is Comparison.AGREED or self._holders.is_agreed(head.number):
@@ -399,7 +412,10 @@ class Checkpoints:
         self.is_wanted = not (self.snapshots.is_writing or self._holders.is_disputed())
 
     def outdated(self, now_us: int) -> Iterator[Forget | Delete]:
-        """Yield what the protocol can forget and delete now. Apply marks and the older snapshot are deleted too."""
+        """Yield the events that let the protocol garbage-collect and compact as far as is safe now.
+
+        This also deletes the applied records up to the same point, and the older snapshot once it is not needed.
+        """
         if not self.has_state:
             return
         heads, confirmed = self.snapshots.heads, self.confirmed()
@@ -436,7 +452,7 @@ class Checkpoints:
         ]
 
     def _deletable(self, kept: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
-        """Return the newest mark up to checkpoint `upto` whose records the limits do not retain."""
+        """Return the newest checkpoint of `kept`, up to number `upto`, whose records the limits do not retain."""
         logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._holders.numbers), None
         for position in kept:
             room_bytes = self._limits.log_bytes
@@ -449,7 +465,7 @@ class Checkpoints:
     # -- the snapshot of a peer
 
     def base(self, head: Head) -> Base:
-        """Return what a voter needs with one of this replica's snapshots."""
+        """Return the `Base` that a voter needs to continue from one of this replica's snapshots."""
         return self.history.base(head.positions[-1], head.executed)
 
     @property

@@ -3,6 +3,8 @@
 The replica asks its peers in turn for an *offer*: the head of a snapshot. It requests the parts from the first that
 answers, and writes them to its disk. Equal states may have different bytes, so all parts come from that one source.
 After a stall the transfer resumes. Another offer replaces it only if peers answer while the source stays silent.
+
+This module only decides which requests to send, and when. `SnapshotTransfer` sends them and stores the parts.
 """
 
 from __future__ import annotations
@@ -19,8 +21,9 @@ from epaxos.protocols.interface import NEVER
 from epaxos.protocols.window import Arrivals
 
 PARTS_MIN: Final = 4
+"""The smallest window: the number of parts that may be requested and unanswered."""
 PARTS_MAX: Final = 256
-"""The bounds of the window. 15 MB fill a link of 1.2 Gbit/s and 100 ms."""
+"""The largest window, in parts. Its 15 MB fill a link of 1.2 Gbit/s and 100 ms."""
 UNSYNCED_BYTES: Final = 4 << 20
 """No part is requested while this much waits for the disk: a faster link would fill the memory."""
 SLACK_US: Final = 50_000
@@ -28,7 +31,7 @@ SLACK_US: Final = 50_000
 POLL_US: Final = 1_000_000
 """The time between two requests for an offer."""
 PATIENCE_US: Final = 2_000_000
-"""A transfer has stalled after this time without a part, or twice the last part's latency, up to `PATIENCE_US_MAX`."""
+"""A request is repeated after this time without a part, or twice the last latency, up to `PATIENCE_US_MAX`."""
 PATIENCE_US_MAX: Final = 8_000_000
 REORDER_US: Final = 500_000
 """A part is lost if one arrives that was requested this much later."""
@@ -39,28 +42,33 @@ Requests = list[tuple[PeerId, Fetch]]
 
 
 class Transfer:
-    """One snapshot on its way from one source."""
+    """The transfer of one snapshot from one source: which parts are requested, lost and received.
+
+    Part 0 is the offer. The parts of the state follow, and then those of the source's `Protocol.memory`.
+    """
 
     def __init__(self, head: Head, offer: Part, now_us: int) -> None:
         self.head = head
         self.began_us = now_us
         self.size_bytes = 0
-        """How much of the state has arrived."""
+        """The size of the parts of the state that have arrived."""
         self.latency_us = 0
-        """From the request of the last part to its arrival."""
+        """The time from request to arrival of the last part that was requested only once."""
         self._offer = offer
         self._next = 1
+        """The first part that was never requested."""
         self._in_flight: dict[int, int] = {}
-        """Part -> when it was requested, the oldest first."""
+        """The time of the request for each unanswered part, the oldest first."""
         self._repeated: set[int] = set()
         self._lost: dict[int, None] = {}
+        """The parts that must be requested again."""
         self._memory: dict[int, bytes] = {}
         self._checksum = 0
         self._arrivals = Arrivals()
         self._round_trip_us = POLL_US
 
     def take(self, message: Part, now_us: int) -> bool:
-        """Take a part, and return whether it is new."""
+        """Record the arrival of a part, and return whether it was awaited. The caller stores a part of the state."""
         part = message.part
         if message.number != self.head.number or not (part in self._in_flight or part in self._lost):
             return False
@@ -118,7 +126,7 @@ class Transfer:
 
     @property
     def progress(self) -> str:
-        """How much has arrived, for people."""
+        """A text for the event log that says how much has arrived."""
         return f"{self.size_bytes / 1e6:.1f} of {self.head.size_bytes / 1e6:.1f} MB"
 
     def memory(self) -> bytes | None:
@@ -139,14 +147,14 @@ class SnapshotFetcher:
         """The peer that sends the snapshot or was last asked for one. None while no snapshot is needed."""
         self.transfer: Transfer | None = None
         self.wake_us = NEVER
-        """When to call `ask`."""
+        """The time at which to call `ask` next, or NEVER."""
         self.heard_us = 0
-        """When the fetch began or last made progress."""
+        """The time at which the fetch began or last made progress."""
         self.offered_bytes = 0
         """The size of the last useful snapshot that a peer offered."""
         self._polls = 0
         self._rival_us = NEVER
-        """When the first other offer came since the last part."""
+        """The time of the first competing offer since the last part arrived, or NEVER."""
 
     def ask(self, now_us: int, peers: Sequence[PeerId]) -> Requests:
         """Begin to fetch, or repeat what is unanswered. `peers` may have a snapshot."""

@@ -1,4 +1,6 @@
-"""Which replica holds the snapshot of which checkpoint, and whether their states are equal.
+"""Tracks which voter holds the snapshot of which checkpoint, and whether their states are equal.
+
+`Checkpoints` passes in each announcement (`Kept`), and compacts the log no further than `common` allows.
 
 The hashes of one checkpoint differ if a state machine is not deterministic, or if memory is damaged. Only hashes of the
 same `snapshot_version` are compared.
@@ -14,7 +16,7 @@ from epaxos.messages import MAX_U64, Kept, KeptAs
 from epaxos.quorums import quorums
 
 NUMBERS_MAX: Final = 8
-"""Checkpoints whose hashes are remembered, to be compared with those of slower replicas."""
+"""The number of checkpoints whose hashes are remembered, to be compared with those of slower replicas."""
 NO_STATE: Final = MAX_U64
 """The snapshot version that a replica announces after `epaxos reset-state`. It withdraws all its hashes."""
 
@@ -25,7 +27,7 @@ def version_of(kept: Kept) -> int:
 
 
 class SnapshotHolders:
-    """The voters of one epoch, as a replica knows them. A learner is `None` to itself, and has no vote."""
+    """The snapshots that the voters of one epoch have announced, by lane. A learner is `None`, and has no vote."""
 
     def __init__(self, me: ReplicaId | None, n: int) -> None:
         self._me = me
@@ -33,7 +35,7 @@ class SnapshotHolders:
         self.numbers = [0] * n
         """For each replica, the checkpoint of its newest snapshot."""
         self.own = 0
-        """The same for this replica."""
+        """The checkpoint of this replica's newest snapshot."""
         self.deleted = [0] * n
         """For each replica, the checkpoint up to which it has compacted the log."""
         self.versions = [0] * n

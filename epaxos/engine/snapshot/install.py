@@ -1,4 +1,8 @@
-"""The records with which a replica continues from a snapshot that it did not write, in that snapshot's epoch."""
+"""The records with which a replica continues from a snapshot that it did not write, in that snapshot's epoch.
+
+`Checkpoints.install` uses them after a fetch, and `backup/restore.py` for a restored directory. The functions only
+return records: the replica takes up the new state when it next starts from the disk.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""What a replica retains for peers that catch up: the snapshot that they fetch, and the log after it."""
+"""Leases, by which a replica retains data for peers that catch up: the snapshot that they fetch, and the log after it.
+
+`Checkpoints` has one `Leases` for each of the two. A lease is held in memory only, and expires unless it is renewed, so
+a dead peer cannot hold back compaction.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ LEASE_US: Final = 60_000_000
 
 
 class Leases:
-    """At most one checkpoint for each peer."""
+    """The leased checkpoint of each peer. A peer has at most one."""
 
     def __init__(self) -> None:
         self._held: dict[PeerId, tuple[int, int]] = {}

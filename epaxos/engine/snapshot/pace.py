@@ -1,4 +1,7 @@
-"""How fast a snapshot is written: always faster than the log grows, and at disk speed when the replica is idle."""
+"""Paces the writing of a snapshot: faster than the log grows, and at disk speed when the replica is idle.
+
+`Checkpoints.write` asks for an allowance in each turn. Steps are small under load, so that no command waits long.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +14,15 @@ STEP_US: Final = 4_000
 IDLE_US: Final = 50_000
 """A replica is idle after this time without a command."""
 IDLE_STEPS: Final = 16
-"""The steps that one turn takes at disk speed."""
+"""The number of steps that one turn takes at disk speed."""
 UNSYNCED_BYTES: Final = 1 << 20
 """Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
 HURRY: Final = 4
-"""That bound is this many times larger while a peer waits for the snapshot."""
+"""The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot."""
 LEAD: Final = 2
 """Bytes of snapshot for each byte of log. So the log grows by at most half the state while a snapshot is written."""
 TURN_BYTES_MAX: Final = 8 << 20
-"""The most that one turn writes to keep that lead."""
+"""The most bytes that one turn writes to keep up with `LEAD`."""
 
 
 class Pace:
@@ -29,13 +32,14 @@ class Pace:
         self.wake_us = NEVER
         """The time of the next step."""
         self.hurry_until_us = 0
-        """Until then a peer waits for the snapshot, which is written at disk speed under load too."""
+        """The time until which a peer waits for the snapshot, so that it is written at disk speed under load too."""
         self.is_fast = False
         """True if the last step was at disk speed, so that its records wait for no others."""
         self._step_bytes = step_bytes
         self._active_us = 0
         self._logged_bytes = 0
         self._owed_bytes = 0
+        """The bytes by which the snapshot is behind `LEAD` times the growth of the log. Negative if it is ahead."""
 
     def begin(self, logged_bytes: int) -> None:
         """Begin a snapshot at this size of the log."""

@@ -25,7 +25,7 @@ _PACKED: Final = b"\2"
 _PIECE: Final = struct.Struct("<?H")
 
 Cut = Iterator[tuple[int, bytes | None]]
-"""For each piece: its size, and the part that it completes, if any."""
+"""An iterator that cuts a state. It yields the size of each piece, and the part that the piece completes, if any."""
 
 
 def plain_parts(chunks: Iterable[bytes]) -> Cut:
@@ -86,5 +86,5 @@ def checksum(index: int, part: bytes) -> int:
 
 
 def seal(head: bytes, memory: bytes) -> bytes:
-    """Return the hash of what a transfer carries beside the state: the head, and `Protocol.memory`."""
+    """Return the hash of the data that a transfer carries beside the state: the head, and `Protocol.memory`."""
     return hashlib.sha256(head + memory).digest()[:SEAL_BYTES]

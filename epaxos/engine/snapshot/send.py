@@ -2,6 +2,9 @@
 
 The log after a snapshot grows to the size of the state, and the peer would need both. So a source with a long log first
 has a new snapshot written. That is faster than sending and executing the log.
+
+`SnapshotTransfer` passes in each `Fetch`. Only a confirmed snapshot is offered, and a learner gets only one whose hash
+a majority has reported, unless it trusts this source (`FetchAny`). Each request for a part renews the peer's leases.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from epaxos.messages import MAX_PART_BYTES, Fetch, FetchAny, Part, Preparing
 from epaxos.protocols.interface import NEVER
 
 WAIT_US: Final = 5_000_000
-"""How long the checkpoint of a new snapshot may take. Then the old snapshot is sent: the cluster may lack a quorum."""
+"""The wait for the checkpoint of a new snapshot. Then the old snapshot is sent: the cluster may lack a quorum."""
 HURRY_US: Final = 15_000_000
 """Snapshots are written at disk speed for this time after a peer was told to wait. It asks each replica sooner."""
 REST_US: Final = 60_000_000
@@ -25,17 +28,18 @@ REST_US: Final = 60_000_000
 
 
 class SnapshotSender:
-    """Answers `Fetch`."""
+    """Answers each `Fetch` with an offer, a part, or the notice that a newer snapshot is being prepared."""
 
     def __init__(self, checkpoints: Checkpoints) -> None:
         self._checkpoints = checkpoints
         self._extras: dict[int, tuple[bytes, bytes]] = {}
-        """Checkpoint -> the bytes before and after the state. They stay the same during a transfer."""
+        """For each checkpoint: the encoded offer, and the bytes after the state. Both stay fixed during a transfer."""
         self._stale = 0
-        """The snapshot that is withheld from `_since_us` to `_until_us`."""
+        """The checkpoint whose snapshot is withheld from `_since_us` to `_until_us`, or 0."""
         self._since_us = 0
         self._until_us = -NEVER
         self._wanted_us = -NEVER
+        """The time at which `_prepare` last asked for a checkpoint, or found a snapshot being written."""
         self._version = checkpoints.version
         """The cluster version of `_extras`."""
 
@@ -66,6 +70,7 @@ class SnapshotSender:
         return head is None and checkpoints.history.current.number > 0 and checkpoints.floor is None
 
     def _prepare(self, now_us: int) -> Preparing | None:
+        """Have a snapshot written for a peer that can be offered none. Return `Preparing` while one is written."""
         checkpoints = self._checkpoints
         if checkpoints.snapshots.is_writing:
             self._wanted_us, checkpoints.pace.hurry_until_us = now_us, now_us + HURRY_US
@@ -88,6 +93,7 @@ class SnapshotSender:
         return head.number == self._stale
 
     def _part(self, head: Head, part: int) -> Part | None:
+        """Return one part of a transfer: the offer (0), a part of the state, or one of `Protocol.memory`."""
         offer, memory = self._extras_of(head)
         at = part - 1 - head.parts
         if part == 0:

@@ -2,7 +2,10 @@
 
 The state is the session table and that of the machine. A start loads the newest complete snapshot, and applies again
 only what was executed behind it. A snapshot is complete when the record of the heads names it, so a torn one is as if
-it were not there. The one before stays until enough replicas keep the newer one: a replica that was away may need it.
+it were not there. The one before stays until enough replicas hold the newer one: a replica that was away may need it.
+
+`Checkpoints` decides when a snapshot is begun and dropped. This module reads the disk, but only returns the records to
+write: the engine adds them to its write batches, and reports back through `written` and `durable`.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ _PART: Final = struct.Struct(">cQI")
 PARTS_END: Final = b"t"
 VERSION: Final = 1
 PACKED_VERSION: Final = 2
-"""That of a record with a snapshot of cluster version 3: packed parts, a checksum and a snapshot version."""
+"""The version of a record of heads with a snapshot of cluster version 3: packed parts, checksum, snapshot version."""
 CONDITION: Final = b"s\0"
 """Key of the `Condition`, unless that is SOUND. It sorts before all parts, where earlier releases do not look."""
 UNDO: Final = "if no peer has kept its state, stop one replica and run `epaxos reset-state --undo` there"
@@ -48,7 +51,7 @@ DELETED_AT_ONCE: Final = 256
 
 
 class Condition(Enum):
-    """Whether the state of this replica can be trusted. Its votes and its log always can."""
+    """The trust in this replica's state. Its votes and its log can always be trusted."""
 
     SOUND = None
     DIVERGED = b"diverged"
@@ -71,23 +74,26 @@ class Failure(NamedTuple):
 
 
 class Head(NamedTuple):
-    """What is known of a complete snapshot."""
+    """The description of a complete snapshot."""
 
     parts: int
+    """The number of its parts."""
     size_bytes: int
+    """The total size of its parts."""
     digest: int
+    """The hash of the state, which replicas compare to detect divergence."""
     commands: int
-    """The commands in the state."""
+    """The number of logged commands in the state."""
     executed: Frontier
-    """The ids in the state."""
+    """The ids of the instances in the state."""
     positions: list[CheckpointPosition]
-    """The checkpoints whose records may still be there, and last that of the snapshot."""
+    """The checkpoints whose records may still be on disk. The last one is the snapshot's own."""
     checksum: int | None = None
-    """That of the parts. A snapshot from below cluster version 3 has none."""
+    """The checksum of the parts. A snapshot from below cluster version 3 has none."""
     version: int = 0
     """The machine's `snapshot_version`."""
     configuration: Configuration | None = None
-    """That of the checkpoint's epoch. Only an offer has it, from cluster version 3 on."""
+    """The configuration of the checkpoint's epoch. Only an offer has it, from cluster version 3 on."""
 
     @property
     def number(self) -> int:
@@ -150,7 +156,7 @@ def fetched_records(head: Head) -> dict[bytes, bytes | None]:
 
 
 class Snapshots:
-    """The complete snapshots of a replica, one or two, and the one that is being written."""
+    """The complete snapshots of a replica, at most two, and the one that is being written."""
 
     def __init__(self, log: LogView, step_bytes: int) -> None:
         """`step_bytes` is `limits.snapshot_step_bytes`."""
@@ -158,23 +164,24 @@ class Snapshots:
         self._step_bytes = step_bytes
         value = log.get(HEADS)
         self.heads = [] if value is None else read_heads(value)
-        """Those of the complete snapshots, the newest last."""
+        """The heads of the complete snapshots, the newest last."""
         self.condition = Condition(log.get(CONDITION))
         self._verdicts = read_verdicts(log.get(VERDICTS))
         self._outdated = dict.fromkeys(self._leftovers())
-        """Keys to delete."""
+        """The keys of the parts that are still to be deleted."""
         self.failure = Failure()
         """The reason why the last snapshot was given up, until one is complete."""
         self._records: dict[bytes, bytes | None] = {}
         """Records for the next `step`."""
         self._writing: _Writing | None = None
         self._finished: Head | None = None
-        """That of a snapshot whose last records are not durable yet."""
+        """The head of a snapshot that is fully read, and whose last records are not durable yet."""
         self._last_group: int | None = None
-        """The write batch that has those, once it is known."""
+        """The number of the write batch with those last records, once it is known."""
         self._unwritten_bytes = 0
+        """The size of the parts that are in no write batch yet."""
         self._unsynced: deque[tuple[int, int]] = deque()
-        """(write batch, bytes of parts in it)"""
+        """For each write batch with parts that is not durable yet: its number, and the bytes of those parts."""
 
     def _leftovers(self) -> Iterator[bytes]:
         """Yield the keys of parts that belong to no complete snapshot."""
@@ -185,7 +192,7 @@ class Snapshots:
 
     @property
     def head(self) -> Head | None:
-        """That of the newest complete snapshot."""
+        """The head of the newest complete snapshot, or None."""
         return self.heads[-1] if self.heads else None
 
     # -- reading
@@ -229,7 +236,7 @@ class Snapshots:
         return found._replace(comparison=Comparison.OUTVOTED) if is_outvoted else found
 
     def judge(self, head: Head, verdict: Verdict) -> None:
-        """Record a verdict with the next step, if it is news."""
+        """Record a verdict with the next step, if it differs from the stored one."""
         if verdict != self.verdict(head):
             self._verdicts = {
                 (each.number, each.digest): verdict if each is head else self.verdict(each) for each in self.heads
@@ -280,7 +287,7 @@ class Snapshots:
             self._writing = _Writing(frozen, cut, head._replace(checksum=0, version=version))
 
     def read(self, size_bytes: int) -> int:
-        """Read about this much of the frozen state, and return how much it was. Raises what the machine raises."""
+        """Turn about `size_bytes` of the frozen state into parts, and return the bytes read. Raises as the machine."""
         writing, read_bytes = self._writing, 0
         if writing is None:
             return 0
@@ -336,7 +343,7 @@ class Snapshots:
         return records
 
     def written(self, group: int) -> None:
-        """Take note that all records returned so far are in write batches up to this one."""
+        """Record that all records returned so far are in the write batches up to number `group`."""
         if self._unwritten_bytes:
             self._unsynced.append((group, self._unwritten_bytes))
             self._unwritten_bytes = 0
@@ -344,7 +351,7 @@ class Snapshots:
             self._last_group = group
 
     def durable(self, group: int) -> bool:
-        """Take note that write batches up to this one are durable. Return whether that completes a snapshot."""
+        """Record that the write batches up to number `group` are durable. Return whether that completes a snapshot."""
         while self._unsynced and self._unsynced[0][0] <= group:
             self._unsynced.popleft()
         if self._finished is None or self._last_group is None or group < self._last_group:

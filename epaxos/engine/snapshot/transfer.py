@@ -1,4 +1,11 @@
-"""The messages between replicas about snapshots: which replica holds which, and the transfer of one."""
+"""Handles the messages about snapshots: the announcements of which replica holds which, and the transfer of one.
+
+`Engine` passes in `ITS_MESSAGES`. An announcement may allow compaction, or show that this replica needs a snapshot.
+`send.py` chooses the answers to a peer that fetches, and `fetch.py` the requests of this replica.
+
+A snapshot is announced only once it is durable. A fetched one is installed only when all its parts have arrived and
+match its checksum, if it has one. The installation ends the incarnation.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +24,17 @@ from epaxos.messages import Fetch, FetchAny, Kept, KeptAs, Message, Part, Prepar
 from epaxos.protocols.interface import NEVER, Delete, Event, Fetches, Forget, Note
 
 ITS_MESSAGES: Final = frozenset((Kept, KeptAs, Fetch, FetchAny, Part, Preparing, Retain))
-"""The messages that no protocol gets."""
+"""The types of the messages that go to `SnapshotTransfer`, and to no protocol."""
 TIDY_US: Final = 1_000_000
-"""How often compaction is considered while commands execute."""
+"""The time between two attempts at compaction while commands execute."""
 REPORT_US: Final = 5_000_000
-"""How often a replica that catches up logs its progress and renews its leases."""
+"""The time after which a replica that catches up logs its progress and renews its leases again."""
 REMIND_US: Final = 5_000_000
-"""How often the snapshot is announced again to peers that may need it."""
+"""The time after which the snapshot is announced again to peers that may need it."""
 
 
 class SnapshotTransfer:
-    """One replica's side. The engine carries out what it asks for."""
+    """Connects this replica's checkpoints, sender and fetcher to its peers, its protocol and its disk."""
 
     def __init__(
         self,
@@ -50,12 +57,13 @@ class SnapshotTransfer:
         self.tidy_us = 0
         """The next turn that executes commands after this time calls `tidy`."""
         self.remind_us = NEVER
-        """When to call `remind`."""
+        """The time at which to call `remind`, or NEVER."""
         self._current_us: int | None = None
-        """When this replica last had every checkpoint of its peers, or told them that it lags."""
+        """The time at which this replica last had every checkpoint of its peers, or told them that it lags."""
         self._said_us: dict[str, int] = {}
+        """The time at which `_report` last logged each event."""
         self._is_fetching = False
-        """As the protocol was last told."""
+        """True if the protocol was last told that a fetch is active."""
 
     @property
     def _is_voter(self) -> bool:
@@ -88,7 +96,7 @@ class SnapshotTransfer:
     # -- snapshot holders
 
     def kept(self, now_us: int) -> None:
-        """Tell the other replicas that a snapshot is complete."""
+        """Log and record that a snapshot of this replica has become durable. A voter also announces it."""
         own = self._checkpoints.own
         assert own is not None, "the snapshot has no head"
         self._note(Note(event="snapshot_kept", detail=f"checkpoint {own.number}"))
@@ -110,7 +118,7 @@ class SnapshotTransfer:
             self.send_announcement(now_us, peer)
 
     def _keeps(self, replica: PeerId, kept: Kept, now_us: int) -> None:
-        """Record a snapshot on the disk of `replica`, and act on it."""
+        """Record that `replica` holds a snapshot. Then compact the log or begin a fetch, if that follows from it."""
         differ = self._checkpoints.keeps(replica, kept)
         if differ:
             detail = f"{differ} others have another state after {kept.number} checkpoints"
@@ -181,6 +189,7 @@ class SnapshotTransfer:
         self._proceed(fetcher.transfer, now_us)
 
     def _take(self, peer: PeerId, message: Part, now_us: int) -> None:
+        """Store a part that the source has sent, and request the next ones."""
         transfer = self._fetcher.transfer
         if transfer is not None and peer == self._fetcher.source and transfer.take(message, now_us):
             if message.part <= transfer.head.parts:

@@ -1,4 +1,8 @@
-"""The undo of `epaxos reset-state`. A reset deletes no snapshot, so the replica can start from its own again."""
+"""The undo of `epaxos reset-state`. A reset deletes no snapshot, so the replica can start from its own again.
+
+`cli/reset_state.py` writes the records while the replica is stopped. The undo is refused if the discarded state had
+diverged, or if its snapshots are not certainly intact.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The peers that gave a verdict may be dead when it is needed: after a restart, or in a recovery. Earlier releases ignore
 the record, and may replace the snapshots meanwhile. So each row names its snapshot by checkpoint and hash.
+
+`Checkpoints` reaches the verdicts, and `Snapshots` stores them.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ class Verdict(NamedTuple):
 
 
 Verdicts = Mapping[tuple[int, int], Verdict]
-"""(checkpoint, hash) -> the verdict on that snapshot."""
+"""The verdict on each snapshot, by its (checkpoint, hash)."""
 
 
 def verdicts_record(verdicts: Verdicts) -> bytes:
