@@ -1,4 +1,8 @@
-"""The configuration of an epoch, and the Stop: the Barrier that ends an epoch and carries the next configuration."""
+"""The configuration of an epoch, and the Stop: the Barrier that ends an epoch and carries the next configuration.
+
+A configuration is an immutable value. `Reconfiguration` proposes a Stop only if `refusal_reason` finds no fault in it,
+and the applier finds the next configuration with `stop_of`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from epaxos.quorums import MAX_REPLICAS
 EPOCHS_SINCE: Final = 3
 """The cluster version that Stops and learners need."""
 NO_MEMBER: Final = 0xFFFF
-"""In place of a member id: a learner has none. All member ids are lower."""
+"""The value in place of a member id for a learner, which has none. All member ids are lower."""
 PAST_MAX: Final = 256
 """The most disks of past voters that a configuration lists."""
 CONFIGURATION_BYTES: Final = 32_768
@@ -32,14 +36,17 @@ class Member(NamedTuple):
     """One voter."""
 
     id: int
-    """Never reused. It is the origin of the voter's batches and sessions. A founder's id is its lane in epoch 0."""
+    """The member id, which is never reused. It is the origin of the voter's batches and sessions.
+
+    A founder's id is its lane in epoch 0.
+    """
     name: str
     disk: str = ""
-    """The id of its disk, or empty for a founder that was never met."""
+    """The id of the voter's disk, or empty for a founder that was never met."""
     peer: str = ""
-    """Its address for replicas."""
+    """The voter's address for replicas."""
     client: str = ""
-    """Its address for clients."""
+    """The voter's address for clients."""
 
 
 class Configuration(NamedTuple):
@@ -48,7 +55,7 @@ class Configuration(NamedTuple):
     epoch: int
     protocol: str
     voters: tuple[Member, ...]
-    """A voter's position is its lane."""
+    """The voters. A voter's position here is its lane."""
     next_id: int
     """The member id of the next new voter."""
     cluster_id: str = ""
@@ -57,9 +64,9 @@ class Configuration(NamedTuple):
     past: tuple[tuple[int, str], ...] = ()
     """(member id, disk id) of removed voters, the latest last."""
     base: int = 0
-    """Session numbers are above this. A restore raises it."""
+    """The number above which sessions are numbered. A restore raises it."""
     token_base: int = 0
-    """The same for fencing tokens."""
+    """The number above which fencing tokens are numbered. A restore raises it."""
     restored: bool = False
     """True if a restore began this epoch."""
     first: Lane | None = None

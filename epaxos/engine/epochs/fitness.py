@@ -2,6 +2,8 @@
 
 An epoch serves only once a quorum of its voters has executed the Stop and written it to disk. A voter without a state
 can still vote in the present epoch, so a cluster that serves proves nothing about the next one.
+
+`Preflight` makes this replica's report, and judges those of its peers, which arrive as `PeerFitness`.
 """
 
 from __future__ import annotations
@@ -30,18 +32,21 @@ class Fitness(NamedTuple):
     lacks_state: bool = False
     """True until it has fetched a snapshot that it needs."""
     fetched_bytes: int = 0
+    """The bytes that have arrived of the snapshot in transfer, or 0."""
     fetch_bytes: int = 0
     """The size of the snapshot in transfer, or 0."""
     oversized_bytes: int = 0
     """The size of a snapshot that it needs and that does not fit its disk, or 0."""
     is_disk_stalled: bool = False
+    """True if one of its write batches has waited for the disk for longer than `LAG_MAX_US`."""
     is_disk_full: bool = False
     """True while disk pressure makes it refuse writes."""
     is_memory_full: bool = False
+    """True while it is at its memory limit."""
     lag_us: int | None = None
     """For a learner: the time since it last had all that its source had, if it ever did."""
     behind: int = 0
-    """For a learner: the SCCs that it still has to pull."""
+    """For a learner: the number of SCCs that it still has to pull."""
     links: frozenset[PeerId] | None = None
     """The peers to which it has a link, if that is known."""
     settings_differ: tuple[str, ...] | None = ()
@@ -61,12 +66,12 @@ class Lag:
 
     def __init__(self) -> None:
         self._goal: tuple[int, int] | None = None
-        """A time, and the commands that had executed by then."""
+        """A time, and the highest count of executed commands at that time. The replica is measured against it."""
         self._current_us: int | None = None
         """The replica has all commands that had executed by this time."""
 
     def measure(self, now_us: int, executed: int, most: int) -> None:
-        """Take the count of the replica, and the highest count."""
+        """Record the number of commands that the replica has executed, and the highest such number of any voter."""
         if executed >= most:
             self._current_us, self._goal = now_us, (now_us, most)
         elif self._goal is None:

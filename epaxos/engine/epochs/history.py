@@ -1,6 +1,10 @@
 """The epochs of which this replica has records, and where the batches of each executed SCC are stored.
 
 A voter's batches are in the records of its protocol. Pulled ones are in records of the engine.
+
+`Reconfiguration` moves the `EpochLog` from epoch to epoch, and the other parts read the present epoch from it. SCCs are
+numbered through all epochs, so the number of an SCC identifies its epoch. An epoch's records stay until compaction has
+passed it (`learner/cleaner.py`).
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from epaxos.storage.damage import damaged, newer
 VERSION: Final = 1
 
 Build = Callable[[Configuration, Lane, LogView], tuple[Protocol, Executor]]
-"""Returns the protocol of one voter in one epoch, and its executor."""
+"""A function that returns the protocol of one voter in one epoch, and its executor."""
 
 
 def builder(limits: Limits, retry_us: int, rng: Random, preferred: str | None = None, *, eager: bool = False) -> Build:
@@ -47,9 +51,9 @@ class Epoch(NamedTuple):
 
     configuration: Configuration
     lane: Lane | None
-    """None for a learner."""
+    """This replica's lane in the epoch, or None for a learner."""
     after: int = 0
-    """The number of the last SCC before it."""
+    """The number of the last SCC before the epoch."""
     retired_after: int | None = None
     """The last SCC that a voter's protocol decided, if the voter pulled the rest."""
 
@@ -73,7 +77,7 @@ class Epoch(NamedTuple):
 
 
 UNKNOWN: Final = Epoch(Configuration(0, "", (), 0), None)
-"""That of a new learner, until a peer tells it a configuration. It is never stored."""
+"""The epoch of a new learner, until a peer tells it a configuration. It is never stored."""
 
 
 def stored_epochs(log: LogView) -> list[Epoch]:
@@ -97,7 +101,9 @@ class EpochLog:
     """The epochs of one replica, with the protocol and the executor of the present one."""
 
     current: Epoch
+    """The present epoch."""
     running: Protocol
+    """The protocol of the present epoch, or `NoProtocol` if this replica does not vote."""
     executor: Executor
 
     def __init__(self, log: LogView, build: Build, first: Epoch) -> None:
@@ -121,7 +127,7 @@ class EpochLog:
             self.running, self.executor = NoProtocol(), Position(max(1, epoch.configuration.n))
 
     def leave(self, following: Epoch) -> Records:
-        """Return the records with which a start continues in a later epoch."""
+        """Set `following`, and return the records with which a start continues in that later epoch."""
         self.following = following
         return ({} if self.current is UNKNOWN else self.current.record()) | following.record()
 
@@ -131,7 +137,7 @@ class EpochLog:
         return self.following is not None or self.current.retired_after is not None
 
     def forget_oldest(self) -> Records:
-        """Return the deletion of the oldest epoch's own record."""
+        """Drop the oldest epoch, and return the deletion of its own record."""
         number = self.epochs.pop(0).number
         self._protocols.pop(number, None)
         return {epoch_key(EPOCHS, number): None}

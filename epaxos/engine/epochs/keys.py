@@ -4,8 +4,8 @@ ec  u32 epoch                                           an `Epoch`
 ev  u32 epoch | key                                     a record of that epoch's protocol; epoch 0 has no prefix
 ep  u64 SCC                                             the `Base` of a pulled checkpoint
 ep  u64 SCC | u8 lane | u64 slot                        a pulled batch, empty for a NOP
-eq  u32 epoch                                           u64 series, whose staged stretches reach the Stop
-eq  u32 epoch | u64 series | u32 stretch | u32 i        a piece of a staged stretch
+eq  u32 epoch                                           u64 series, whose staged segments reach the Stop
+eq  u32 epoch | u64 series | u32 segment | u32 i        a piece of a staged segment
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ VOTES: Final = b"ev"
 STAGED: Final = b"eq"
 
 Records = dict[bytes, bytes | None]
-"""Records to write. None deletes."""
+"""Records to write, by key. A value of None deletes the key."""
 
 
 def epoch_key(kind: bytes, epoch: int) -> bytes:
@@ -52,6 +52,8 @@ def protocol_log(log: LogView, epoch: int) -> LogView:
 
 
 class _Prefixed:
+    """A `LogView` of the records under one prefix, whose keys it shows without the prefix."""
+
     def __init__(self, log: LogView, prefix: bytes) -> None:
         self._log = log
         self._prefix = prefix

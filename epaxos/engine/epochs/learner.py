@@ -1,4 +1,7 @@
-"""The protocol and the executor of a replica that does not vote. Its SCCs arrive in order, so both are idle."""
+"""The protocol and the executor of a replica that does not vote. Its SCCs arrive in order, so both are idle.
+
+`EpochLog.enter` installs them for a learner and for a retired voter, so that `ProtocolRunner` works the same for both.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from epaxos.protocols.interface import Effect, Event, Now, Order, Protocol
 
 
 class NoProtocol(Protocol):
-    """Decides nothing, and grants no credit."""
+    """A `Protocol` that decides nothing and grants no credit."""
 
     def step(self, now: Now, event: Event) -> list[Effect]:
         return []
@@ -34,7 +37,7 @@ class NoProtocol(Protocol):
 
 
 class Position:
-    """An `Executor` that orders nothing. It remembers the ids that it is told, at any time."""
+    """An `Executor` that orders nothing. It is a set of instance ids, to which ids may be added at any time."""
 
     def __init__(self, n: int) -> None:
         self._executed = Watermarks(n)

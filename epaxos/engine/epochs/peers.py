@@ -1,4 +1,8 @@
-"""The other replicas, voters or not: their links, their epochs, and their lanes in the present epoch."""
+"""The other replicas, voters or not: their links, their epochs, and their lanes in the present epoch.
+
+`Engine` and `Reconfiguration` update the table from the driver's inputs. A `PeerId` names a replica in all epochs,
+while a lane is valid in one epoch only.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ def unchanged(member: Member) -> Member:
 
 
 class Peers:
-    """What the shell has told of them. The arguments are those of `Engine`."""
+    """The engine's knowledge of the other replicas. The arguments are those of `Engine`."""
 
     def __init__(
         self,
@@ -32,13 +36,17 @@ class Peers:
         self._peer_of = peer_of
         self._identify = identify
         self.source = source
+        """The only peer that this learner copies, or None if it may copy any. The shell sets it directly."""
         self.linked: set[PeerId] = set()
+        """The peers whose link is up."""
         self.epochs: dict[PeerId, int] = {}
+        """The highest epoch that each peer has announced. A missing peer counts as being in epoch 0."""
         self.rtts_us: dict[PeerId, int] = {}
+        """The last measured round-trip time to each peer."""
         self.voters: tuple[PeerId, ...] = ()
-        """By lane."""
+        """The voters of the present epoch, by lane. This replica is among them if it has a lane."""
         self.lanes: dict[PeerId, Lane] = {}
-        """Those of the other voters."""
+        """The lane of each other voter in the present epoch."""
 
     def enter(self, configuration: Configuration, lane: Lane | None) -> None:
         """Begin an epoch in which this replica has that lane."""

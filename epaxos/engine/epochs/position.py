@@ -1,4 +1,8 @@
-"""What a checkpoint is, and the place in the order where it stands."""
+"""The command that is a checkpoint, and the position of an executed checkpoint in the order.
+
+`snapshot/checkpoints.py` records a position for each checkpoint. Its *floor* is its low watermark: all instances up to
+the floor have executed at every replica that has executed the checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from epaxos.packing import barrier_run
 from epaxos.protocols.interface import Order
 
 PAYLOAD: Final = cbor.dumps([])
-"""A Barrier that ends no session, to releases without checkpoints."""
+"""The payload of a checkpoint. Releases without checkpoints read it as a Barrier that ends no session."""
 CHECKPOINT_RUN: Final = barrier_run(PAYLOAD)
 
 
@@ -24,13 +28,13 @@ class CheckpointPosition(NamedTuple):
     """A checkpoint that has executed here."""
 
     number: int
-    """From 1. All replicas count alike."""
+    """The number of the checkpoint, from 1. All replicas count alike."""
     floor: Order
-    """As in `protocols.interface.Checkpoint`."""
+    """The low watermark, as in `protocols.interface.Checkpoint`."""
     groups: int
-    """The number of its group, the last one in the state."""
+    """The number of its SCC in this replica's order. That SCC is the last one in the state."""
     logged_bytes: int
-    """The size of the log up to there, with what is deleted."""
+    """The size of the log up to the checkpoint, compacted records included."""
     cursor: int
     """No command in the state has a higher cursor in the log that users read."""
     newest_ms: int = 0

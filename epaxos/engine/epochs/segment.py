@@ -1,4 +1,8 @@
-"""Executed SCCs as values: the form in which the log passes to a replica that did not decide it."""
+"""Executed SCCs as values: the form in which the log passes to a replica that did not decide it.
+
+`learner/serve.py` encodes segments, `learner/pull.py` decodes them, and `learner/staging.py` stores them. A segment has
+whole SCCs of one epoch. The bytes come from a peer, so malformed ones raise ProtocolError.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,14 @@ from epaxos.protocols.interface import Order
 
 
 class Base(NamedTuple):
-    """What a voter needs beside the state to continue from a checkpoint. Learners store it to pass it on."""
+    """The data that a voter needs beside the state to continue from a checkpoint. Learners store it to pass it on."""
 
     floor: Order
+    """The low watermark of the checkpoint."""
     executed: Frontier
+    """The ids of the instances that have executed with it."""
     memory: bytes
-    """`Protocol.memory` of the other two."""
+    """The result of `Protocol.memory` for `floor` and `executed`."""
 
     def encode(self) -> bytes:
         """Return CBOR [floor, watermark, [id, …], memory]."""
@@ -44,7 +50,7 @@ class Scc(NamedTuple):
     ids: SccIds
     payloads: list[Payload]
     base: Base | None = None
-    """Present if the SCC has a checkpoint and no Stop."""
+    """The base of the SCC's checkpoint. None if the SCC has no checkpoint, or has a Stop."""
 
 
 class LogSegment(NamedTuple):
@@ -55,7 +61,7 @@ class LogSegment(NamedTuple):
 
     @property
     def is_last(self) -> bool:
-        """True if it ends the epoch."""
+        """True if the segment's last SCC has a Stop, and so ends the epoch."""
         return any(isinstance(each, Batch) and stop_of(each) for scc in self.sccs[-1:] for each in scc.payloads)
 
     def encode(self) -> bytes:
@@ -65,7 +71,7 @@ class LogSegment(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> LogSegment:
-        """Return the stretch that `encode` wrote. Raises ProtocolError."""
+        """Return the segment that `encode` wrote. Raises ProtocolError."""
         with decoding("stretch of the log"):
             epoch, rows = cbor2.loads(data)
             return cls(epoch, [_scc(*row) for row in rows])
