@@ -1,4 +1,8 @@
-"""Deletes pulled batches and closed epochs once compaction has passed them, a few records at a time."""
+"""Deletes pulled batches and closed epochs once compaction has passed them, a few records at a time.
+
+`Engine._write` calls it in turns that execute commands, and writes the deletions with the applied record. An epoch's
+own record is deleted last, so that a restart still finds the epoch whose other records remain.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +14,9 @@ from epaxos.engine.epochs.keys import STAGED, VOTES, Records, epoch_key, pulled_
 from epaxos.protocols.registry import spec_of
 
 PACE: Final = 4
-"""Records that are deleted for each id that executes. An id has at most two, so deletion keeps up."""
+"""The number of records that are deleted for each id that executes. An id has at most two, so deletion keeps up."""
 STEP_RECORDS: Final = 16
-"""Records that each step deletes beyond that."""
+"""The number of records that each step may delete beyond that."""
 
 
 class Cleaner:
@@ -25,8 +29,9 @@ class Cleaner:
         self._ranges: deque[tuple[bytes, bytes] | None] = deque()
         """Ranges of keys to delete. None stands for the oldest epoch's own record, which goes after its others."""
         self._gone = 0
+        """The point of compaction, as the number of an SCC, for which `_ranges` was planned."""
         self.done = 0
-        """No record is left to delete while compaction stands at this SCC."""
+        """The point of compaction, as the number of an SCC, up to which no record is left to delete."""
 
     def step(self, gone: int, executed: int) -> Records:
         """Return the next deletions, now that `executed` more ids have run.
@@ -53,6 +58,7 @@ class Cleaner:
         return records
 
     def _plan(self, gone: int) -> None:
+        """Queue the key ranges that compaction up to SCC `gone` has made obsolete."""
         self._ranges.append((pulled_key(self._gone), pulled_key(gone)))  # a snapshot at `gone` needs its base
         self._gone = gone
         oldest = self._history.at(gone).number

@@ -2,6 +2,9 @@
 
 One request is in flight at a time. Its window doubles while answers arrive promptly, so a long link fills, and votes
 queue only briefly on a slow one. The source changes when it is silent, or has had nothing new for a while.
+
+`Reconfiguration` drives the client, and applies or stages each complete answer. An answer counts only if it matches the
+open request and this incarnation, and passes its checksum.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from epaxos.protocols.interface import NEVER, Note, Now
 PATIENCE_US: Final = HOLD_US + 300_000
 """A source is silent after this time and two round trips. It doubles with each silence in a row."""
 IDLE_US: Final = 1_000_000
-"""Another source is tried after this time without news: this one may be cut off from the rest."""
+"""Another source is tried after this time without a new SCC: this one may be cut off from the rest."""
 
 
 class Arrival(NamedTuple):
@@ -39,23 +42,25 @@ class Arrival(NamedTuple):
     configuration: Configuration
     segment: LogSegment
     since: Now | None
-    """With the stretch the state has all that any client was told before this time."""
+    """With the segment, the state has every write that was acknowledged before this time. None if that is unknown."""
 
 
 @dataclass(slots=True)
 class _Request:
+    """The open request, and the bytes of its answer that have arrived."""
+
     source: PeerId
     pull: Pull
     asked: Now
     checksum: int | None = None
-    """That of the answer. A duplicated request may get two different ones."""
+    """The checksum of the answer, once a piece has arrived. A duplicated request may get two different answers."""
     data: bytearray = field(default_factory=bytearray)
     early: dict[int, bytes] = field(default_factory=dict)
     """Offset -> a piece that has overtaken an earlier one."""
 
 
 class PullClient:
-    """The requester's side."""
+    """Chooses a source, sends it `Pull`, and assembles the `Pulled` messages into a segment of the log."""
 
     def __init__(self, out: Output, incarnation: int, checkpoints: Checkpoints, limits: InternalLimits) -> None:
         self._limits = limits
@@ -66,18 +71,20 @@ class PullClient:
         self._peers = checkpoints.peers
         self._requests = 0
         self.behind = 0
-        """The SCCs that the source had left after its last answer."""
+        """The number of SCCs that the source had left to send after its last answer."""
         self.current_us: int | None = None
-        """This replica has all that its source had at that time."""
+        """The latest time at which the source had no SCC that this replica lacks now, or None if there was none."""
         self._request: _Request | None = None
         self._due_us = 0
-        """When the request is given up, or the next may leave."""
+        """The time at which the open request is given up, or the next one may leave."""
         self._through: dict[PeerId, int] = {}
-        """See `Answer.through`."""
+        """For each source, `Answer.through` of its last answer in this epoch."""
         self._left_us: dict[PeerId, int] = {}
-        """When each peer was last given up as the source."""
+        """The time at which each peer was last given up as the source."""
         self._news_us = 0
+        """The time at which the source last had new SCCs, or was changed."""
         self._window = 4 * self._limits.pull_part_bytes
+        """The bytes that the source may send for the next request."""
         self._patience_us = PATIENCE_US
 
     def enter(self) -> None:
@@ -111,6 +118,7 @@ class PullClient:
             self._request, self._due_us = None, 0
 
     def _sources(self) -> list[PeerId]:
+        """Return the linked peers to pull from. Peers in a later epoch are preferred, and a voter uses no others."""
         peers, epoch = self._peers, self._history.current
         if epoch.lane is None and peers.source is not None:
             return [peers.source] if peers.source in peers.linked else []
@@ -124,6 +132,7 @@ class PullClient:
         return self._peers.rtts_us.get(peer, HOLD_US)
 
     def _leave(self, source: PeerId) -> None:
+        """Give up the open request, and prefer other sources to this one."""
         self._request = None
         self._left_us[source] = self._news_us = self._out.now.mono_us
 
@@ -180,6 +189,7 @@ class PullClient:
         return None
 
     def _complete(self, request: _Request) -> Arrival | None:
+        """Decode a complete answer, and adapt the window. Return None if the answer is malformed."""
         try:
             answer, configuration, segment = self._read(request)
         except ProtocolError as error:

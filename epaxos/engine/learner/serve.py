@@ -2,6 +2,9 @@
 
 Decisions would not do: a dependency vector may cover an id that is never decided, and only voters can learn that it
 does not conflict. Only durable SCCs are sent, so their numbers mean the same after a crash.
+
+`Engine` passes in each request, and calls `step` in every turn while one is held. A requester that needs compacted SCCs
+gets `Compacted`, and fetches a snapshot instead.
 """
 
 from __future__ import annotations
@@ -33,15 +36,15 @@ from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note
 
 HOLD_US: Final = 200_000
-"""How long a Pull waits for a new SCC before it gets an empty answer."""
+"""The time that a Pull waits for a new SCC before it gets an empty answer."""
 CURRENT_LEASE_US: Final = 2_000_000
-"""How long the log is retained for a requester that has all of it."""
+"""The time for which the log is retained for a requester that has all of it."""
 SCANNED: Final = 4
 """An answer looks at this many times `limits.pull_sccs`. Skipping an SCC costs less than sending it."""
 ID_BYTES: Final = 32
 """An upper bound on the size of an id and its framing in an answer."""
 ANCHORS_MAX: Final = 256
-"""The most anchors that are kept."""
+"""The most anchors that are kept. See `PullServer.anchor`."""
 
 
 class Answer(NamedTuple):
@@ -52,15 +55,18 @@ class Answer(NamedTuple):
     behind: int
     """The number of durable SCCs after those."""
     held_us: int
-    """How long the request waited at the source."""
+    """The time that the request waited at the source."""
     age_ms: int
     """The age of a state with those SCCs, as in `Freshness`, or -1 if it is unknown."""
     configuration: bytes
-    """That of epoch 0, for a requester that knows none."""
+    """The encoded configuration of epoch 0, for a requester that knows none. Otherwise it is empty."""
     segment: bytes
+    """The encoded `LogSegment`."""
 
 
 class _Held(NamedTuple):
+    """A request that waits for its answer. The requester has the ids `executed`, and all SCCs up to number `after`."""
+
     pull: Pull
     epoch: Epoch
     executed: Frontier
@@ -69,7 +75,7 @@ class _Held(NamedTuple):
 
 
 class PullServer:
-    """The source's side, at any replica."""
+    """Answers the pulls of peers from the applied log. Every replica has one, voter or not."""
 
     def __init__(
         self, out: Output, applier: Applier, checkpoints: Checkpoints, freshness: Freshness, limits: Limits
@@ -84,21 +90,22 @@ class PullServer:
         self.held: dict[PeerId, _Held] = {}
         """The latest unanswered request of each peer."""
         self._incarnations: dict[PeerId, int] = {}
-        """The newest of each peer that has pulled."""
+        """The newest incarnation of each peer that has pulled."""
         self._long: dict[PeerId, tuple[Pulled, bytes]] = {}
-        """Answers with an SCC that is larger than the requester's window."""
+        """For each peer, its last answer if that exceeds its window. The peer asks for the rest by offset."""
         self._anchors: deque[tuple[int, int, Frontier]] = deque(maxlen=ANCHORS_MAX)
+        """The anchors, oldest first: (epoch, number of an SCC, the ids executed up to that SCC)."""
         self.anchor_at = self._limits.anchor_sccs
         """The number of SCCs at which to call `anchor`."""
 
     def anchor(self) -> None:
-        """Note which ids have executed by now."""
+        """Record which ids have executed by now. For a requester that has them all, the search can start here."""
         scc = self._applier.groups
         self.anchor_at = scc + self._limits.anchor_sccs
         self._anchors.append((self._history.current.number, scc, self._history.executor.executed()))
 
     def on_pull(self, peer: PeerId, pull: Pull) -> None:
-        """Take a request."""
+        """Hold a new request for `step`, or refuse it. A request with an offset gets more of the last answer."""
         if pull.offset:
             if peer in self._long:
                 self._send(peer, pull, *self._long[peer])

@@ -1,8 +1,10 @@
-"""The stretches that a voter has pulled and not applied yet.
+"""Stages on disk the segments of the log that a voter has pulled and not applied yet.
 
 A protocol cannot continue after ids that it never decided. If the source dies before the Stop has arrived, the other
-voters need this one's votes to decide it again. So the stretches wait on the disk until the last one is there.
+voters need this one's votes to decide it again. So the segments wait on the disk until the last one is there.
 They form one series, which later incarnations continue.
+
+`Reconfiguration` adds the segments. Once the series is complete, it retires the voter and takes them back in order.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _PLACE: Final = struct.Struct(">QII")
 def staged_records(
     segment: LogSegment, sequence: int, series: int = 0, limits: InternalLimits = INTERNAL_LIMITS
 ) -> Records:
-    """Return the records of a stretch. `sequence` rises from each stretch of a series to the next."""
+    """Return the records of a segment. `sequence` rises from each segment of a series to the next."""
     prefix, data = epoch_key(STAGED, segment.epoch), segment.encode()
     records: Records = {
         prefix + _PLACE.pack(series, sequence, piece): data[at : at + limits.staged_bytes]
@@ -37,7 +39,7 @@ def staged_records(
 
 
 class Staged:
-    """The stretches of one epoch: writes them, and reads them back."""
+    """Writes the staged segments of one epoch, and reads them back."""
 
     def __init__(self, log: LogView, epoch: int, n: int) -> None:
         """`n` is the number of voters. Earlier releases began a series in each incarnation: the last is continued."""
@@ -55,7 +57,7 @@ class Staged:
             self._count(LogSegment.decode(b"".join(pieces.values())))
 
     def add(self, segment: LogSegment, limits: InternalLimits) -> Records:
-        """Return the records of the next stretch of the series."""
+        """Return the records of the next segment of the series."""
         self._count(segment)
         self._sequence += 1
         return staged_records(segment, self._sequence, self._series, limits)
@@ -67,19 +69,19 @@ class Staged:
                 self.ids.resume(scc.base.executed)  # as in `ProtocolRunner.follow`
 
     def is_complete(self) -> bool:
-        """True if the disk has all stretches up to the Stop."""
+        """True if the disk has all segments up to the Stop."""
         if not self._next and (series := self._log.get(self._prefix)) is not None:
             self._next = self._prefix + series
         return bool(self._next)
 
     def take(self) -> tuple[LogSegment, Records]:
-        """Return the next stretch of a complete series, and its deletion, to be written with its applied record."""
+        """Return the next segment of a complete series, and its deletion, to be written with its applied record."""
         for pieces in self._segments(self._next):
             self._next = max(pieces) + b"\0"
             return LogSegment.decode(b"".join(pieces.values())), dict.fromkeys(pieces)
         raise damaged(f"the staged Stop of epoch {self._epoch} is missing")
 
     def _segments(self, first: bytes) -> Iterator[dict[bytes, bytes]]:
-        """Yield the records of each stretch, from that key on."""
+        """Yield the records of each segment, from that key on."""
         rest = self._log.scan(first, epoch_key(STAGED, self._epoch + 1))
         return (dict(records) for _, records in groupby(rest, key=lambda record: record[0][:-4]))
