@@ -1,4 +1,8 @@
-"""The engine: all that is the same for every protocol, as one pure object. The shell and the simulator drive it."""
+"""The engine: the parts of a replica that are the same for every protocol, as one pure object.
+
+The shell and the simulator drive it through `Engine.turn`. No module here opens a file or a socket, reads a clock or
+waits. docs/explanation/architecture.md has a diagram of the parts, and follows one write through them.
+"""
 
 from __future__ import annotations
 

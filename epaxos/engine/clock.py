@@ -1,11 +1,13 @@
-"""The clock of the cluster, as one replica knows it: the time that its batches carry.
+"""The cluster time, as one replica estimates it. Batches carry this time, and keys expire by it.
 
 Replicas' wall clocks differ, and one of them may be a day off. Each replica learns how far every peer's wall clock is
 ahead of its own monotonic clock. The time is the monotonic clock plus the median of these offsets, its own included.
 So a single clock that is wrong, or that is set, changes the time of no batch.
 
 A monotonic clock stands still while its machine sleeps, and then all these offsets are wrong. The own wall clock shows
-that by a jump. What the peers have said is forgotten then, and they say it again with their next ping.
+that by a jump. The peers' readings are discarded then, and their next pings bring new ones.
+
+`Engine` passes the readings in, and asks for the time in each turn. `Preflight` asks for the skew of each voter.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from epaxos.ids import PeerId
 from epaxos.protocols.interface import Now
 
 JUMP_US: Final = 1_000_000
-"""From this difference on, between two looks, the own wall clock has jumped."""
+"""A change of this size in this replica's own offset, between two turns, counts as a jump of its wall clock."""
 NOISE_US: Final = 2_000
 """A wall clock this close to the median is steadier than the readings, and is not corrected."""
 
@@ -28,22 +30,27 @@ BEHIND_MAX_MS: Final = 60_000
 
 
 class ClusterClock:
-    """The offsets that one replica knows. What it has heard of a peer stays true while that one is away."""
+    """The offsets of the replicas' wall clocks from this replica's monotonic clock.
+
+    The offset of a peer stays valid while that peer is down.
+    """
 
     def __init__(self, n: int) -> None:
         self._majority = n // 2 + 1
         self._offsets_us: dict[PeerId, int] = {}
-        """Those of the other voters."""
+        """The offsets of the other voters."""
         self._heard_us: dict[PeerId, int] = {}
-        """Those of all peers: a learner's counts from its promotion on."""
+        """The offsets of all peers. A learner's offset counts from its promotion on."""
         self._voters: Container[PeerId] = range(n)
         self._votes = True
         self._own_us: int | None = None
-        """The own offset at the last look."""
+        """This replica's own offset at the last `look`, or None before the first."""
         self._rtts_us: dict[PeerId, deque[int]] = defaultdict(lambda: deque(maxlen=8))
+        """The latest round-trip times to each peer."""
         self._median_us: int | None = None
+        """The offset that `in_cluster` applies, or None if it must be computed again."""
         self._agreed_us: int | None = None
-        """The last median of a majority."""
+        """The last such offset that was computed from the clocks of a majority."""
         self.jumped_us = 0
         """The monotonic time at which the own wall clock last jumped, and all readings were forgotten."""
 
@@ -66,12 +73,12 @@ class ClusterClock:
         self._median_us = None
 
     def measured(self, peer: PeerId, rtt_us: int) -> None:
-        """Take a round trip to the peer. The shortest recent one tells how long its readings travel."""
+        """Record a round-trip time to the peer. The shortest recent one shows how long its readings travel."""
         self._rtts_us[peer].append(rtt_us)
         self._median_us = None
 
     def look(self, now: Now) -> None:
-        """Take note of the own clocks. Called before anything else in each turn."""
+        """Read this replica's own offset, and discard all readings if it has jumped. Each turn begins with this."""
         own_us = now.wall_us - now.mono_us
         if self._own_us is not None and abs(own_us - self._own_us) >= JUMP_US:
             self._offsets_us.clear()
@@ -100,7 +107,7 @@ class ClusterClock:
         """Return the time in milliseconds since 1970, or 0 while the clocks of a majority are unknown.
 
         `newest_ms` is the latest time of a batch that has executed. It decides between the two clocks in the middle of
-        an even number: the closer one counts, unless it is far behind what has been. Clocks always differ a little, so
+        an even number: the closer one counts, unless it is far behind `newest_ms`. Clocks always differ a little, so
         being slightly behind must not hand the time to a clock that is far ahead.
         """
         middle = self._middle(now)

@@ -5,7 +5,8 @@
 Admission, batching, the protocol, the durability gate, the executor, the state machine and the replies are all behind
 `turn`. The shell and the simulator drive the same object, so what ships is what is simulated.
 
-The engine owns the parts that outlast an epoch. `engine/runner.py` has those of one epoch.
+`Engine` owns the parts that outlast an epoch, and `engine/runner.py` has the parts of one epoch. A turn never blocks.
+It returns no message or decision before the records that it depends on are durable (`engine/gate.py`).
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ from epaxos.storage.identity import FIRST_VERSION
 from epaxos.storage.interface import FreeSpace
 
 CHECKPOINT_US: Final = 60_000_000
-"""How long a proposed checkpoint may wait for its turn."""
+"""The time that a checkpoint of this replica may wait in the queue and in the protocol before it is given up."""
 PEERS_WAIT_PERCENT: Final = 25
 """From this backlog of the disk on, no messages of peers are read until the disk has caught up."""
 CLIENTS_WAIT_PERCENT: Final = 50
@@ -87,7 +88,12 @@ _OWN_MESSAGES: Final = ITS_MESSAGES | {Pull, Pulled, Compacted}
 
 
 class Engine:
-    """One replica. While it runs, `turn` is the only way in."""
+    """The deterministic core of one replica.
+
+    A driver exhausts `replay`, calls `turn` for as long as the replica runs, and ends with `shut`. Commands, messages
+    and acknowledgements of the disk all arrive as inputs of `turn`. The public parts serve the status, backups and
+    changes of members.
+    """
 
     __slots__ = (
         "admission", "applier", "checkpoints", "epoch", "freshness", "history", "incarnation", "limits", "me", "peers",
@@ -113,9 +119,11 @@ class Engine:
         identify: Callable[[Member], Member] = unchanged,
         source: PeerId | None = None,
     ) -> None:
-        """`founding` is the configuration of epoch 0, or None for a replica that joins as a learner.
+        """Build the parts on the records in `log`. No command is applied before `replay`.
 
-        `database` is that of the machine, if it has one of its own. `secret` is the key of the hash of keys. With
+        `founding` is the configuration of epoch 0, or None for a replica that joins as a learner.
+
+        `database` is the state machine's own database, if it has one. `secret` is the key of the hash of keys. With
         `ignore_snapshot` the stored snapshots are discarded, and the whole log is replayed.
 
         `peer_of` names the replica that has a member's disk. `identify` adds the disk id to a founder. A learner with a
@@ -160,10 +168,11 @@ class Engine:
         self._open_to_clients(machine, secret)
         self._open_to_peers()
         self._takes = self._handlers()
+        """The handler of each type of input."""
         self._adopt()
 
     def _open_to_clients(self, machine: BatchMachine, secret: bytes) -> None:
-        """Make the parts that take commands, or make them."""
+        """Build the parts that admit the commands of clients, and the parts that submit commands of their own."""
         limits = self.limits
         self.admission = Admission(
             me=NO_MEMBER,
@@ -183,12 +192,12 @@ class Engine:
         self._session_numbers = count(1)
         self._backlog_percent = 0
         self._no_room: Rejected | None = None
-        """The outcome of commands that write, while there is no room for them."""
+        """The rejection that writes get while the disk is down to its reserve, or None."""
         self._cancelled: list[Cancel] = []
-        """Those of this turn. They are carried out together: each pass looks at every command."""
+        """The cancellations of this turn. They are carried out together, since each pass looks at every command."""
 
     def _open_to_peers(self) -> None:
-        """Make the parts that deal with other replicas."""
+        """Build the parts that deal with other replicas."""
         out, checkpoints = self._out, self.checkpoints
         self._cluster_version = FIRST_VERSION
         self._clock = ClusterClock(self.n)
@@ -232,7 +241,7 @@ class Engine:
         }
 
     def _adopt(self) -> None:
-        """Fit the lasting parts to the present epoch."""
+        """Tell the parts that outlast an epoch the voters and the lane of the present one."""
         epoch = self.history.current
         self.epoch = epoch.number
         self._clock.enter(self.n, self.peers.lanes, votes=epoch.lane is not None)
@@ -248,7 +257,10 @@ class Engine:
     # -- the way in
 
     def replay(self) -> Iterator[int]:
-        """Apply again what earlier lives executed, before the first turn. Yields the number of commands so far."""
+        """Load the snapshot, and apply again the commands that earlier incarnations executed after it.
+
+        Yields the number of commands applied so far. The driver must exhaust it before the first turn.
+        """
         if self.checkpoints.load():
             self._gate.delivered = self.applier.cursor
             yield self.applier.commands
@@ -261,9 +273,13 @@ class Engine:
             yield commands
 
     def turn(self, now: Now, inputs: Sequence[Input]) -> Turn:
-        """Take inputs in order, fire due timers, propose batches. The first call starts the protocol.
+        """Handle the inputs in order, do all work that is due, and return what the driver must carry out.
 
-        Most turns bring a single message, so each part is entered only if there is something for it.
+        After the inputs, a turn fires the protocol's timers, executes decided batches, proposes new ones, gathers the
+        records to write, and computes the next wake time. Waiters get their outcomes during the call. The first call
+        starts the protocol.
+
+        Most turns bring a single message, so each part is entered only if it has work.
         """
         if self.checkpoints.failure is not None:
             raise self.checkpoints.failure
@@ -323,6 +339,7 @@ class Engine:
         return out
 
     def _receive(self, item: Receive) -> None:
+        """Route a message to the part that handles it. All but those about snapshots and pulls go to the protocol."""
         message = item.message
         if type(message) not in _OWN_MESSAGES:
             self._reconfiguration.runner.receive(item)
@@ -380,7 +397,7 @@ class Engine:
         self._reconfiguration.runner.step(event)
 
     def _rise(self, version: int) -> None:
-        """Use the operations and messages of this cluster version."""
+        """Enable the operations and messages of this cluster version."""
         if self.epoch or not self.history.current.votes:
             version = max(version, EPOCHS_SINCE)
         self._cluster_version = self.admission.version = version
@@ -390,7 +407,7 @@ class Engine:
         self._queue.newer = {op: since for op, since in self._since.items() if since > version}
 
     def _submit_own(self, now_us: int) -> None:
-        """Queue what this replica proposes by itself: ends of idle sessions, checkpoints, removals of expired keys."""
+        """Queue this replica's own commands: the expiry of idle sessions and of keys, and checkpoints."""
         if self.applier.sessions.touched and self.checkpoints.has_state:
             self._expiry.follow(now_us)
         if self._expiry.idle.wake_us <= now_us:
@@ -410,6 +427,7 @@ class Engine:
         return SessionId(self._reconfiguration.member, self.incarnation, number)
 
     def _request(self, request: Submit) -> None:
+        """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve."""
         if not self.checkpoints.has_state:
             request.waiter.fail(0, request.count, no_state())
         elif isinstance(request, StaleRead):
@@ -420,10 +438,10 @@ class Engine:
             self._submit(request)
 
     def _submit(self, submit: Submit) -> None:
-        """Queue a run, or reject it while the disk is behind or if the session that it opens is refused.
+        """Queue a submission, or reject it while the disk is behind or if the session that it opens is refused.
 
-        While the disk is full only reads are queued, and runs without a client: those remove what a client has left
-        behind.
+        While the disk is full, only reads, barriers and submissions without a client are queued. The last kind cleans
+        up what a client has left behind. Under memory pressure, `MemoryPressure.passes` selects the commands.
         """
         if self._backlog_percent >= CLIENTS_WAIT_PERCENT:
             detail = f"the disk is behind, with {self._backlog_percent} % of the backlog that it can take"
@@ -437,7 +455,7 @@ class Engine:
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
     def _refuse_session(self, run: bytes) -> Rejected | None:
-        """Return why a run may not open its session. At the limit an idle one is ended, so that a retry succeeds."""
+        """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds."""
         if SessionId.of_key(decode_run(run)[0][0].key).origin == NO_MEMBER:  # any learner may have given that name
             return Rejected("busy", "the session was named before this replica's promotion: open it again")
         if len(self.applier.sessions) < self.limits.sessions:
@@ -455,10 +473,13 @@ class Engine:
             return 0
         return self._clock.time_ms(self._out.now, self.applier.newest_ms)
 
-    # -- checkpoints
+    # -- the records of a turn
 
     def _write(self) -> None:
-        """Write what this turn leaves behind: records, apply marks, a part of a snapshot."""
+        """Gather the records of this turn into `Turn.write`, and let compaction and snapshots take a step.
+
+        The protocol's records, the applied record and the next parts of a snapshot form one atomic write batch.
+        """
         out, checkpoints, now_us = self._out.turn, self.checkpoints, self._out.now.mono_us
         at_once = self.applier.is_full or self.history.following is not None
         if out.groups:
@@ -489,7 +510,7 @@ class Engine:
 
     @property
     def configuration(self) -> Configuration | None:
-        """That of the present epoch, or None while a new learner knows none."""
+        """The configuration of the present epoch, or None while a new learner knows none."""
         return None if self.history.current is UNKNOWN else self.history.current.configuration
 
     @property
@@ -513,11 +534,11 @@ class Engine:
         return self.history.executor
 
     def lag_us(self, now_us: int) -> int | None:
-        """Return the time since a learner had all that its source had. None if it never had, and for a voter."""
+        """Return the time since this learner was last level with its source. None if it never was, or is a voter."""
         return self.preflight.fitness(now_us).lag_us
 
     def entries(self, after: int, limit: int) -> list[LogEntry]:
-        """Return executed commands behind cursor `after` from the durable log, oldest first."""
+        """Return at most `limit` executed commands after the cursor `after` from the durable log, oldest first."""
         return self.applier.executed.entries(after, limit, self.checkpoints.positions)
 
     def timers(self) -> list[tuple[int, Timer]]:
@@ -542,6 +563,6 @@ class Engine:
         }
 
     def shut(self) -> None:
-        """Tell every waiting client what is known of its commands. No more turns will come."""
+        """Give every waiting client the outcome of its commands, rejected or unknown. No turn may follow."""
         self.admission.shut()
         self._stale.shut()

@@ -1,11 +1,13 @@
-"""The age of the state here, for clients that read it without asking other replicas.
+"""Measures the age of this replica's state, which stale reads report to their clients.
 
-From time to time the engine asks the protocol for a point in the order. Everything that any client was told before the
-question stands up to that point. Once execution has reached it, the state lacks no write that was answered before. So
-the age is the time since the newest question whose point was reached. Questions end when no client reads so any more.
+From time to time `ProtocolRunner` gives the protocol a *probe*: an unlogged read of all keys, which is never executed.
+The protocol answers with a point in the order that covers every write acknowledged before the probe began. Once
+execution has reached that point, the state lacks none of those writes. So the age is the time since the newest probe
+whose point was reached. Probes stop when there are no more stale reads or pulls. A learner sends none to the voters: it
+takes the age from its source, through `reach`.
 
-A monotonic clock stands still while its machine sleeps, and a wall clock may be set back. The age is what the one that
-advanced more says, so neither makes it too small.
+The age must never be too small. A monotonic clock stands still while its machine sleeps, and a wall clock may be set
+back. So the age is measured on both clocks, and the larger result counts.
 """
 
 from __future__ import annotations
@@ -18,57 +20,60 @@ from epaxos.ids import BatchNumber
 from epaxos.protocols.interface import NEVER, Now, Read, Serve
 
 LATELY_US: Final = 60_000_000
-"""How long questions go on after a stale read. Short: a client that reads seldom finds an old or unknown age. Long: a
-few messages a second that no client needs."""
+"""The time for which probes go on after a stale read or a pull.
+
+If it is short, a client that reads seldom finds an old or unknown age. If it is long, a few messages a second are
+wasted.
+"""
 PAUSE_MAX_US: Final = 8_000_000
-"""The longest pause between two questions while none is answered."""
+"""The longest pause between two probes while none is answered."""
 OPEN_MAX: Final = 16
-"""The most questions whose point was not reached. The oldest is given up."""
+"""The most probes whose point is not reached yet. Beyond that, the oldest is given up."""
 _RUN: Final = RUN_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ | WHOLE)
-"""A command that reads everything. It is never executed, and says which other commands must be."""
+"""A command that reads everything. It is never executed; its footprint selects the commands that must be."""
 _EVERYTHING: Final = Batch.of(BatchNumber(0, 0, 0), _RUN)
 
 
 class Freshness:
-    """The questions of this replica, and the time of the newest one whose point was reached."""
+    """The open probes of this replica, and the start time of the newest probe whose point was reached."""
 
     def __init__(self, every_us: int) -> None:
-        """`every_us` is the pause between two questions."""
+        """`every_us` is the pause between two probes."""
         self.wake_us = NEVER
-        """When to ask next."""
+        """The time at which to call `ask` next, or NEVER."""
         self._every_us = every_us
         self._used_us = 0
-        """The time of the last stale read."""
+        """The time of the last stale read or pull."""
         self._asked_us = -every_us
-        """The time of the last question."""
+        """The time of the last probe."""
         self._open: dict[BatchNumber, Now] = {}
-        """Question -> when it was asked, the oldest first."""
+        """The start time of each open probe, the oldest first."""
         self._since: Now | None = None
-        """The state has everything that was answered before."""
+        """The state has every write that was acknowledged before this time. None if no such time is known."""
         self.sccs = 0
-        """The number of SCCs that had executed when that was found."""
+        """The number of SCCs that had executed when `_since` was set."""
 
     def enter(self) -> None:
-        """Begin an epoch: the open questions get no answer."""
+        """Begin an epoch. The open probes will get no answer, so a new one is due at once."""
         if self._open:
             self._open.clear()
             self.wake_us = 0
 
     def reach(self, since: Now, sccs: int) -> None:
-        """Take note that the first `sccs` SCCs have everything that was answered before that time."""
+        """Record that the first `sccs` SCCs have every write that was acknowledged before `since`."""
         if self._since is None or since.mono_us > self._since.mono_us:
             self._since, self.sccs = since, sccs
 
     def used(self, now: Now) -> None:
-        """Take note that a client reads the state here."""
+        """Record that a stale read or a pull needs the age, so that probes begin or go on."""
         self._used_us = now.mono_us
         if self.wake_us == NEVER:
             self.wake_us = self._asked_us + self._every_us
 
     def ask(self, name: BatchNumber, now: Now) -> Read | None:
-        """Return the next question, under this name, or None if no client needs it. Call it at `wake_us`.
+        """Return the next probe, under this name, or None if the age is no longer needed. Call it at `wake_us`.
 
-        While questions stay open, the pause grows to the age of the oldest. So a link may be longer than the pause.
+        While probes stay open, the pause grows to the age of the oldest. So a round trip may be longer than the pause.
         """
         if now.mono_us - self._used_us > LATELY_US:
             self.wake_us = NEVER
@@ -82,7 +87,10 @@ class Freshness:
         return Read(batch=Batch.of(name, _RUN), deadline_us=now.mono_us + LATELY_US)
 
     def waits(self, serve: Serve, executor: Executor, sccs: int) -> bool:
-        """True if this is the answer to a question, and its point is not reached after `sccs` SCCs."""
+        """Return True if `serve` answers an open probe whose point is not reached yet.
+
+        If the point is reached, after `sccs` SCCs, this updates the age and closes that probe and all older ones.
+        """
         asked = self._open.get(serve.name)
         if asked is None:
             return False

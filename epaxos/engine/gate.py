@@ -1,7 +1,12 @@
-"""The durability gate and the timers: what an effect waits for before it leaves the replica.
+"""The durability gate, which holds effects back until their records are on disk, and the protocol's timers.
 
-The saves of a turn form one write group. A `Send` or `Decide` waits until the marks it depends on are durable. Marks
-only grow, so held effects leave in order. Groups are numbered here, and mapped back to the protocol's own marks.
+The protocol numbers its `Save` effects with rising write sequence numbers, called `mark`. A `Send` or `Decide` depends
+on one of them: by default that of the newest urgent save before it. It never leaves before that save is durable, so a
+crash cannot take back a vote that a peer has seen. Held effects leave in the order in which they were held.
+
+`ProtocolRunner` passes the effects in, and `Engine._write` flushes the records as one write batch. The gate numbers the
+write batches itself (`group`), since they also carry the engine's records and outlast an epoch. It maps each
+acknowledged write batch back to the protocol's sequence number.
 """
 
 from __future__ import annotations
@@ -16,34 +21,44 @@ from epaxos.storage.interface import WriteBatch
 
 
 class Gate:
-    """Holds writes until the end of the turn, and effects until their marks are durable."""
+    """Gathers records into write batches, and holds effects until the records that they depend on are durable."""
 
     def __init__(self, lazy_us: int, patience_us: int = 0) -> None:
         self.wake_us = NEVER
-        """The latest time to write records that nothing waits for."""
+        """The time by which lazy records, for which no effect waits, must be written. NEVER if there are none."""
         self._lazy_us = lazy_us
         self._patience_us = patience_us
         self.records: dict[bytes, bytes | None] = {}
-        """The records to write. None deletes."""
+        """The records of the next write batch. A value of None deletes the key."""
         self._urgent = False
+        """True if the records must be written at the end of this turn."""
         self._prefix = b""
         self._mark = 0
+        """The sequence number of the protocol's newest save."""
         self._newest_urgent = 0
+        """The sequence number of its newest urgent save."""
         self._written = 0
+        """The highest sequence number that was handed to the driver in a write batch."""
         self._durable = 0
+        """The highest sequence number that the disk has acknowledged. It never exceeds `_written`."""
         self._held: deque[tuple[int, Send | Decide]] = deque()
+        """The held effects, oldest first, each after the sequence number that it waits for."""
         self._group = 0
+        """The number of the last write batch."""
         self._groups: deque[tuple[int, int, int]] = deque()
-        """(group, newest mark in it, cursor of the user's log that it makes durable)"""
+        """For each unacknowledged write batch: its number, its newest sequence number, and its applied log cursor."""
         self.delivered = 0
-        """No durable entry of the user's log has a cursor above this."""
+        """The cursor up to which the applied log is durable. No durable entry has a higher one."""
         self.piggybacked: list[Send] = []
-        """Messages that may leave and wait for company."""
+        """The messages that need not wait for the disk any more, and wait to leave with another message."""
         self.leave_us = NEVER
-        """When they leave without any."""
+        """The time at which the piggybacked messages leave on their own. NEVER if there are none."""
 
     def enter(self, prefix: bytes) -> None:
-        """Serve a new protocol, whose keys get this prefix. The marks of the last one would release unsynced votes."""
+        """Begin to serve a new protocol, whose keys get this prefix, and drop the effects of the last one.
+
+        Sequence numbers start over. Those of the last protocol would release votes that are not synced.
+        """
         self._prefix = prefix
         self._mark = self._newest_urgent = self._written = self._durable = 0
         self._groups = deque((group, 0, cursor) for group, _, cursor in self._groups)
@@ -51,11 +66,11 @@ class Gate:
         self.leave()
 
     def hurry(self) -> None:
-        """Write the records at the end of this turn."""
+        """Have the records written at the end of this turn, even if all of them are lazy."""
         self._urgent = True
 
     def save(self, effect: Save) -> None:
-        """Gather records. The last put or drop of a key counts."""
+        """Add the records of a `Save` to the next write batch. The last put or drop of a key counts."""
         records, prefix = self.records, self._prefix
         for key, value in effect.puts:
             records[prefix + key] = value
@@ -67,7 +82,7 @@ class Gate:
             self._newest_urgent = effect.mark
 
     def passes(self, effect: Send | Decide) -> bool:
-        """True if the effect may leave at once. Otherwise `release` yields it when its mark is durable."""
+        """Return True if the effect may leave at once. Otherwise hold it until `release` yields it."""
         after = self._newest_urgent if effect.after == NEWEST else effect.after
         if after <= self._durable:
             return True
@@ -76,17 +91,17 @@ class Gate:
         return False
 
     def release(self) -> Iterator[Send | Decide]:
-        """Yield the held effects whose marks are durable now, in order."""
+        """Yield, in order, the held effects whose records are durable now."""
         while self._held and self._held[0][0] <= self._durable:
             yield self._held.popleft()[1]
 
     def wait(self, effect: Send, now_us: int) -> None:
-        """Keep a message that may leave until there is another one, or its time has come."""
+        """Hold a piggybacked message until another message leaves, at most for `limits.patience_us`."""
         self.piggybacked.append(effect)
         self.leave_us = min(self.leave_us, now_us + self._patience_us)
 
     def leave(self) -> list[Send]:
-        """Return the messages that waited for company."""
+        """Remove and return the piggybacked messages."""
         effects, self.piggybacked, self.leave_us = self.piggybacked, [], NEVER
         return effects
 
@@ -96,8 +111,10 @@ class Gate:
         return self._groups[0][0] if self._groups else None
 
     def durable(self, group: int) -> int | None:
-        """Take note that groups up to `group` are on disk. Return the protocol's mark for them, or None if it has not
-        moved."""
+        """Record that the write batches up to number `group` are on disk.
+
+        Return the protocol's highest durable sequence number, or None if that has not changed.
+        """
         mark = self._durable
         while self._groups and self._groups[0][0] <= group:
             _, mark, self.delivered = self._groups.popleft()
@@ -107,9 +124,9 @@ class Gate:
         return mark
 
     def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteBatch | None:
-        """Return the records as one group to write, or None while only lazy records wait and their timer runs.
+        """Return the records as one write batch, or None while all are lazy and `wake_us` has not come.
 
-        `cursor` is how far the user's log goes with these records. With `at_once` no record is lazy.
+        `cursor` is the end of the applied log with these records. With `at_once` no record is lazy.
         """
         if not (self._urgent or at_once):
             if self.wake_us == NEVER:
@@ -129,14 +146,15 @@ class Gate:
 
 
 class Timers:
-    """Named timers, due in the order of their times, then of their setting."""
+    """The protocol's named timers. They fire in the order of their due times, and at equal times in that of `set`."""
 
     def __init__(self) -> None:
         self.next_us = NEVER
-        """When the next timer is due."""
+        """The monotonic time at which the next timer is due, or NEVER."""
         self._set: dict[Timer, tuple[int, int, Timer]] = {}
+        """For each timer that is set: (due time, sequence number, timer)."""
         self._heap: list[tuple[int, int, Timer]] = []
-        """The entries of `_set`, and behind the first of them some that were moved or cleared."""
+        """The entries of `_set`, and stale entries of moved or cleared timers. The first entry is never stale."""
         self._sequence = 0
 
     def set(self, timer: Timer, at_us: int) -> None:

@@ -1,4 +1,4 @@
-"""The turn in progress: its time, and all that leaves the engine in it."""
+"""The turn in progress: its time, and the messages, events and records that the engine's parts add to it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from epaxos.protocols.interface import Note, Now
 
 
 class Output:
-    """Shared by the parts of one engine, which sets `now` and `turn` at the start of each turn."""
+    """The parts' shared handle on the turn in progress. `Engine.turn` sets `now` and `turn` at its start."""
 
     __slots__ = ("gate", "now", "turn")
 
@@ -23,16 +23,19 @@ class Output:
         self.turn = Turn()
 
     def send(self, peers: tuple[PeerId, ...], message: Message) -> None:
-        """Send a message if all replicas know its type."""
+        """Send a message in this turn, without waiting for the disk. It is dropped if the cluster version lacks it."""
         if message.since <= self.now.version:
             self.turn.sends.append((peers, message))
 
     def note(self, note: Note) -> None:
-        """Report an event."""
+        """Add an event for the event log."""
         self.turn.notes.append(note)
 
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
-        """Write records of the engine, atomically with the others of this turn."""
+        """Add records to the next write batch, atomically with the others of this turn. None deletes a key.
+
+        The records may wait for `limits.lazy_us`, unless `Gate.hurry` is called.
+        """
         self.gate.records.update(records)
 
     @property

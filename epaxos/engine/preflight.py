@@ -1,4 +1,4 @@
-"""The preflight check: the one gate for every change of epoch, whether an operator or a protocol asks for it.
+"""The preflight check: decides whether a Stop may be proposed, whether an operator or a protocol asks for it.
 
 A Stop is always safe, but nothing can undo one whose next voters have no working quorum. So it is proposed only if:
 
@@ -10,6 +10,9 @@ A Stop is always safe, but nothing can undo one whose next voters have no workin
    remedy. So a change of members also passes if it leaves as many voters without pressure as there were.
 
 A Stop that changes nothing only settles an undecided one, so clocks and pressure do not hold it back.
+
+`Reconfiguration.change` runs the check before it queues a Stop. `membership/changes.py` asks ahead, to wait for an
+obstacle to pass. A check for a further condition of one replica belongs in `Preflight.obstacle`.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from epaxos.quorums import quorums
 SKEW_MAX_US: Final = 1_000_000
 """The most that the clock of a fit voter may differ from the cluster's time."""
 PATIENCE_S: Final = 5.0
-"""How long an operator's change waits for an obstacle that may be a passing one."""
+"""The time for which an operator's change waits at an obstacle that may pass by itself."""
 _UNTIL_DEADLINE: Final = float("inf")
 _MORE_SPACE: Final = "enlarge or clear its disk, or raise its limits.map_bytes"
 _UNREPORTED: Final = Fitness()
@@ -44,12 +47,13 @@ class Obstacle(NamedTuple):
     """The cause for which a Stop is not proposed, and the remedy."""
 
     text: str
+    """The cause and the remedy, for the operator."""
     reason: str = "deadline"
     """The `Rejected.reason` of a refusal."""
     patience_s: float = PATIENCE_S
-    """How long an operator's change waits before it is refused."""
+    """The time for which an operator's change waits at this obstacle before it is refused."""
     work: tuple[str, int] = ("", 0)
-    """A task that ends the obstacle, and the amount of it that is left."""
+    """The name of a task that ends the obstacle, and the amount that is left: bytes to fetch, or SCCs to pull."""
 
 
 def needed(configuration: Configuration) -> int:
@@ -80,7 +84,9 @@ class Preflight:
         self._memory = memory
         self._reserve_bytes = limits.reserve_bytes
         self._reports: dict[PeerId, Fitness] = {}
+        """The last report of each peer."""
         self._heard_us: dict[PeerId, int] = {}
+        """The time at which each peer's last report arrived."""
         self._lags: dict[PeerId, Lag] = defaultdict(Lag)
         self._unsynced: tuple[int | None, int] = (None, 0)
         """The oldest write batch that was not durable at the last report, and when it was first seen."""
@@ -213,6 +219,7 @@ class Preflight:
         return _no_answer(name)
 
     def _silence(self, peer: PeerId, name: str, asked_us: int | None) -> Obstacle | None:
+        """Return an obstacle if a peer has not reported recently, and since the operator's request."""
         if peer == self._peers.me or asked_us is None:
             return None
         lately_us = self._out.now.mono_us - 2 * (REPORT_US + self._peers.rtts_us.get(peer, 0))
@@ -269,7 +276,10 @@ class Preflight:
         )
 
     def _is_caught_up(self, peer: PeerId, report: Fitness, asked_us: int | None) -> bool:
-        """A learner's source may be cut off, so its own measurement does not suffice. 0.2.0 reports no count."""
+        """True if a replica's execution is close to that of the most advanced voter.
+
+        A learner's source may be cut off, so its own measurement does not suffice. 0.2.0 reports no count.
+        """
         peers = self._peers
         rtt_us = max(peers.rtts_us.values(), default=0)
         if peer != peers.me and peers.epochs.get(peer, 0) < self._history.current.number:

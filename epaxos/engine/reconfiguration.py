@@ -1,8 +1,11 @@
-"""How a replica gets from one epoch to the next: by a Stop that its protocol decides, or by one that it pulls.
+"""Takes a replica from one epoch to the next, by a Stop that its protocol decides or by one that it pulls from a peer.
 
 voter ──executes the Stop──────────────────────────────┐
 voter ──stages all SCCs up to the Stop──> retired ──applies them──> leaving ──durable──> the next epoch
 learner ──applies what it pulls────────────────────────┘
+
+`Engine` passes in each `Change`, the epochs of peers and the answers to pulls. A replica enters the epoch after a Stop
+only when the execution of that Stop is durable. A retired voter never votes in that epoch again.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from epaxos.protocols.interface import (
 from epaxos.protocols.registry import PROTOCOLS
 
 RECONFIGURE_US: Final = 5_000_000
-"""How long a Stop that the protocol asked for may wait for its turn."""
+"""The deadline of a Stop that the protocol asked for, counted from its submission."""
 
 
 def no_voter() -> Rejected:
@@ -57,9 +60,10 @@ def _lost() -> Rejected:
 
 
 class Reconfiguration:
-    """The seats of one replica, one after the other."""
+    """Proposes Stops, catches up with peers in later epochs, and starts a `ProtocolRunner` for each epoch."""
 
     runner: ProtocolRunner
+    """The runner of the present epoch. It is replaced at each new epoch, and when this voter retires."""
 
     def __init__(
         self,
@@ -86,7 +90,7 @@ class Reconfiguration:
         self.pull_client = PullClient(out, incarnation, checkpoints, admission.limits.internal)
         self.preflight = Preflight(out, applier, checkpoints, self.pull_client, clock, memory, admission.limits)
         self.is_due = True
-        """True if the next turn begins with `begin`."""
+        """True if the next turn must first call `begin`."""
         self._open()
 
     def _open(self) -> None:
@@ -95,9 +99,11 @@ class Reconfiguration:
         self._admission.enter(self.member, self.runner.executor.entangled, reads_apart=self.runner.protocol.reads_apart)
         self._staged = Staged(self._history.log, epoch.number, max(1, epoch.configuration.n))
         self._drains = self._staged.is_complete()
+        """True once all segments up to the Stop are staged, so that `catch_up` applies them instead of pulling."""
         self._has_postponed = False
+        """True once the event `change_postponed` was logged in this epoch."""
         self.is_behind = not epoch.votes or max(self._peers.epochs.values(), default=0) > epoch.number
-        """True if every turn calls `catch_up`."""
+        """True if this replica does not vote, or a peer is in a later epoch. Every turn then calls `catch_up`."""
 
     def _start_runner(self) -> None:
         self.runner = ProtocolRunner(
@@ -128,6 +134,7 @@ class Reconfiguration:
         self._admission.queue.submit(self._out.now.mono_us, Submit(change.waiter, 0, run, 1, change.deadline_us))
 
     def _refusal(self, following: Configuration) -> Rejected | None:
+        """Return why this replica cannot propose that configuration, whatever the fitness of its voters, or None."""
         epoch, spec = self._history.current, PROTOCOLS.get(following.protocol)
         if epoch.lane is None:
             return no_voter()
@@ -143,6 +150,7 @@ class Reconfiguration:
         return Rejected("malformed", refusal_reason) if refusal_reason else None
 
     def _reconfigure(self, effect: Reconfigure) -> None:
+        """Propose the Stop with which the protocol changes its own options."""
         epoch = self._history.current
         if epoch.number or self._peers.linked.issuperset(self._peers.lanes):  # a late founder would become a learner
             following = epoch.configuration.successor(options=effect.options)
@@ -160,7 +168,10 @@ class Reconfiguration:
         return self._out.now.mono_us if self.is_due else NEVER
 
     def begin(self) -> None:
-        """Start the protocol: that of the next epoch if there is one."""
+        """Start the protocol: in the first turn that of the stored epoch, and later that of the next epoch.
+
+        If this replica proposed the Stop, its waiter gets the reply now.
+        """
         self.is_due = False
         following = self._history.following
         if following is None:
@@ -194,7 +205,7 @@ class Reconfiguration:
     # -- pulling
 
     def on_peer_epoch(self, item: PeerEpoch) -> bool:
-        """Take note of a peer's epoch, and return whether that is news."""
+        """Record a peer's epoch, and return whether it is higher than the one known so far."""
         peers, own = self._peers, self._history.current.number
         if item.epoch <= peers.epochs.setdefault(item.peer, 0):
             return False
@@ -206,7 +217,7 @@ class Reconfiguration:
         return True
 
     def catch_up(self) -> int:
-        """Apply a staged stretch, or pull. Return the latest time for the next call; a sync brings one too."""
+        """Apply a staged segment, or pull. Return the latest time for the next call; a sync brings one too."""
         if self._history.current.lane is None and self._admission.queue.commands:
             self._admission.queue.reject(no_voter())
         if self._history.following is not None or self._applier.is_full or not self._checkpoints.has_state:
@@ -221,7 +232,7 @@ class Reconfiguration:
         return NEVER
 
     def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> None:
-        """Take a part of the answer to a Pull."""
+        """Handle a part of the answer to a Pull. A learner applies a complete answer, and a voter stages it."""
         history = self._history
         arrival = (
             None if history.is_leaving or not self._checkpoints.has_state else self.pull_client.on_pulled(peer, message)
@@ -247,7 +258,7 @@ class Reconfiguration:
             self._drains = True
 
     def _retire(self) -> None:
-        """Stop the protocol for good. Own batches stay open: the staged SCCs may have them."""
+        """Stop the protocol for good. This replica's batches stay in flight, since the staged SCCs may have them."""
         history, executed = self._history, self.runner.executor.executed()
         history.enter(history.current._replace(retired_after=self._applier.groups))
         history.executor.resume(executed)

@@ -1,6 +1,10 @@
-"""A replica's seat in one epoch: its protocol, executor and timers, and the way from effects to applied commands.
+"""Runs the protocol of one epoch: gives it events, carries out its effects, and executes its decisions.
 
-All of it is replaced when the epoch ends. The protocol knows its peers by lane, so the seat translates both ways.
+`Reconfiguration` creates a runner for each epoch, and `Engine.turn` drives it. A `Send` or `Decide` passes the
+durability gate before it takes effect. Decisions go to the executor, which returns strongly connected components (SCCs)
+in order, and the applier runs those. No SCC executes in an epoch after its first Stop.
+
+The protocol knows its peers by lane and the driver by `PeerId`, so the runner translates in both directions.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ from epaxos.protocols.interface import (
 
 
 class ProtocolRunner:
-    """The present epoch of `checkpoints.history`, at a voter or a learner."""
+    """The protocol, the executor and the timers of the present epoch, at a voter or a learner."""
 
     def __init__(
         self,
@@ -72,9 +76,9 @@ class ProtocolRunner:
         self.protocol, self.executor = history.running, history.executor
         self.timers = Timers()
         self.is_dirty = False
-        """True if `execute` has something to look at."""
+        """True if `execute` has work: decisions, a learned payload, or reads that wait to be served."""
         self.blocked_at_us = NEVER
-        """When to report blocked execution next: `blocked_us` after it began to wait or was last reported."""
+        """The time of the next `report_blocked`: `blocked_us` after execution began to wait or was last reported."""
         self._out = out
         self._gate = out.gate
         self._admission = admission
@@ -87,10 +91,13 @@ class ProtocolRunner:
         self._peers = peers = checkpoints.peers
         self._epoch = history.current.number
         self._translates = peers.voters != tuple(range(len(peers.voters)))
+        """True if the lane of some voter differs from its `PeerId`."""
         self._decisions: list[Decide] = []
+        """The decisions that have passed the gate, and that the executor has not seen yet."""
         self._learned = False
         """True if a `Learn` may have unblocked a decided instance."""
         self._serving: list[Serve] = []
+        """The unlogged reads that wait for execution to reach their point in the order."""
         self._perform: dict[type, Callable[[Any], None]] = {
             Save: self._gate.save,
             Send: self._hold,
@@ -105,6 +112,7 @@ class ProtocolRunner:
             Note: lambda e: out.turn.notes.append(e if e.peer is None else replace(e, peer=peers.voters[e.peer])),
             Reconfigure: reconfigure,
         }
+        """The handler of each type of effect."""
         self._gate.enter(protocol_prefix(self._epoch))
         applier.payloads.clear()
         admission.one_key_reads_since = self.protocol.one_key_reads_since
@@ -143,7 +151,7 @@ class ProtocolRunner:
                 self.on_link_event(PeerUp(peer=peer))
 
     def durable(self, group: int) -> None:
-        """Take note that write batches up to this one are on the disk."""
+        """Tell the protocol that the write batches up to number `group` are on disk, and release what waited."""
         mark = self._gate.durable(group)
         if mark is not None:
             self.step(Durable(mark=mark))
@@ -151,7 +159,7 @@ class ProtocolRunner:
                 self._release(released)
 
     def propose(self, batches: list[ProposedBatch]) -> None:
-        """Give the protocol batches of this replica's clients."""
+        """Give the protocol the batches that admission has closed: `Read` for unlogged reads, else `Propose`."""
         for proposed in batches:
             deadlines_us = [piece.deadline_us for piece in proposed.pieces]
             # A batch is proposed again as a whole. Once one client in it was told that its outcome is unknown, that
@@ -164,7 +172,7 @@ class ProtocolRunner:
             self.execute()
 
     def ask_how_fresh(self) -> None:
-        """Ask the protocol the next question of `Freshness`."""
+        """Give the protocol the next probe of `Freshness`, if stale reads still need one."""
         question = self._freshness.ask(self._in_flight.new_name(), self._out.now)
         if question is not None:
             self.step(question)
@@ -178,6 +186,7 @@ class ProtocolRunner:
     # -- effects
 
     def _hold(self, effect: Send | Decide) -> None:
+        """Carry out an effect now if its records are durable. Otherwise the gate holds it until they are."""
         if self._gate.passes(effect):
             self._release(effect)
 
@@ -191,13 +200,14 @@ class ProtocolRunner:
             self._send(effect.peers, effect.message)
 
     def send_piggybacked(self) -> None:
-        """Send the messages that have waited, before those of this turn."""
+        """Send the piggybacked messages that have waited, ahead of the other messages of this turn."""
         sends, self._out.turn.sends = self._out.turn.sends, []
         for effect in self._gate.leave():
             self._send(effect.peers, effect.message)
         self._out.turn.sends += sends
 
     def _send(self, lanes: tuple[ReplicaId, ...], message: Message) -> None:
+        """Add a message to the turn, or drop it if the cluster version does not have its type yet."""
         out = self._out
         if message.since <= out.now.version:
             peers = tuple(map(self._peers.voters.__getitem__, lanes)) if self._translates else lanes
@@ -208,6 +218,7 @@ class ProtocolRunner:
         self.is_dirty = True
 
     def _decide(self, decision: Decide) -> None:
+        """Queue a decision for `execute`. If the batch is this replica's, tell admission that it is decided."""
         self._decisions.append(decision)
         self.is_dirty = True
         payload = decision.payload
@@ -223,6 +234,7 @@ class ProtocolRunner:
         self.is_dirty |= self._learned
 
     def _settle(self, effect: Settle) -> None:
+        """Fail the commands of a batch that the protocol has given up."""
         proposed = self._in_flight.answered(effect.name)
         if proposed is not None:
             for piece in proposed.pieces:
@@ -298,6 +310,7 @@ class ProtocolRunner:
             self._run([list(fresh)], None if base is None else base.floor)
 
     def _apply(self, batch: Batch) -> None:
+        """Apply one batch, and answer its clients if they wait at this replica."""
         waits = batch.engine_entries and is_stop(batch.data, HEADER.size)  # for the next epoch, to be answered there
         proposed = None if waits else self._in_flight.answered(batch.name)
         if proposed is None:

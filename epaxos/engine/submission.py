@@ -1,4 +1,8 @@
-"""What clients hand to the engine, and the limits on it."""
+"""The inputs with which clients and the shell address the engine, the `Waiter` for outcomes, and the engine's limits.
+
+Each submitted command gets one outcome, unless it is cancelled: a reply, `Rejected` (certainly not applied), or
+`Unknown` (possibly applied).
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,17 @@ if TYPE_CHECKING:  # clients import the limits, and should not load the codecs
 
 
 class Waiter(Interface):
-    """Receives the outcome of a run. The engine calls it inside `turn`, once for every command, in pieces."""
+    """Receives the outcomes of one submission.
+
+    The engine calls it inside `turn`, so it must not block. Each call covers consecutive commands, and no command is
+    covered twice. The calls need not come in the order of the commands.
+    """
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """Take the replies of commands first … first+count-1 of the run, concatenated in `data`."""
+        """Take the replies of commands first … first+count-1 of the submission, concatenated in `data`."""
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """Take the outcome of these commands if it is not a result."""
+        """Take the outcome of commands first … first+count-1, which have no reply."""
 
 
 class _NoClient:
@@ -34,31 +42,34 @@ class _NoClient:
 
 
 NO_CLIENT: Final[Waiter] = _NoClient()
-"""For a run without a client."""
+"""The waiter of a submission whose outcome no client awaits."""
 
 
 @quick
-@dataclass(slots=True, unsafe_hash=True)  # nobody changes one; a frozen one takes three times as long to create
+@dataclass(slots=True, unsafe_hash=True)  # never changed; a frozen dataclass takes three times as long to create
 class Submit:
-    """Commands of one client: a run (see `command.py`) of `count` commands.
+    """An input: commands to replicate.
 
-    Conflicting commands of one `stream` (a connection, a session) take effect in the order of their submission.
+    Conflicting commands of one `stream` take effect in the order of their submission.
     """
 
     waiter: Waiter
     stream: int
+    """The id of the connection or session that sent the commands."""
     run: bytes
+    """The commands, packed as `command.py` describes."""
     count: int
+    """The number of commands in `run`."""
     deadline_us: int
-    """Monotonic. Past it the waiter gets `Rejected("deadline")` if the command was never proposed, else `Unknown`."""
+    """A monotonic time. Past it the waiter gets `Rejected("deadline")` for a command not proposed, else `Unknown`."""
     waited_us: int = field(default=0, kw_only=True)
-    """How long the oldest of the commands has waited for this turn."""
+    """The time that the oldest of the commands has waited for this turn."""
     singly: ClassVar[bool] = False
 
 
 @quick
 class SubmitSingly(Submit):
-    """Commands whose replies do not show where they end. The waiter gets each in a call of its own."""
+    """A submission whose replies cannot be told apart once concatenated. The waiter gets each in a call of its own."""
 
     __slots__ = ()
     singly = True
@@ -66,27 +77,30 @@ class SubmitSingly(Submit):
 
 @dataclass(slots=True, unsafe_hash=True)
 class StaleRead(Submit):
-    """Commands that only read. They are answered at once from the state here, which may lack the newest writes.
+    """An input: commands that only read, answered from this replica's state, which may lack the newest writes.
 
-    A key whose end has passed counts as absent. `apply/stale_reads.py` keeps their order within a stream.
+    An expired key counts as absent. `apply/stale_reads.py` keeps the order of such reads within a connection.
     """
 
     aged: Callable[[int | None], None]
-    """Gets the age of the state in milliseconds before the replies from it, or None if that is unknown."""
+    """Called before the replies with the age of the state in milliseconds, or with None if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """The client has gone. Commands that are not proposed yet are dropped; the others are applied."""
+    """An input: a client has gone. Its commands that are not proposed yet are dropped; the others take their course."""
 
     waiter: Waiter
     number: int | None = None
-    """The position of its command in a run of many clients. The waiter may still get the outcome of that command."""
+    """The position of one command in a submission that many clients share, or None for all commands of the waiter.
+
+    The waiter may still get the outcome of that one command.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Propose the Stop that leads to `configuration`, a `successor` of the present one.
+    """An input: propose the Stop that leads to `configuration`, a `successor` of the present one.
 
     The waiter gets an empty reply once this replica has entered that epoch, or `Rejected("busy")` if another Stop won.
     After `Unknown` the Stop may still commit. A change that fails the check of `engine/preflight.py` is rejected.
@@ -96,14 +110,14 @@ class Change:
     configuration: Configuration
     deadline_us: int
     asked_us: int | None = None
-    """When the operator asked. Only peers that have reported since then count as fit."""
+    """The monotonic time of the operator's request. Only peers that have reported since then count as fit."""
     is_forced: bool = False
     """True skips the check. Fitness may be lost right after it, so the simulator tries such Stops too."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerEpoch:
-    """`peer` has entered this epoch. Until the engine is told so, it takes a peer to be in epoch 0."""
+    """An input: `peer` has entered this epoch. Until the engine is told so, it takes a peer to be in epoch 0."""
 
     peer: PeerId
     epoch: int
@@ -111,21 +125,21 @@ class PeerEpoch:
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """How much waits for the disk, in percent of the backlog at which the store fails."""
+    """An input: the size of the writes that wait for the disk, in percent of the backlog at which the store fails."""
 
     percent: int
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """The cluster version has risen: the engine may use the features up to this one, which all members know."""
+    """An input: the cluster version has risen. All members know the features up to it, so the engine may use them."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """The wall clock of `peer` is `offset_us` ahead of the monotonic clock here."""
+    """An input: the wall clock of `peer` is `offset_us` ahead of this replica's monotonic clock."""
 
     peer: PeerId
     offset_us: int

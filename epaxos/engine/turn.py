@@ -1,4 +1,4 @@
-"""The inputs and the output of one turn of the engine."""
+"""The inputs and the output of one turn: the contract between the engine and its drivers."""
 
 from __future__ import annotations
 
@@ -46,36 +46,48 @@ Input = (
     | PeerEpoch
     | PeerFitness
 )
+"""An event that a driver passes to `Engine.turn`. `Engine._handlers` names the handler of each type."""
 
 
 @quick
 @dataclass(slots=True)
 class Turn:
-    """What the shell does after a turn, in any order. The gate has held back what must wait."""
+    """The work that a driver carries out after a turn, in any order.
+
+    The durability gate has held back every message that must wait for the disk, so `sends` need not wait for `write`.
+    """
 
     write: WriteBatch | None = None
+    """The records to write atomically. Once they are durable, the driver passes `Durable` with this batch's `mark`."""
     sends: list[tuple[tuple[PeerId, ...], Message]] = field(default_factory=list)
+    """The messages to send, each with its addressees."""
     epoch: int = 0
     """The epoch of all `sends`."""
     entered: Configuration | None = None
     """The configuration, if it has changed in this turn. The shell announces the epoch to all peers, before `sends`."""
     notes: list[Note] = field(default_factory=list)
+    """The events for the event log."""
     commits: list[tuple[int, int]] = field(default_factory=list)
-    """(microseconds from submission to decision, commands) of own batches decided in this turn."""
+    """For this replica's batches decided in this turn: (microseconds since submission, number of commands)."""
     executions: list[tuple[int, int]] = field(default_factory=list)
-    """(microseconds from submission to reply, commands) of own batches executed in this turn."""
+    """For this replica's batches answered in this turn: (microseconds since submission, number of commands)."""
     groups: list[int] = field(default_factory=list)
-    """The number of batches in each group that executed in this turn."""
+    """The number of instances in each SCC that executed in this turn."""
     delivered: int = 0
     """The highest durable cursor of the log that `Engine.entries` reads."""
     ends: bool = False
-    """True if this life is over: the replica was away for too long, and `write` has the state of a peer. Once that is
-    durable, a new life has to begin from the disk."""
+    """True if this incarnation is over, because `write` installs the snapshot of a peer.
+
+    Once that write is durable, a new incarnation has to start from the disk.
+    """
     froze: bool = False
     """True if the state was copied for a snapshot in this turn. Commands waited meanwhile."""
     peers_wait: bool = False
     """True while the shell should read no messages of peers, because the disk has to catch up."""
     awaited_commands: int = 0
-    """Fewer small commands than this would only wait for the next batch. They need no turn before `wake_us`."""
+    """The number of further commands that would begin the next round at once, or 0.
+
+    Fewer small commands would only wait in the queue, so they need no turn before `wake_us`.
+    """
     wake_us: int | None = None
-    """The monotonic time of the next turn at the latest, also without input."""
+    """The monotonic time by which the next turn must happen even without input, or None if there is no such time."""
