@@ -1,20 +1,23 @@
-"""The one interface between a replication protocol and everything else. Read this first.
+"""The interface between a replication protocol and the engine. Read this first.
 
 A protocol is a pure function of (state, event, now): it receives `Event`s through `Protocol.step` and answers with
-`Effect`s, which are values. It never waits, reads a clock, touches a file or draws randomness it was not handed. The
-engine (`epaxos/engine/`) carries the effects out and owns everything that is the same for every protocol: batching, the
-durability gate, execution, the state machine, replies, timers.
+`Effect`s, which are values. It never waits, reads a clock, touches a file or draws randomness it was not handed.
+`ProtocolRunner` (`engine/runner.py`) calls `step` and carries the effects out. The engine owns everything that is the
+same for every protocol: batching, the durability gate, execution, the state machine, replies, timers.
+
+A protocol object serves one epoch in one *incarnation*: one run of a replica, from start to exit. It knows the voters
+by their lanes, 0 … n-1. A *mark* is the sequence number that the protocol gives to a `Save`.
 
 **Duties of the engine** (what a protocol may rely on)
 
 1. Effects are carried out in the order of the list; `Save`s reach the disk in that order, as one prefix.
-2. A `Send` or `Decide` leaves only when every *urgent* `Save` emitted before it is durable, unless its `after`
-   names an earlier mark. So the safe thing is the default, and any exception is visible in the protocol's source.
-3. `Durable(mark)` arrives once everything saved up to `mark` is durable. The local disk is one more peer: a
-   protocol counts its own vote when `Durable` says so, not when it emits the `Save`.
+2. A `Send` or `Decide` leaves only when every *urgent* `Save` emitted before it is durable, unless its `after` names an
+   earlier mark. So the safe thing is the default, and any exception is visible in the protocol's source.
+3. `Durable(mark)` arrives once everything saved up to `mark` is durable. The local disk is one more peer: a protocol
+   counts its own vote when `Durable` says so, not when it emits the `Save`.
 4. Messages may be lost, duplicated, delayed and reordered; `PeerUp`/`PeerDown` are hints, never facts. A message that
    some member may not know yet (`Message.since`) is lost.
-5. `Executed` lists ids in the order they ran here, each exactly once in the life of the data directory.
+5. `Executed` lists ids in the order they ran here, each exactly once over all incarnations of the data directory.
 
 **Duties of a protocol**
 
@@ -22,7 +25,7 @@ durability gate, execution, the state machine, replies, timers.
 2. A record that a `Decide` rests on is saved before the `Decide` in the effect order.
 3. An id is decided at most once per incarnation, and with the same payload and order everywhere and for ever.
 4. Every batch proposed here is answered: by a `Decide` that carries it, or by `Settle`.
-5. Whatever is sent and matters is sent again until answered: links lose.
+5. Every message that matters is sent again until it is answered, since links lose messages.
 6. `recall` and `memory` also work without `Start`, for executed ids: the engine reads closed epochs that way.
 """
 
@@ -46,9 +49,9 @@ class Now(NamedTuple):
     """The time of an event, in integer microseconds."""
 
     mono_us: int
-    """Monotonic: for timers and durations only."""
+    """The monotonic clock, for timers and durations only."""
     wall_us: int
-    """Wall clock: for timestamps that other replicas compare; it may jump."""
+    """The wall clock, for timestamps that other replicas compare. It may jump."""
     cluster_us: int = 0
     """The median of the replicas' wall clocks, as far as they are known; it may jump too. The engine fills it in."""
     version: int = 1
@@ -59,15 +62,15 @@ NEVER: Final = 1 << 63
 """Later than any time in microseconds."""
 
 Order = Vector | int
-"""Where a decision stands: its dependencies (leaderless) or its log index (total order)."""
+"""The position of a decision: its dependencies under EPaxos, or its log index under a protocol with a leader."""
 
 Timer = Hashable
 """The name of a timer: any hashable value with a stable repr."""
 
 NEWEST: Final = -1
-"""`after=NEWEST`: everything urgent that was saved so far. The default, and the safe choice."""
+"""With `after=NEWEST` an effect waits for every urgent `Save` before it. This is the default, and the safe choice."""
 NOTHING: Final = 0
-"""`after=NOTHING`: leaves at once. Say in the source why nothing it reveals needs the disk."""
+"""With `after=NOTHING` an effect leaves at once. Say in the source why nothing that it reveals needs the disk."""
 
 
 class LogView(Interface):
@@ -76,7 +79,7 @@ class LogView(Interface):
     def get(self, key: bytes) -> bytes | None: ...
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Every (key, value) with first <= key < last, in key order."""
+        """Yield every (key, value) with first <= key < last, in key order."""
         ...
 
 
@@ -85,16 +88,17 @@ class LogView(Interface):
 
 @value
 class Start:
-    """The first event. `incarnation` is 1 in the first life of this data directory, and greater in every later one.
+    """The first event.
 
-    `executed` is what the durable apply marks say ran in earlier lives. The engine has applied it again already. The
-    protocol decides again what its log holds as decided and `executed` lacks.
+    `incarnation` is 1 in the first run on this data directory, and greater in every later one. `executed` holds the ids
+    that earlier incarnations executed, according to the durable applied records. The engine has applied them again
+    already. The protocol decides again every id that its log holds as decided and that `executed` lacks.
     """
 
     incarnation: int
     executed: Frontier
     floor: Order | None = None
-    """As in `Checkpoint`, of the newest checkpoint that earlier lives executed. None before the first."""
+    """The `Checkpoint.floor` of the newest checkpoint that earlier incarnations executed, or None before the first."""
 
 
 @value
@@ -108,21 +112,22 @@ class Propose:
 
     batch: Batch
     deadline_us: int
-    """Monotonic. The earliest deadline among its commands."""
+    """The earliest deadline among the commands of the batch, on the monotonic clock."""
 
 
 @value
 class Read:
-    """Commands that only read. They are answered by `Serve` and not logged.
+    """A batch of commands that only read. The protocol answers it with `Serve`, and does not log it.
 
-    `reads_apart` and `one_key_reads_since` say which reads of clients a protocol may get so. Every protocol gets
-    questions of the engine in this form: up to where must this replica execute to have all that was answered before?
-    A question may stay unanswered, since another one follows. Without answers the age of the state is unknown.
+    `reads_apart` and `one_key_reads_since` say which reads of clients a protocol may get in this form. Every protocol
+    also gets the engine's freshness probes in it. A probe asks how far this replica must execute to include every write
+    that was acknowledged before. A probe may stay unanswered, since another one follows. Without answers the age of the
+    state is unknown.
     """
 
     batch: Batch
     deadline_us: int
-    """Monotonic. The latest deadline among its commands."""
+    """The latest deadline among the commands of the batch, on the monotonic clock."""
 
 
 @value
@@ -151,7 +156,7 @@ class Durable:
 
 @value
 class PeerUp:
-    """A link to `peer` was established: what was in flight before may be lost."""
+    """A link to `peer` was established. Messages that were in flight before may be lost."""
 
     peer: ReplicaId
 
@@ -182,7 +187,7 @@ class Executed:
 class Checkpoint:
     """A checkpoint has executed here: a command that conflicts with every other one.
 
-    Everything up to `floor` is decided and has executed here. So it has at every replica that has executed the
+    `floor` is its low watermark. Every id up to it is decided, and has executed at every replica that has executed the
     checkpoint. The checkpoint itself stands above its floor, and floors never fall.
     """
 
@@ -191,10 +196,11 @@ class Checkpoint:
 
 @value
 class Forget:
-    """A majority has executed a checkpoint with this floor, this replica among them, and keeps the result on its disks.
+    """The protocol may garbage-collect the instances up to `floor`, that is, drop them from memory.
 
-    What is up to `floor` can leave the memory. Its records stay: other replicas may ask for the decisions, and
-    consumers of the log read them by `recall`.
+    A majority, this replica among them, has executed a checkpoint with this floor and holds its snapshot on disk. The
+    records of the instances stay: other replicas may ask for the decisions, and consumers of the log read them by
+    `recall`.
     """
 
     floor: Order
@@ -202,9 +208,10 @@ class Forget:
 
 @value
 class Delete:
-    """The engine will read nothing up to `floor` again. The protocol deletes its records, a few at a time.
+    """The protocol may compact its log, since the engine will read nothing up to `floor` again.
 
-    A replica that still asks for them gets no answer. It fetches a snapshot.
+    The protocol deletes those records a few at a time. A replica that still asks for them gets no answer, and fetches a
+    snapshot.
     """
 
     floor: Order
@@ -222,11 +229,11 @@ class Fetches:
 
 @value
 class Install:
-    """This replica was away for too long: `floor` is that of a checkpoint whose state it has fetched, and `memory` what
-    the protocol of its source had to say (`Protocol.memory`).
+    """This replica was away for too long, and has fetched a snapshot.
 
-    The protocol saves what its next life needs, urgently. That life begins when it is durable: this is the last event
-    of the present one.
+    `floor` is the floor of the snapshot's checkpoint, and `memory` the result of `Protocol.memory` at the sender. The
+    protocol saves, urgently, the records that its next incarnation needs. That incarnation begins once they are
+    durable, so this is the last event of the present one.
     """
 
     floor: Order
@@ -269,7 +276,7 @@ Event = (
 
 @value
 class Save:
-    """Put and delete durable records, atomically. `Durable(mark)` confirms it. Marks are numbered by the protocol.
+    """Put and delete durable records, atomically. `Durable(mark)` confirms it. The protocol numbers its saves upwards.
 
     A save that is not `urgent` is written with the next sync, which the engine schedules, and nothing waits for it. It
     is for records whose loss is harmless, such as a follower's commit.
@@ -285,8 +292,9 @@ class Save:
 class Send:
     """Send `message` to each of `peers` (never to oneself).
 
-    A `piggybacked` one leaves with the next message of this replica, or after `limits.patience_us`. It is for news that
-    others seldom wait for.
+    The message waits until the saves that `after` names are durable: `NEWEST`, `NOTHING`, or those up to a mark. A
+    `piggybacked` message then leaves with the next message of this replica, or after `limits.patience_us`. That suits
+    messages which peers seldom wait for.
     """
 
     peers: tuple[ReplicaId, ...]
@@ -307,7 +315,7 @@ class Learn:
 class Decide:
     """`payload` is decided for `id`, at `order`. It may come from any replica's proposal.
 
-    For a NOP, `order` is the zero vector, or the index.
+    For a NOP, `order` is the zero vector, or the index. `after` delays the decision as it delays a `Send`.
     """
 
     id: InstanceId
@@ -320,7 +328,7 @@ class Decide:
 class Serve:
     """The `Read` of that name may be answered once execution has reached `order` on the keys it touches.
 
-    Whatever any client was told before the `Read` stands up to `order`.
+    `order` covers every write on those keys that any client was told of before the `Read`.
     """
 
     name: BatchNumber
@@ -329,8 +337,10 @@ class Serve:
 
 @value
 class Settle:
-    """The batch or read of that name will not be decided from here. It was certainly not applied, or the outcome is
-    unknown."""
+    """The batch or read of that name will not be decided from here.
+
+    The outcome is `Rejected` if the batch was certainly not applied, and `Unknown` otherwise.
+    """
 
     name: BatchNumber
     outcome: Rejected | Unknown
@@ -338,7 +348,7 @@ class Settle:
 
 @value
 class Credit:
-    """The protocol takes `n` more batches (I19). A negative `n` takes back credit that was not used."""
+    """The engine may propose `n` more batches (I19). A negative `n` takes back credit that was not used."""
 
     n: int
 
@@ -360,7 +370,7 @@ class SetTimer:
 
 @value
 class ClearTimer:
-    """Forget the timer of that name, if it is set."""
+    """Cancel the timer of that name, if it is set."""
 
     timer: Timer
 
@@ -374,9 +384,9 @@ class Note:
     detail: str = ""
     batch: Batch | None = None
     peer: ReplicaId | None = None
-    """The event log adds "from" and the name of this replica."""
+    """The replica that the event came from. The event log adds "from" and the name of that replica."""
     is_urgent: bool = False
-    """True if people should read it, whether they trace or not."""
+    """True if operators should see the event, whether they trace or not."""
 
 
 @value
@@ -393,7 +403,7 @@ Effect = Save | Send | Learn | Decide | Serve | Settle | Credit | Scheduled | Se
 
 
 class Random(Interface):
-    """The generator a protocol is handed; a fork of the seed in simulation."""
+    """The random number generator that a protocol is handed. In simulation it is a fork of the seed."""
 
     def random(self) -> float: ...
 
@@ -404,16 +414,21 @@ class ProtocolConfig(NamedTuple):
     """The settings that every protocol gets."""
 
     me: ReplicaId
+    """The lane of this replica, 0 … n-1."""
     n: int
+    """The number of voters in this epoch."""
     window: int
-    """The window W: the most own batches that are submitted and not yet executed here."""
+    """The window W: the most batches of this replica that may be submitted and not yet executed here."""
     retry_us: int
     """The round trip assumed for a link that was never measured, and the shortest time before a message is sent again.
     """
     preferred: ReplicaId | None = None
     """The replica that should lead, for a protocol that has a leader. None means any."""
     eager: bool = False
-    """Recover needed instances without asking for them first, from the smallest legal quorum. For simulation only."""
+    """True to recover needed instances without asking first, and from the smallest legal quorum.
+
+    For simulation only.
+    """
     options: bytes = b""
     """Settings that only the protocol understands. They are the same at all voters, for the whole epoch."""
     origins: tuple[int, ...] = ()
@@ -431,7 +446,7 @@ class ProtocolConfig(NamedTuple):
 
 
 class Evidence(enum.Enum):
-    """What the records of the survivors show of an id that none of them has executed."""
+    """The strongest evidence in the survivors' records for an id that none of them has executed."""
 
     COMMITTED = "committed"
     ACCEPTED = "accepted"
@@ -441,7 +456,7 @@ class Evidence(enum.Enum):
 
 
 class Salvaged(NamedTuple):
-    """A guess at a decision, for the executor."""
+    """A guess at a decision, which `Protocol.salvage` makes for the executor."""
 
     id: InstanceId
     payload: Payload
@@ -455,7 +470,7 @@ class Protocol(abc.ABC):
     reads_apart: ClassVar[bool] = False
     """True if the protocol answers the read-only batches of clients without logging them (`Read` and `Serve`)."""
     one_key_reads_since: int = NEVER
-    """Otherwise, the cluster version from which on it answers those so in which each command reads one key."""
+    """Without `reads_apart`: the cluster version from which on batches of one-key reads also come as `Read`."""
 
     @abc.abstractmethod
     def step(self, now: Now, event: Event) -> list[Effect]:
@@ -467,12 +482,14 @@ class Protocol(abc.ABC):
 
     @abc.abstractmethod
     def memory(self, floor: Order, executed: Frontier) -> bytes:
-        """Return what another replica must know to begin with a state that has `executed`, behind the checkpoint with
-        that floor. It gets the bytes by `Install`."""
+        """Return the protocol's part of a snapshot, which the receiver gets as `Install.memory`.
+
+        The bytes let another replica begin after the checkpoint with that floor, with a state that has `executed`.
+        """
 
     @abc.abstractmethod
     def status(self) -> Mapping[str, object]:
-        """Return counters and watermarks for people, JSON-able.
+        """Return counters and watermarks for the replica's status, as values that JSON can hold.
 
         `known` says how far the protocol has heard of anything, and `executed` how far that has run here, both in the
         protocol's own units. They are equal when everything is at rest.
@@ -487,7 +504,10 @@ class Protocol(abc.ABC):
         raise NotImplementedError(f"{type(self).__name__} can only be recovered from a quorum")
 
     def obstacle(self) -> str:
-        """Return why new commands must wait even with links to a majority, or an empty text. Only for reports."""
+        """Return why new commands must wait even with links to a majority, or an empty text.
+
+        Readiness and the preflight check read it. No rule of a protocol depends on it.
+        """
         return ""
 
     @abc.abstractmethod

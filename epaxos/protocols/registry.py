@@ -19,7 +19,10 @@ Factory = Callable[["ProtocolConfig", "Random", "LogView"], tuple["Protocol", "E
 
 
 class ProtocolSpec(NamedTuple):
-    """One protocol. Its code is named as `module:name` and loaded on first use, so that clients start quickly."""
+    """The declaration of one protocol.
+
+    Its code is named as `module:name` and loaded on first use, so that clients start quickly.
+    """
 
     name: str
     """The value of `protocol` in `cluster.toml`."""
@@ -28,21 +31,21 @@ class ProtocolSpec(NamedTuple):
     view_class: str
     has_leader: bool
     commit_quorum: Callable[[int], int]
-    """Cluster size -> the replicas that a commit without conflicts waits for, its coordinator or leader included."""
+    """Maps a cluster size to the replicas that a commit without conflicts waits for, coordinator or leader included."""
     codes: Collection[int]
     """The codes reserved for its messages. 36 to 39 are those of `protocols/leader`; the engine's begin at 192."""
     prefixes: Mapping[bytes, str]
-    """The first letter of its record keys -> their contents. `storage.prefixes` has the letters that are taken."""
+    """Maps the first letter of its record keys to their contents. `storage.prefixes` has the letters that are taken."""
     seeds: Mapping[int, int]
-    """Cluster size -> its share of the simulator's seeds. Without any, it runs only when it is named."""
+    """Maps a cluster size to its share of the simulator's seeds. Without any, the protocol runs only if it is named."""
     contended: str = ""
-    """If conflicts cost time: a function from the replicas' round trips to (core, each one's latency on a hot key)."""
+    """If conflicts cost time: the name of a function from the round trips to (core, each site's hot-key latency)."""
     since: int = 1
     """The cluster version of its first release. Replicas that run it all know its messages, at any cluster version."""
     is_flexible: bool = False
     """True if its options are `quorums.commit_options`."""
     core: str = ""
-    """If its options name a core: a function from them to the bitmap of the members."""
+    """If its options name a core: the name of a function from the options to the bitmap of the core's members."""
 
     def quorums(self, n: int, options: bytes) -> Flexible:
         """Return the voters that a commit waits for, and those that a new leader or a recovery needs."""

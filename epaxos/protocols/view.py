@@ -1,4 +1,4 @@
-"""How a protocol shows its state to people who follow it step by step. Scenario files use these words.
+"""The interface through which scenarios, `epaxos inspect` and the simulator show the state of a protocol.
 
 The scenario runner knows no protocol. It asks the view that the registry names for rows of text before and after each
 event, and prints the rows that changed.
@@ -16,7 +16,7 @@ from epaxos.protocols.interface import LogView, Protocol
 
 
 class Words(Interface):
-    """The names that a scenario uses."""
+    """The names under which a scenario prints replicas, ids and payloads."""
 
     def replica(self, replica: ReplicaId) -> str:
         """Return the letter of a replica."""
@@ -32,7 +32,7 @@ class Words(Interface):
 
 
 class Row(NamedTuple):
-    """One fact that a replica knows."""
+    """One line of a replica's printed state."""
 
     about: str
     """The subject of the row, unique for a replica."""
@@ -40,7 +40,7 @@ class Row(NamedTuple):
 
 
 class Action(NamedTuple):
-    """An action that the protocol takes about an id sooner or later, and a scenario on demand."""
+    """An action on an id that the protocol takes sooner or later by itself, and that a scenario can force."""
 
     begin: Callable[[Protocol, InstanceId], None]
     """Begin the action. Raises ValueError if no rule allows it now."""
@@ -49,7 +49,7 @@ class Action(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """A type of message, and the phase of the replica that it reaches."""
+    """A type of message, and the phase in which it finds its receiver. The simulator counts which cells it visits."""
 
     phase: str
     message: str
@@ -60,7 +60,7 @@ class Cell(NamedTuple):
 
 
 class View(Interface):
-    """What a protocol offers to scenarios and to the count of transitions that were tested."""
+    """Shows one protocol's state as rows of text, and names the transitions whose coverage the simulator counts."""
 
     @property
     def lanes(self) -> bool:

@@ -1,4 +1,7 @@
-"""Flow control for bulk transfers between replicas: snapshots, and the decisions that a replica missed."""
+"""Flow control for bulk transfers between replicas: snapshots, and the decisions that a replica missed.
+
+`engine/snapshot/fetch.py` and `protocols/epaxos/catchup.py` size their windows with it.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""How a replica answers others: it pre-accepts, adopts decisions and joins ballots. Votes are in `vote`.
+"""The acceptor: it pre-accepts, adopts decisions and joins ballots. Its votes are in `vote`.
 
-A request about a decided instance is answered with the decision, whatever its ballot.
+A request about a decided instance is answered with the decision, whatever its ballot. Every answer leaves only after
+the records that it rests on are durable. `protocol` calls these handlers.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from epaxos.protocols.epaxos.state import Instance, Phase, State
 
 
 def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
-    """Register the command, add the conflicts known here, log and answer. A duplicate gets the stored answer (S27,
-    S44)."""
+    """Register the command, add the conflicts known here, save the instance and answer.
+
+    A duplicate gets the stored answer (S27, S44).
+    """
     instance = state.touch(message.id)
     if message.id.lane != peer:
         state.note("wrong_owner", instance, f"PreAccept from {peer}")
@@ -37,8 +40,10 @@ def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
 
 
 def with_floor(state: State, dep: Vector, lane: Lane) -> Vector:
-    """Return an answer to PreAccept that names the floor as well. The id's own lane stays as its coordinator set it
-    (D2)."""
+    """Return the answer `dep` to a PreAccept, joined with the low watermark of the last checkpoint.
+
+    The entry of the id's own `lane` stays as its coordinator set it (D2).
+    """
     joined = join(dep, state.floor)
     return dep if joined is dep else (*joined[:lane], dep[lane], *joined[lane + 1 :])
 
@@ -59,8 +64,10 @@ def on_commit(state: State, message: Commit) -> Instance | None:
 
 
 def check_agreement(instance: Instance, message: Commit) -> None:
-    """Raise AssertionError if a decision differs from the one known here (I7). Safety is lost then, and the replica
-    stops."""
+    """Raise AssertionError if a decision differs from the one known here (I7).
+
+    Safety is lost then, and the replica stops.
+    """
     nop = message.payload is NOP
     if nop != instance.nop or message.dep != instance.dep:
         here, there = (instance.nop, instance.dep), (nop, message.dep)
@@ -68,7 +75,7 @@ def check_agreement(instance: Instance, message: Commit) -> None:
 
 
 def on_recover(state: State, peer: ReplicaId, message: Recover) -> None:
-    """Join the ballot for every slot of the range, and answer with what is known of each."""
+    """Join the ballot for each slot of the range, up to `limits.recover_slots`, and answer for each slot."""
     if message.ballot == 0 or ballot_owner(message.ballot, state.n) != peer:
         return
     for slot in range(message.first, min(message.last, message.first + state.limits.recover_slots - 1) + 1):
@@ -76,6 +83,7 @@ def on_recover(state: State, peer: ReplicaId, message: Recover) -> None:
 
 
 def _join(state: State, peer: ReplicaId, instance: Instance, ballot: int) -> None:
+    """Answer Recover for one instance: with its decision, with a Nack, or with this replica's evidence."""
     if instance.phase is Phase.COM:
         state.tell((peer,), instance)
     elif ballot < instance.bal:

@@ -1,4 +1,4 @@
-"""Catching up: ask for the decisions that a replica missed while it was away, in ranges and at a bounded rate.
+"""Catch-up: requests the decisions that a replica missed while it was away, in ranges and at a bounded rate.
 
 A peer that answers reads old decisions from its disk, and has clients of its own to serve. So the gaps of a lane are
 asked for from the lowest upwards, `catch_up_ids` every `STEP_US`, first of the lane's coordinator. All peers share the
@@ -6,7 +6,9 @@ work and spend little of their time on it. Requests do not wait for answers, so 
 window of a lane follows its recent answers (`protocols/window.py`), so that little queues on a slow link.
 
 A link keeps messages in order. If the answer to a later request has arrived, an earlier one was lost, or the peer does
-not know the decision. What was requested on a link that broke is requested again.
+not know the decision. Requests on a link that broke are repeated.
+
+`query` owns the `CatchUp`, sets its goals, and sends its requests.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ FLOWING_US: Final = 1_000_000
 """Further answers are expected while the last one is at most this old, or two round trips if that is longer. One answer
 may spend this long in the queue of a slow link."""
 BYTE_US: Final = 8
-"""Added to that for each byte of a large decision: its transmission at 1 Mbit/s."""
+"""The time that each byte of a large decision adds to `FLOWING_US`: its transmission at 1 Mbit/s."""
 WINDOW_US: Final = 500_000
 """Beside the minimum, as many ids of a lane may be in flight as were answered in this period."""
 RATE_US: Final = 1_000_000
@@ -55,7 +57,7 @@ class _Request:
 
 
 class CatchUp:
-    """The progress in each lane."""
+    """Tracks, for each lane, which missed decisions were requested, and requests the next ones."""
 
     def __init__(self, state: State, ask: Ask) -> None:
         self.state = state
@@ -70,7 +72,7 @@ class CatchUp:
         """For each lane, the slots to request again because an answer reached `catch_up_bytes` before them."""
         self._arrivals = [Arrivals() for _ in range(state.n)]
         self._answer_bytes = 0
-        """As `_size_bytes`, for answers only, and 0 before the first."""
+        """The typical size of the larger recent answers, or 0 before the first. It lengthens the wait for answers."""
         self.learned_bytes = [0] * state.n
         """For each lane, the size of the decisions that arrived since `query` last looked."""
         self.is_paused = False
@@ -80,14 +82,15 @@ class CatchUp:
         self._size_bytes = self.state.limits.catch_up_bytes
         """The typical size of the larger decisions that arrived lately."""
         self._answered_us: list[int | None] = [None] * state.n
-        """For each replica, when its last answer came."""
+        """For each replica, the monotonic time of its last answer."""
         self._since_us = [0] * state.n
-        """For each lane, when requests last began at its lowest gap."""
+        """For each lane, the monotonic time at which requests last began at its lowest gap, or its goal was raised."""
         self._began_at = [0] * state.n
         """For each lane, the decided watermark when `begin` was last called."""
         self._vain = [0] * state.n
         """For each lane, how often requests began again since the watermark last moved."""
         self._stepping = False
+        """True while the timer of the next step is set."""
         self._rate_us = 0
         self._count = 0
         self._per_s = 0
@@ -112,7 +115,7 @@ class CatchUp:
                 self.step()
 
     def lost(self, peer: ReplicaId) -> None:
-        """Request again what `peer` was asked for and has not answered. Its link is new or gone."""
+        """Repeat the requests that `peer` has not answered. Its link is new or gone."""
         for lane, asked in enumerate(self._peers):
             if asked == peer:
                 self._restart(lane)
@@ -184,16 +187,17 @@ class CatchUp:
         return slots
 
     def has_its_turn(self, id_: InstanceId) -> bool:
-        """True if the id is about to be requested here, or its answer is expected. Then it need not be asked for
-        elsewhere or recovered."""
+        """True if catch-up is about to request the id, or expects its answer.
+
+        Such an id need not be asked for elsewhere, or recovered.
+        """
         lane, slot = id_.lane, id_.slot
         if slot <= self._asked[lane]:
             return (slot in self._under_way[lane] or slot in self._cut[lane]) and self._flows(lane)
         return self._stepping and slot <= self._goal[lane]
 
     def _flows(self, lane: Lane) -> bool:
-        """True if the peer that was asked for this lane is answering. Missing answers then queue behind the
-        last one."""
+        """True if the peer that was asked for this lane is answering. Missing answers then queue behind its last."""
         answered_us = self._last_us(lane)
         return answered_us is not None and self.state.now.mono_us - answered_us < self._patience_us()
 
@@ -207,8 +211,10 @@ class CatchUp:
         return self.state.now.mono_us - last_us < self._patience_us()
 
     def is_behind(self) -> bool:
-        """True if this replica lacks many old decisions and they are arriving. New decisions reach every replica
-        anyway."""
+        """True if this replica lacks more than `limits.catch_up_ids` old decisions, and they are arriving.
+
+        New decisions do not count, since they reach every replica anyway.
+        """
         decided, lacked = self.state.decided, 0
         for lane in self.state.others:
             if decided.low[lane] < self._goal[lane] and self._expects(lane):
@@ -223,8 +229,7 @@ class CatchUp:
         return max(FLOWING_US, 2 * self.state.peers.round_trip_us) + self._answer_bytes * BYTE_US
 
     def answered(self, peer: ReplicaId, id_: InstanceId, size_bytes: int) -> None:
-        """Take note that `peer` sent a decision, known or not. It shows that later answers of `peer` are
-        still coming."""
+        """Record that `peer` sent a decision, known here or not. It shows that its later answers are still coming."""
         lane, slot = id_.lane, id_.slot
         if slot > self._asked[lane] or peer != self._peers[lane]:
             return
@@ -243,7 +248,7 @@ class CatchUp:
             self._step_later()
 
     def learned(self, id_: InstanceId, size_bytes: int) -> None:
-        """Take note of a new decision with a payload of `size_bytes`."""
+        """Record a new decision with a payload of `size_bytes`, for the size of requests and for the status."""
         self.learned_bytes[id_.lane] += size_bytes
         if id_.slot <= self._asked[id_.lane] or not any(self._under_way):  # new commands may be unlike the missed ones
             self._size_bytes = max(size_bytes, self._size_bytes * 7 // 8)
@@ -251,7 +256,7 @@ class CatchUp:
             self._count += 1
             self._measure()
 
-    # -- for people
+    # -- status
 
     def _measure(self) -> None:
         now_us = self.state.now.mono_us

@@ -1,7 +1,7 @@
-"""The coordinator's choice of a plan: which batches are scheduled, with which order quorum, and for when.
+"""The coordinator's choice of a `Plan`: which batches are scheduled, with which order quorum, and for when.
 
 A batch is scheduled if batches of different sites have overlapped lately, and another site has just used one of its
-keys. All of this is measurement. A wrong choice costs time.
+keys. The choice rests on measurements alone. A wrong one costs time, never safety.
 """
 
 from __future__ import annotations
@@ -16,34 +16,36 @@ from epaxos.protocols.epaxos.messages import SCHEDULED_SINCE, PreAccept
 from epaxos.protocols.epaxos.state import State
 
 RECENT_US: Final = 2_000_000
-"""For how long a command of another site makes its keys contended."""
+"""The time for which a command of another site makes its keys contended."""
 OVERLAP_US: Final = 10_000_000
-"""For how long after an overlap batches are scheduled. Keys that sites use in turn cause none."""
+"""The time after an overlap during which batches are scheduled. Keys that sites use in turn cause no overlap."""
 SAMPLES: Final = 128
+"""The number of recent transit times that are kept for each peer."""
 MARGIN_US: Final = 500
+"""The time that is added to the expected transit of a scheduled batch."""
 TICK_US: Final = 16
-"""Times are multiples of this plus the lane, so that no two are equal."""
+"""Every `process_at` is a multiple of this plus the lane, so that no two are equal."""
 
 
 class Contention:
-    """What one coordinator has measured."""
+    """Measures contention and transit times at one coordinator, and chooses the plan of each batch from them."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.forced: Plan | None = None
         """The plan of the next batch, if a scenario or the model dictates it. Its time counts from the submission."""
         self.seen = 0
-        """The batches of all lanes that this replica has seen."""
+        """The number of PreAccepts of all lanes that this replica has seen."""
         self.scheduled = 0
-        """Those among them that were scheduled."""
+        """The number of those PreAccepts that were scheduled."""
         self._known: deque[tuple[int, Vector]] = deque()
-        """(time, the highest slots known until then), for the last `RECENT_US`."""
+        """Pairs of a monotonic time and the highest slots known until then, for the last `RECENT_US`."""
         self._ways_us: dict[ReplicaId, deque[int]] = {}
         """For each peer, the last times from a submission here to its arrival there. They include the clocks' error."""
         self._last_us = 0
 
     def saw(self, message: PreAccept) -> None:
-        """Take note of a new instance of any lane."""
+        """Count a new instance of any lane, and record when its slot became known."""
         state, known = self.state, self._known
         self.seen += 1
         self.scheduled += message.kind != IMMEDIATE
@@ -61,7 +63,7 @@ class Contention:
             self.state.old = join(self.state.old, self._known.popleft()[1])
 
     def arrived(self, peer: ReplicaId, way_us: int) -> None:
-        """Take the time that a batch took to a member. One beyond any hold comes from a wrong clock."""
+        """Record the transit time of a batch to a member. A time beyond `hold_us` comes from a wrong clock."""
         if abs(way_us) <= self.state.hold_us:
             self._ways_us.setdefault(peer, deque(maxlen=SAMPLES)).append(way_us)
 
@@ -92,6 +94,7 @@ class Contention:
         return Plan(UNANIMOUS if oq == state.core else VOTED, oq, self._time_us(oq))
 
     def _gains(self) -> bool:
+        """True if scheduling is enabled and can help. It cannot if a slow quorum is near."""
         state = self.state
         is_on = state.hold_us > 0 and state.now.version >= SCHEDULED_SINCE
         return is_on and len(state.peers.near) + 1 < state.quorums.slow
@@ -111,7 +114,10 @@ class Contention:
         return self._last_us - self._last_us % TICK_US + self.state.me
 
     def _way_us(self, peer: ReplicaId) -> int:
-        """Return the second longest way, unless it is far above the median: one pause must not slow what follows."""
+        """Return the expected transit time to `peer`: the second longest sample, unless it is far above the median.
+
+        One pause must not slow the batches that follow.
+        """
         rtt_us, ways_us = self.state.peers.rtt_us[peer], sorted(self._ways_us.get(peer, ()))
         if len(ways_us) < 3:
             return rtt_us // 2 + 4 * MARGIN_US

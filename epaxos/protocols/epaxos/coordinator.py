@@ -1,6 +1,8 @@
-"""The coordinator: submit, the fast path, the slow path, and proposing again what became a NOP.
+"""The coordinator: it submits batches, runs the fast and the slow path, and resubmits a batch that became a NOP.
 
-docs/explanation/protocol.md says what must be durable before what.
+`protocol` calls it for the instances of this replica's own lane. An instance is durable before its PreAccept leaves
+(S38), and a fast decision is durable before it is announced or executed. Only the incarnation that submitted an
+instance acts for its ballot 0 (S18). docs/explanation/protocol.md has the reasons.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from epaxos.protocols.interface import ClearTimer, Credit, Scheduled, SetTimer, 
 HOLD_US: Final = 10_000_000
 """The longest time for which a replica that catches up starts no new instances."""
 SILENT: Final = "silent"
-"""With an id, the timer at which the coordinator recovers a scheduled instance."""
+"""The name of the timer (SILENT, id), at which the coordinator recovers a scheduled instance that is undecided."""
 THRIFT: Final = "thrift"
 """The timer at which a thrifty PreAccept goes to the other peers too."""
 
@@ -41,19 +43,21 @@ class Coordinator:
         self.slow = 0
         self.resubmitted = 0
         self.open: dict[InstanceId, None] = {}
-        """Own undecided ids, oldest first."""
+        """The undecided ids of this lane, oldest first."""
         self._unexecuted: set[InstanceId] = set()
-        """Own ids that were sent, in any life, and have not executed here: at most the window (I19)."""
+        """The own ids that any incarnation has sent and that have not executed here: at most the window (I19)."""
         self._granted = 0
-        """Batches that the engine may still propose."""
+        """The number of batches that the engine may still propose."""
         self._held_us: int | None = None
-        """Since when this replica starts no new instances, or None."""
+        """The monotonic time since which this replica starts no new instances, or None."""
         self._thrift = Thrift(state, THRIFT)
         self._again: deque[tuple[Batch, int]] = deque()
+        """The batches that became a NOP and wait for a place in the window, each with its deadline."""
         self._deadlines: dict[BatchNumber, int] = {}
+        """The monotonic deadline of each submitted batch that is undecided, in microseconds."""
 
     def copy(self, state: State) -> Coordinator:
-        """Return the same role over the copy of its state. Measurements start anew."""
+        """Return an independent copy that works on `state`. Measurements start anew."""
         twin = Coordinator(state)
         twin.next_slot, twin.open = self.next_slot, self.open.copy()
         twin.fast, twin.slow, twin.resubmitted = self.fast, self.slow, self.resubmitted
@@ -64,13 +68,13 @@ class Coordinator:
     # -- submit
 
     def start(self, unexecuted: Iterable[InstanceId]) -> None:
-        """Continue the lane behind its last slot in the log. What earlier lives submitted counts in the window."""
+        """Continue the lane after its last slot in the log. Ids of earlier incarnations count in the window."""
         self.next_slot = self.state.highest[self.state.me] + 1
         self._unexecuted.update(unexecuted)
         self._grant()
 
     def _grant(self) -> None:
-        """Grant as many batches as the window has room for. Take credit back if the window became smaller."""
+        """Grant one batch for each free place in the window. Take credit back if the window became smaller."""
         room = 0 if self._is_held() else max(0, self.state.window - len(self._unexecuted))
         if room != self._granted:
             self.state.effects.append(Credit(n=room - self._granted))
@@ -125,6 +129,7 @@ class Coordinator:
         state.send(self._addressees(leading), message)
 
     def _init_dep(self, batch: Batch, registered: Vector) -> Vector:
+        """Return `initDep`: the registered conflicts, joined with the unregistered ones (L1) and the floor (D6)."""
         return join(join(registered, self.state.unregistered.conflicts(batch)), self.state.floor)
 
     def _schedule(self, id_: InstanceId, batch: Batch, leading: Leading) -> PreAccept:
@@ -166,7 +171,7 @@ class Coordinator:
     # -- the two paths
 
     def own_ack_durable(self, instance: Instance) -> None:
-        """Count this replica's own answer, or start to wait for the order quorum: the record is on disk."""
+        """Count this replica's own answer, now that it is on disk. For a scheduled instance, set the SILENT timer."""
         leading = instance.lead
         if leading is not None and leading.plan.kind != IMMEDIATE:
             at_us = self.state.now.mono_us + max(0, leading.ahead_us) + self.state.peers.round_trip_us
@@ -225,7 +230,7 @@ class Coordinator:
             state.effects.append(SetTimer(timer=("fast", instance.id), at_us=self._t_fast_us(leading)))
 
     def _t_fast_us(self, leading: Leading) -> int:
-        """Return when the farthest member of the fast quorum should have answered, with a margin."""
+        """Return the end of T_fast: when the fast quorum's farthest member should have answered, with a margin."""
         nearest = sorted(self.state.peers.rtt_us[p] or self.state.retry_us for p in self.state.others)
         farthest = nearest[self.state.quorums.fast - 2]
         peers = self.state.peers
@@ -260,10 +265,10 @@ class Coordinator:
             return tuple([peer for peer in state.others if peer in leading.holders])
         return state.others_than({*state.peers.suspected, *leading.skipped} - leading.holders)
 
-    # -- what becomes of it
+    # -- after the decision
 
     def settled(self, instance: Instance, *, fast: bool = False) -> None:
-        """Take note that an own id is decided. Propose its batch again if the decision is a NOP.
+        """Close an own id that is decided. If the decision is a NOP, queue its batch to be proposed again.
 
         Only the incarnation that took the batch from its clients does that, and only before the batch's deadline.
         """
@@ -303,7 +308,7 @@ class Coordinator:
         """Return the batches that became a NOP and wait for a place in the window."""
         return [batch.name for batch, _ in self._again]
 
-    # -- links lose
+    # -- retransmission
 
     def overdue(self, id_: InstanceId) -> list[Instance]:
         """Avoid the members that have not answered a scheduled instance. Return the own instances to recover (L5)."""
@@ -344,7 +349,7 @@ class Coordinator:
                 self._send_again(instance, leading, state.others)
 
     def ask_again(self, peer: ReplicaId) -> None:
-        """Send `peer` at once what it has not answered: messages in flight may have been lost with the link."""
+        """Resend at once the requests that `peer` has not answered: they may have been lost with the link."""
         for id_ in self.open:
             instance = self.state.live[id_]
             if instance.lead is not None and instance.lead.lead0:

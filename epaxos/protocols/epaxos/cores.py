@@ -1,7 +1,8 @@
 """The choice of the core: the majority whose equal answers decide a contended batch.
 
-The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another core is
-better. Only an epoch's end changes the core (K0). Wrong measurements cost time, never safety.
+The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another core is better.
+Only an epoch's end changes the core (K0). `protocol` calls `Chooser` at each tick. Wrong measurements cost time, never
+safety.
 """
 
 from __future__ import annotations
@@ -20,30 +21,36 @@ from epaxos.protocols.interface import NOTHING, Reconfigure
 from epaxos.quorums import quorums
 
 SURVEY_US: Final = 10_000_000
+"""The time between two surveys."""
 WATCH_US: Final = 2_000_000
 """The period over which batches are counted while there are no surveys."""
 SHARE_MIN: Final = 0.01
 """The share of scheduled batches from which a core is worth an epoch."""
 SCHEDULED_MIN: Final = 3
+"""The fewest scheduled batches in a period for which a core is worth an epoch."""
 GAIN_MIN: Final = 0.1
+"""The share of the latency that another core must save to replace the present one."""
 VOTED_COST: Final = 1.75
 """The measured time of a contended batch without a core, in round trips to a fast quorum."""
 FREE_US: Final = 1_000
-"""By how much a new core may slow an outsider's uncontended batches (K5)."""
+"""The most latency that a new core may add to an outsider's uncontended batches (K5)."""
 HARM_US: Final = 5_000
-"""The same for the present core."""
+"""The most latency that the present core may add to those batches. Beyond it the core counts as harmful."""
 BROKEN_US: Final = 30_000_000
-"""For how long a core must be harmful or incomplete before it is replaced."""
+"""The time for which a core must be harmful or incomplete before it is replaced."""
 BETTER_US: Final = 60_000_000
-"""For how long another core must be better."""
+"""The time for which another core must be better before it replaces the present one."""
 STEADY_US: Final = 600_000_000
-"""For how long a sound core stays: the end of an epoch delays all commands by about three round trips."""
+"""The shortest time for which a sound core stays.
+
+The end of an epoch delays all commands by about three round trips.
+"""
 FAR_US: Final = 10_000_000
 """The round trip of a link that neither end has measured."""
 
 
 class Distances:
-    """What each core would cost, given the round trips between the replicas that are up."""
+    """Estimates the latency of each possible core, from the round trips between the replicas that are up."""
 
     def __init__(self, n: int, rtt_us: Mapping[ReplicaId, Sequence[int]]) -> None:
         self._sizes = quorums(n)
@@ -85,7 +92,7 @@ def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], l
 
 
 class Chooser:
-    """The surveys of one replica, and its answers to others."""
+    """Surveys the round trips of all replicas, asks for a better core by `Reconfigure`, and answers others' surveys."""
 
     def __init__(self, state: State, contention: Contention, *, is_first: bool) -> None:
         """`is_first` is true if these voters have never had a core. The first one does not wait."""
@@ -94,14 +101,14 @@ class Chooser:
         self._is_first = is_first
         self._began_us: int | None = None
         self._period_us = 0
-        """When the present period ends. Each has one survey at most."""
+        """The monotonic time at which the present period ends. Each period has one survey at most."""
         self._counts = (0, 0)
-        """The batches that were seen and scheduled before it."""
+        """The numbers of batches that were seen and scheduled before the present period."""
         self._has_asked = False
         self._is_contended = False
         self._answers: dict[ReplicaId, Vector] = {}
         self._unhappy_us: int | None = None
-        """Since when every survey has asked for a change."""
+        """The monotonic time since which every survey has asked for another core, or None."""
 
     def tick(self) -> None:
         """Begin a survey if one is due."""
@@ -127,6 +134,7 @@ class Chooser:
             self._unhappy_us = None
 
     def _row(self) -> Vector:
+        """Return the round trip to each replica, with 0 for one that is unlinked, unmeasured or avoided."""
         peers = self.state.peers
         return tuple(us * peers.is_well(peer, self.state.now.mono_us) for peer, us in enumerate(peers.rtt_us))
 
@@ -142,6 +150,7 @@ class Chooser:
                 self._conclude()
 
     def _conclude(self) -> None:
+        """End a survey. Ask for a new epoch if surveys have wanted another core for long enough."""
         state, now_us = self.state, self.state.now.mono_us
         rows, self._answers = self._answers, {}
         wanted, wait_us = self._wanted(rows) if len(rows) >= state.quorums.slow else (state.core, 0)

@@ -5,12 +5,12 @@ dependencies of a batch are the maxima over its keys: a read takes the writes, a
 every instance up to it (D1). Maxima are enough because more dependencies than needed do no harm; fewer would. The
 newest conflicting instance alone is not enough (D5).
 
-**What executes or becomes a NOP stays** (D3). Recovery concludes from "the coordinator of y answered without naming y"
-that y had not been submitted yet. An index that forgets such an id by itself would make two replicas decide
-differently. Only `forget` removes ids: those up to a floor, which the caller names in their place. The memory is 2n
-words for every key named since.
+**An instance stays in the index after it executes or becomes a NOP** (D3). Recovery concludes from "the coordinator of
+y answered without naming y" that y had not been submitted yet. An index that dropped such an id by itself would make
+two replicas decide differently. Only `forget` removes ids: those up to a floor, which the caller names in their place.
+The memory is 2n words for every key named since.
 
-`PyConflictIndex` is the pure twin of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
+`PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from epaxos.packing import walk
 
 NO_LANE: Final = -1
 SWEEP: Final = 4
-"""How many keys are looked at, after `forget`, for each one that is registered. Above 1, so that tidying keeps up."""
+"""The number of keys that `tidy` checks for each key that is registered. Above 1, so that tidying keeps up."""
 
 
 class PyConflictIndex:
     """All registered instances of one epoch of `n` lanes, by the keys that they touch. The epoch of an id is ignored.
 
     Methods that take an id raise ValueError for a lane or a slot that cannot exist. Those that take a batch raise
-    ProtocolError if it holds no run. Both do so before they change anything.
+    ProtocolError if it holds no valid packed commands. Both do so before they change anything.
     """
 
     __slots__ = ("_all", "_floor", "_keys", "_n", "_unswept", "_whole")
@@ -43,17 +43,16 @@ class PyConflictIndex:
         self._keys: dict[int, tuple[list[int], list[int]]] = {}
         """Key hash -> the highest slot of each lane, for writes and for reads. The flag READ is the index."""
         self._all: tuple[list[int], list[int]] = ([0] * n, [0] * n)
-        """The same over all registered instances: what a command that touches the whole state conflicts with."""
+        """The highest slots over all instances. A command that touches the whole state conflicts with these."""
         self._whole: tuple[list[int], list[int]] = ([0] * n, [0] * n)
-        """The same over the commands that touch the whole state: what every command conflicts with."""
+        """The highest slots of the commands that touch the whole state. Every command is checked against these."""
         self._floor: Vector = (0,) * n
-        """No answer names an id up to here."""
+        """The low watermark of garbage collection. No answer names an id up to it."""
         self._unswept: dict[int, tuple[list[int], list[int]]] = {}
-        """As `_keys`, of which it was a part: those that may be forgotten. A key is in one of the two."""
+        """The former entries of `_keys` that `tidy` has yet to check. A key is in only one of the two maps."""
 
     def lead(self, id_: InstanceId, batch: Batch) -> Vector:
-        """Register a new instance at its coordinator. Return its `initDep`: all that it conflicts with, own lane
-        included.
+        """Register a new instance at its coordinator, and return its `initDep`: its conflicts in all lanes.
 
         The instance is ordered behind the earlier ones of its lane. Raises ValueError if `id_` is not above all of them
         (D2).
@@ -66,8 +65,7 @@ class PyConflictIndex:
         return deps
 
     def preaccept(self, id_: InstanceId, batch: Batch, init_dep: Vector) -> Vector:
-        """Register an instance at another replica. Return the answer to PreAccept: `init_dep` joined with the conflicts
-        here.
+        """Register an instance at another replica. Return the answer: `init_dep` joined with the conflicts here.
 
         The entry of the id's own lane stays as its coordinator set it (D2).
         """
@@ -115,7 +113,7 @@ class PyConflictIndex:
                 self._keys[key_hash] = slots
 
     def copy(self) -> PyConflictIndex:
-        """Return the same index, to change on its own."""
+        """Return an independent copy."""
         twin = PyConflictIndex(self._n)
         twin._keys = {key_hash: (writes[:], reads[:]) for key_hash, (writes, reads) in self._keys.items()}
         twin._unswept = {key_hash: (writes[:], reads[:]) for key_hash, (writes, reads) in self._unswept.items()}

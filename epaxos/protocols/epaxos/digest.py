@@ -1,8 +1,8 @@
-"""A digest of what decides the future of a replica, for explorations: two states with equal digests are one.
+"""The hash of a replica's state that `EPaxos.digest` returns. The model checker merges states with equal digests.
 
-It leaves out what no rule looks at any more: the ballots of a decided instance, the acks of a ballot-0 role that has
-ended, the answers that a recovery has read. It also leaves out what only paces or shortens messages: times, counters,
-how often something was asked for, which peers hold a payload, and the questions of `freshness`.
+The digest leaves out fields that no rule reads any more: the ballots of a decided instance, the acks of a ballot-0 role
+that has ended, and the answers that a recovery has read. It also leaves out fields that only pace or shorten messages:
+times, counters, how often an id was asked for, which peers hold a payload, and the probes of `freshness`.
 """
 
 from __future__ import annotations

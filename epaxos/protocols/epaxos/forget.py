@@ -1,15 +1,18 @@
-"""Forgetting what a majority keeps in snapshots (`Checkpoint` and `Forget` in `protocols/interface.py`).
+"""Garbage collection and log compaction: EPaxos drops the instances that a majority holds in snapshots.
 
-Recovery concludes from "the coordinator of y answered without naming y" that y had not been submitted yet. So nothing
-may ever leave the answers of a replica (D3). A *floor* keeps it there when the index has dropped it:
+`protocol` calls this module for the events `Forget`, `Delete` and `Install` of `protocols/interface.py`.
+
+Recovery concludes from "the coordinator of y answered without naming y" that y had not been submitted yet. So no id may
+ever leave the answers of a replica (D3). The *floor*, the low watermark of a checkpoint, keeps an id in the answers
+after the index has dropped it:
 
 - From its execution of a checkpoint on, a replica names the checkpoint's floor in every `initDep` and every answer to
-  PreAccept (D6). Answers to Validate name none: a floor covers commands that do not conflict as well, and they would
+  PreAccept (D6). Answers to Validate name no floor: it covers commands that do not conflict as well, and they would
   turn a fast decision into a NOP.
-- What enough replicas keep in a snapshot leaves the index. The checkpoint itself stands above its floor. It conflicts
-  with every command, so it is the edge between those that were forgotten and all later ones.
-- Later the records are deleted. Messages about a deleted id are not answered. Whoever still needs it was away for too
-  long, and gets a snapshot.
+- Once a majority holds the snapshot, the ids up to the floor leave the index. The checkpoint itself stands above its
+  floor. It conflicts with every command, so it is the edge between the garbage-collected ids and all later ones.
+- Later the records are deleted. Messages about a deleted id are not answered. A replica that still needs the id was
+  away for too long, and gets a snapshot.
 """
 
 from __future__ import annotations
@@ -27,30 +30,38 @@ from epaxos.protocols.interface import Save
 from epaxos.storage.damage import newer
 
 KEY: Final = b"f"
-"""Value: CBOR [version, forgotten, deleted, erased]: the vectors of `State`, and the records that are gone by now."""
+"""The key of the record of garbage collection.
+
+Its value is CBOR [version, forgotten, deleted, erased]: two vectors of `State`, and the slots up to which the records
+are really gone.
+"""
 VERSION: Final = 1
 PACE: Final = 2
-"""How many ids lose their records for each id that executes. Above 1, so that deletion keeps up."""
+"""The number of ids that lose their records for each id that executes. Above 1, so that deletion keeps up."""
 
 
 class Forgetting:
-    """What is forgotten, and the deletion of its records, a few at a time."""
+    """Garbage-collects instances from the conflict indexes, and deletes their records a few at a time."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._saved = state.zero
-        """`State.deleted`, as the next life will find it. It rises only in a turn in which something executes. The
-        engine says in the same write that consumers of the log cannot read these records any more."""
+        """The value of `State.deleted` that the next incarnation will find.
+
+        It rises only in a turn in which something executes. The engine records in the same write that consumers of the
+        log cannot read these records any more.
+        """
         self._erased = list(state.zero)
+        """For each lane, the slot up to which the records have been deleted."""
 
     def copy(self, state: State) -> Forgetting:
-        """Return the same role over the copy of its state."""
+        """Return an independent copy that works on `state`."""
         twin = Forgetting(state)
         twin._saved, twin._erased = self._saved, self._erased[:]
         return twin
 
     def restore(self) -> None:
-        """Continue from what an earlier life has deleted. Call it before the rest of the state is restored."""
+        """Load the watermarks that an earlier incarnation saved. Call it before the rest of the state is restored."""
         value = self.state.log.get(KEY)
         if value is None:
             return
@@ -61,7 +72,7 @@ class Forgetting:
         self.state.deleted, self._erased = self._saved, list(erased)
 
     def forget(self, floor: Vector) -> None:
-        """Forget everything up to `floor`. After a restart it may be lower than what an earlier life has forgotten."""
+        """Garbage-collect the ids up to `floor`. After a restart it may be lower than the saved watermark."""
         state = self.state
         state.forgotten = join(state.forgotten, floor)
         state.index.forget(floor)
@@ -69,11 +80,11 @@ class Forgetting:
         self._save(())
 
     def delete(self, floor: Vector) -> None:
-        """Delete the records up to `floor` as commands execute."""
+        """Treat the ids up to `floor` as compacted. `proceed` deletes their records as commands execute."""
         self.state.deleted = floor
 
     def proceed(self, executed: int) -> None:
-        """Delete the next records, now that so many more ids have executed."""
+        """Delete the next records: those of up to `PACE` ids for each of the `executed` ids that have just run."""
         self.state.unregistered.tidy(PACE * executed)  # it gets few registrations, which would do that
         if tuple(self._erased) == self.state.deleted:
             return
@@ -91,10 +102,10 @@ class Forgetting:
             self._saved = self.state.deleted
             self._save(tuple(drops))
 
-    # -- the state of another replica
+    # -- snapshots
 
     def memory(self, floor: Vector, executed: Frontier) -> bytes:
-        """Return the decisions of what has executed above `floor`: the group of the checkpoint."""
+        """Return the decisions that have executed above `floor`, as CBOR: the SCC of the checkpoint."""
         watermark, beyond = executed
         ids = [
             InstanceId(EPOCH, slot, lane)
@@ -110,7 +121,10 @@ class Forgetting:
         return cbor.dumps(rows)
 
     def install(self, floor: Vector, memory: bytes) -> None:
-        """Save what the next life needs to begin behind the checkpoint with this floor. `memory` is from its source."""
+        """Save the records with which the next incarnation begins after the checkpoint with this floor.
+
+        `memory` is the result of the method `memory` at the sender of the snapshot.
+        """
         state = self.state
         state.forgotten = state.deleted = self._saved = floor
         for id_, data, dep in cbor2.loads(memory):
@@ -131,7 +145,7 @@ class Forgetting:
 
 
 def without_deleted(state: State, message: Any) -> Any:
-    """Return a message about instances as far as it is about any that are not deleted, or None."""
+    """Return the message without the ids that are compacted here, or None if it names only such ids."""
     if isinstance(message, Recover):
         first = max(message.first, state.deleted[message.lane] + 1)
         if first == message.first:

@@ -1,13 +1,15 @@
-"""How fresh the state of a replica is, without a command in the log.
+"""Freshness probes: how far must this replica execute to be current? They need no command in the log.
 
-A write that was answered is on the disks of a slow quorum: pre-accepted, voted for or decided. Each member remembers
-the slot after a restart, by its record or by the floor up to which records are deleted. Two slow quorums share a
-replica. So the highest slots that a slow quorum names, lane by lane, cover every write that was answered before the
-question. A replica that has executed all of them is as fresh as the moment of its question.
+`protocol` passes the engine's probes here, and `reads.py` has the reads of clients.
 
-The slots may cover too much: instances that are under way, that become a NOP, or whose coordinator has died. That only
-delays the result, and further questions follow meanwhile. Nothing is saved, and nothing is sent again: a lost message
-costs one question. `reads.py` has the reads of clients.
+An acknowledged write is on the disks of a slow quorum: pre-accepted, voted for or decided. Each member remembers the
+slot after a restart, by its record or by the floor up to which records are deleted. Two slow quorums share a replica.
+So the highest slots that a slow quorum names, lane by lane, cover every write that was acknowledged before the probe. A
+replica that has executed all of them is as fresh as the moment of its probe.
+
+The slots may cover too much: instances that are in flight, that become a NOP, or whose coordinator has died. That only
+delays the result, and further probes follow meanwhile. Nothing is saved or retransmitted: a lost message costs one
+probe.
 """
 
 from __future__ import annotations
@@ -21,26 +23,28 @@ from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING, Serve
 
 OPEN_MAX: Final = 16
-"""The most questions without an answer. The oldest is given up. Small: if this many follow within a round trip, none is
-answered. Large: only costs memory."""
+"""The most probes that may be unanswered. A further one replaces the oldest.
+
+Small: if this many follow within a round trip, none is answered. Large: only costs memory.
+"""
 
 
 class Freshness:
-    """The questions of this replica, and its answers to others."""
+    """Sends the freshness probes of this replica, and answers the probes of others."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._open: dict[BatchNumber, dict[ReplicaId, Vector]] = {}
-        """Question -> the highest slots that each replica knew when it heard of it. The oldest question first."""
+        """For each open probe, oldest first, the highest slots that each replica knew when it got the probe."""
 
     def copy(self, state: State) -> Freshness:
-        """Return the same role over the copy of its state."""
+        """Return an independent copy that works on `state`."""
         twin = Freshness(state)
         twin._open = {name: answers.copy() for name, answers in self._open.items()}
         return twin
 
     def ask(self, name: BatchNumber) -> None:
-        """Ask all replicas for the highest slots that they know. The question gets a `Serve` once enough have said."""
+        """Ask all replicas for the highest slots that they know. The probe gets a `Serve` after a slow quorum."""
         if len(self._open) == OPEN_MAX:
             del self._open[next(iter(self._open))]
         self._open[name] = {}
@@ -60,7 +64,7 @@ class Freshness:
         self.state.send((peer,), answer)
 
     def on_highest_slots_ok(self, peer: ReplicaId, message: HighestSlotsOK) -> None:
-        """Count an answer, unless it is to an earlier life: that question was asked before."""
+        """Count an answer. An answer to an earlier incarnation is ignored, since it predates this one's probes."""
         self._count(BatchNumber(self.state.me, message.incarnation, message.number), peer, message.slots)
 
     def _count(self, name: BatchNumber, peer: ReplicaId, slots: Vector) -> None:

@@ -19,13 +19,13 @@ UNANIMOUS: Final = 2
 
 @quick
 class Plan(NamedTuple):
-    """How a new instance is committed."""
+    """The coordinator's choice of how a new instance is committed. The fields go into its PreAccept."""
 
     kind: int = IMMEDIATE
     oq: int = 0
     """A bitmap: the order quorum of a scheduled instance, or the core for an outsider's immediate one (K5)."""
     process_at: int = 0
-    """When a scheduled instance is registered, in microseconds of the cluster's clock."""
+    """The time at which a scheduled instance is registered, in microseconds of cluster time."""
 
 
 def bitmap(replicas: Iterable[ReplicaId]) -> int:

@@ -1,6 +1,8 @@
 """The messages of EPaxos.
 
 `kind`, `oq`, `process_at` and `late_by` are 0 below cluster version 3. `sent_at` and `class_terms` are reserved.
+
+The docstring of each message names its sender and its receiver, and is printed in docs/reference/messages.md.
 """
 
 from __future__ import annotations
@@ -100,7 +102,7 @@ class Commit(Message):
 
 @message(6)
 class Recover(Message):
-    """Owner of the ballot to all: join it for these slots, and answer with what is known of them."""
+    """Owner of the ballot to all: join the ballot for these slots, and report your state of each."""
 
     epoch: int = wire(EPOCH)
     lane: Lane = wire(LANE)
@@ -195,8 +197,10 @@ class CommitQuery(Message):
 
 @message(16, since=2)
 class HighestSlots(Message):
-    """Any replica to all: which is the highest slot that you know in each lane? A replica that has executed all that a
-    quorum names is as fresh as this probe."""
+    """Any replica to all: which is the highest slot that you know in each lane?
+
+    A replica that has executed all slots that a quorum names is as fresh as this probe.
+    """
 
     epoch: int = wire(EPOCH)
     incarnation: int = wire(NUMBER)
@@ -205,7 +209,7 @@ class HighestSlots(Message):
 
 @message(17, since=2)
 class HighestSlotsOK(Message):
-    """The answer to HighestSlots: these slots, whatever became of them."""
+    """The answer to HighestSlots: the highest slot that the sender has heard of in each lane, decided or not."""
 
     epoch: int = wire(EPOCH)
     incarnation: int = wire(NUMBER)
@@ -223,7 +227,7 @@ class ReadDeps(Message):
 
 @message(19, since=3)
 class ReadDepsOK(Message):
-    """The answer to ReadDeps for that batch: the registered conflicts, joined with the floor."""
+    """The answer to ReadDeps for that batch: the registered conflicts, joined with the low watermark."""
 
     epoch: int = wire(EPOCH)
     incarnation: int = wire(NUMBER)
@@ -233,7 +237,7 @@ class ReadDepsOK(Message):
 
 @message(20, since=SCHEDULED_SINCE)
 class Survey(Message):
-    """The replica that chooses the core to all: how far are your peers?"""
+    """The replica that chooses the core to all: report your round trips to your peers."""
 
     epoch: int = wire(EPOCH)
 

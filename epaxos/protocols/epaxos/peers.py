@@ -1,4 +1,8 @@
-"""What a replica knows of its links: which are down, since when, and how long a round trip takes."""
+"""An EPaxos replica's knowledge of its links: which are down, since when, and how long a round trip takes.
+
+The roles read it, as `State.peers`, to time their retransmissions and recoveries and to choose peers. It holds hints
+only, so safety never depends on it.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,11 @@ RTT_SAMPLES: Final = 8
 NEAR_US: Final = 5_000
 """Below this round trip, messages cost more than distance does."""
 AVOID_MAX_US: Final = 48_000_000
+"""The longest time for which a slow peer is avoided."""
 
 
 class Peers:
-    """The links of one replica, by the number of the peer."""
+    """The state of one replica's links, indexed by the lane of the peer."""
 
     def __init__(self, n: int, retry_us: int) -> None:
         self._retry_us = retry_us
@@ -31,21 +36,21 @@ class Peers:
         self.near: tuple[ReplicaId, ...] = ()
         """The linked peers that have ever answered within `NEAR_US` on this link. Load makes no peer far."""
         self._avoided: dict[ReplicaId, tuple[int, int]] = {}
-        """Peer -> (until when it is avoided, for how long)."""
+        """For each peer that was avoided: the monotonic end and the length of that period, in microseconds."""
 
     def link_down(self, peer: ReplicaId, now_us: int) -> None:
-        """The link to `peer` broke."""
+        """Record that the link to `peer` broke, and take the peer for dead."""
         self.suspected.add(peer)
         self.gone.setdefault(peer, now_us)
         self.near = tuple(other for other in self.near if other != peer)
 
     def link_up(self, peer: ReplicaId) -> None:
-        """There is a link to `peer`."""
+        """Record that the link to `peer` is up."""
         self.suspected.discard(peer)
         self.gone.pop(peer, None)
 
     def heard_of(self, peer: ReplicaId, now_us: int) -> None:
-        """A message came from `peer`: it is alive, unless the message left before the link broke.
+        """Stop taking `peer` for dead after a message from it, unless that may have left before the link broke.
 
         A link may be down in one direction only. A coordinator that is alive finishes its own instances.
         """
@@ -54,7 +59,7 @@ class Peers:
             del self.gone[peer]
 
     def measured(self, peer: ReplicaId, rtt_us: int) -> None:
-        """A ping to `peer` was answered after `rtt_us`."""
+        """Record that a ping to `peer` was answered after `rtt_us`."""
         self._rtts_us[peer].append(rtt_us)
         self.rtt_us[peer] = min(self._rtts_us[peer])
         self.round_trip_us = max(self._retry_us, 2 * max(self.rtt_us))
@@ -77,7 +82,7 @@ class Peers:
         return peer in self._avoided and now_us < self._avoided[peer][0]
 
     def copy(self) -> Peers:
-        """Return the same knowledge, to change on its own."""
+        """Return an independent copy."""
         twin = Peers(0, self._retry_us)
         twin.suspected, twin.gone = self.suspected.copy(), self.gone.copy()
         twin.rtt_us, twin.round_trip_us = self.rtt_us[:], self.round_trip_us

@@ -1,4 +1,17 @@
-"""EPaxos behind `Protocol.step`: which rule handles which event. The rules are in the modules beside this one."""
+"""The entry point of EPaxos: `EPaxos.step` passes each event of the engine to the role that handles it.
+
+`_EVENTS` and `_MESSAGES`, at the end of this file, list the handlers. The roles share one `State` (`state`), and append
+their effects to it:
+
+- `coordinator` submits this replica's batches, and runs the fast and the slow path.
+- `accept` and `vote` answer other coordinators, and count votes.
+- `scheduled`, `contention` and `cores` handle batches on hot keys.
+- `recovery/` finishes the instances of a coordinator that has failed.
+- `query` and `catchup` fetch missed decisions, and `forget` garbage-collects old ones.
+- `reads` and `freshness` answer reads without an instance.
+
+docs/explanation/protocol.md states the rules, and why they are safe.
+"""
 
 from __future__ import annotations
 
@@ -97,10 +110,11 @@ class EPaxos(Protocol):
         self.freshness = Freshness(self.state)
         self.reads = Reads(self.state)
         self._blocked: tuple[InstanceId, ...] = ()
+        """The ids that execution waited for at the last `Blocked` event."""
         self._passed_over = 0
-        """The number of ticks to skip before the next one, for a replica at rest."""
+        """The number of ticks that are skipped before the next one, while this replica is at rest."""
         self._tick_us = 0
-        """When the next tick is due."""
+        """The monotonic time at which the next tick is due."""
 
     def step(self, now: Now, event: Event) -> list[Effect]:
         self.state.now = now
@@ -112,17 +126,20 @@ class EPaxos(Protocol):
         return self._effects()
 
     def _rests(self) -> bool:
+        """True if no instance and no read is pending here, so that ticks can be skipped."""
         return self.state.rests() and self.reads.rests()
 
     def _effects(self) -> list[Effect]:
         effects, self.state.effects = self.state.effects, []
         return effects
 
-    # -- life
+    # -- start, timers and other events
 
     def _start(self, event: Start) -> None:
-        """Decide again what the log holds, continue the own lane, and recover what the last incarnation
-        left undecided."""
+        """Restore the state from the log, and continue the own lane.
+
+        Unexecuted decisions are decided again. Own instances that the last incarnation left undecided are recovered.
+        """
         state = self.state
         self.forgetting.restore()
         if event.floor is not None:
@@ -150,8 +167,10 @@ class EPaxos(Protocol):
         self._tick_later()
 
     def _tick_later(self) -> None:
-        """Set the next tick, one round trip from now. A replica at rest only asks now and then for slots beyond all it
-        knows."""
+        """Set the next tick, one `round_trip_us` from now.
+
+        A replica at rest skips ticks until the next sweep that asks for slots beyond all that it knows.
+        """
         self._passed_over = self.query.sweeps_before_open_end() if self._rests() else 0
         self._tick_at(self._next_tick_us())
 
@@ -163,6 +182,7 @@ class EPaxos(Protocol):
         self.state.effects.append(SetTimer(timer=TICK, at_us=at_us))
 
     def _wake(self, event: Wake) -> None:
+        """Pass a timer to its role. The periodic tick retransmits, starts recoveries and asks for missed decisions."""
         if event.timer == TICK:
             self.lead.retransmit()
             self.recovery.retransmit()
@@ -207,6 +227,7 @@ class EPaxos(Protocol):
         self.lead.hold(self.query.is_behind())
 
     def _read(self, event: Read) -> None:
+        """Pass a read of clients to `Reads`, and a probe of the engine to `Freshness`."""
         if keys_read(event.batch.data, HEADER.size) < MAX_ENTRIES:
             self.reads.ask(event)
         else:  # a question of the engine reads the whole state
@@ -217,7 +238,7 @@ class EPaxos(Protocol):
         self._need(self._blocked)
 
     def _need(self, blocked: tuple[InstanceId, ...]) -> None:
-        """Ask for what execution, reads and recoveries wait for, and recover what no peer can tell."""
+        """Ask for the ids that execution, reads and recoveries wait for. Recover those that no peer can supply."""
         decided = self.state.decided
         blocked = () if self.query.catching_up.is_paused else (*blocked, *self.reads.needs())
         ids = dict.fromkeys((*blocked, *self.recovery.needs()))
@@ -229,12 +250,13 @@ class EPaxos(Protocol):
         self.query.catch_up(event.peer)
 
     def _ask_again(self, peer: ReplicaId) -> None:
-        """Send `peer` again what it has not answered. The message or the answer may be lost."""
+        """Resend the requests that `peer` has not answered. A request or its answer may be lost."""
         self.lead.ask_again(peer)
         self.recovery.ask_again(peer)
         self.reads.ask_again(peer)
 
     def _peer_down(self, event: PeerDown) -> None:
+        """Suspect the peer, and recover the own scheduled instances and the orphans that it can no longer finish."""
         self.state.peers.link_down(event.peer, self.state.now.mono_us)
         self.query.link_down(event.peer)
         self.recovery.start(self.lead.waiting_for((event.peer,)))
@@ -295,6 +317,7 @@ class EPaxos(Protocol):
     # -- messages
 
     def _receive(self, event: Receive) -> None:
+        """Pass a message to its handler, unless it is of another epoch or is about compacted instances only."""
         if self.state.peers.gone:
             self.state.peers.heard_of(event.peer, self.state.now.mono_us)
         handler = _MESSAGES.get(type(event.message))
@@ -309,6 +332,7 @@ class EPaxos(Protocol):
             handler(self, event.peer, message)
 
     def _preaccept(self, peer: ReplicaId, message: PreAccept) -> None:
+        """Handle a PreAccept as scheduled or immediate. Answers or votes that overtook it may now decide it."""
         if message.kind and message.id.lane == peer:
             for instance in scheduled.on_preaccept(self.state, message):
                 self._maybe_chosen(instance)
@@ -320,6 +344,7 @@ class EPaxos(Protocol):
         self._maybe_chosen(self.state.live.get(message.id))
 
     def _commit(self, peer: ReplicaId, message: Commit) -> None:
+        """Adopt a decision of another replica, and report it to the flow control of catch-up."""
         if message.payload is not None:  # an answer to a query has one
             size_bytes = len(message.payload.data) if isinstance(message.payload, Batch) else 0
             self.query.catching_up.answered(peer, message.id, size_bytes)
@@ -345,8 +370,10 @@ class EPaxos(Protocol):
         self.query.on_query(peer, message)
 
     def _maybe_chosen(self, instance: Instance | None) -> None:
-        """Decide the instance if a quorum has voted or the core is unanimous, and the payload is known. The owner of
-        the ballot tells the others."""
+        """Decide the instance if a quorum has voted or the core is unanimous, and the payload is known.
+
+        If this replica coordinates or recovers the instance, it sends the Commit to the others.
+        """
         if instance is None:
             return
         voted = vote.chosen(self.state, instance)
@@ -359,13 +386,13 @@ class EPaxos(Protocol):
             self._decided(instance, fast=voted is None)
 
     def _decided(self, instance: Instance, *, fast: bool = False) -> None:
-        """Take note that `instance` was just decided here, by answers (`fast`), by votes or by a message."""
+        """Tell the roles that `instance` was just decided here: by answers (`fast`), by votes or by a Commit."""
         self.recovery.settled(instance.id)
         self.trigger.settled(instance.id)
         if instance.id.lane == self.state.me:
             self.lead.settled(instance, fast=fast)
 
-    # -- for the model, which chooses when
+    # -- for the model checker, which chooses the timing itself
 
     def recoverable(self) -> list[InstanceId]:
         """Return the undecided ids that this replica would recover now under some timing.
@@ -388,7 +415,7 @@ class EPaxos(Protocol):
         return self._effects()
 
     def resend(self, now: Now) -> list[Effect]:
-        """Send again at once what others have not answered."""
+        """Resend at once every request that a peer has not answered."""
         self.state.now = now
         for peer in self.state.others:
             self.lead.ask_again(peer)
@@ -396,7 +423,7 @@ class EPaxos(Protocol):
         return self._effects()
 
     def copy(self, log: LogView) -> EPaxos:
-        """Return the same protocol in the same state, to change on its own, over `log`."""
+        """Return an independent copy of the protocol and its state, which reads `log`."""
         twin = EPaxos(self._config, self.state.rng, log)
         twin.state = self.state.copy(self._config, log)
         twin.lead = self.lead.copy(twin.state)

@@ -1,4 +1,4 @@
-"""Learning missed decisions: CommitQuery and its answers.
+"""Learning missed decisions: this module sends CommitQuery, and answers it with Commit. `protocol` calls it.
 
 Execution may wait for an id. After a round trip its coordinator is asked for it, then every other replica in turn. A
 replica that was away, or lost a message, also has gaps that nothing waits for. A slow sweep compares what is decided
@@ -28,27 +28,28 @@ goes, and the answers would repeat those in flight."""
 
 
 class Query:
-    """The queries of this replica, and its answers to others."""
+    """Asks peers for the decisions that this replica lacks, and answers their queries."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.catching_up = CatchUp(state, self._ask_lane)
         self.sweeps = 0
+        """The number of sweeps so far, the skipped ones included."""
         self._linked = False
         """True if a link came up since the last sweep."""
         self._unsure = False
         """True if this replica was away and no peer has told it yet how far the lanes go."""
         self._asked: dict[InstanceId, tuple[int, int]] = {}
-        """An id that is waited for -> (when it may be asked for again, times asked)."""
+        """For each awaited id: the monotonic time from which it may be asked for again, and the number of queries."""
         self._settled = [0] * state.n
         """For each lane, the highest slot heard of one sweep ago. Its Commit should have arrived by now."""
         self._answered: dict[tuple[ReplicaId, InstanceId], tuple[int, int]] = {}
-        """(peer, id whose decision it was told) -> (when last, repetitions), the oldest first."""
+        """For each (peer, id) that was answered, oldest first: the time of the last answer, and the repetitions."""
         self._swept: list[tuple[int, int, int]] = [(0, 0, 0)] * state.n
         """For each lane: the decided watermark when it was last asked about, sweeps since then, sweeps to skip."""
 
     def copy(self, state: State) -> Query:
-        """Return the same role over the copy of its state. Catching up starts anew, which only changes the pace."""
+        """Return an independent copy that works on `state`. Catch-up starts anew, which only changes the pace."""
         twin = Query(state)
         twin.sweeps, twin._linked, twin._unsure = self.sweeps, self._linked, self._unsure
         twin._asked, twin._answered = self._asked.copy(), self._answered.copy()
@@ -89,8 +90,10 @@ class Query:
         return [(id_, times) for id_, (_, times) in asked.items()]
 
     def _whom(self, lane: int, times: int) -> ReplicaId:
-        """Return the peer to ask: the coordinator first, then the others in turn. Peers whose link is down
-        come last."""
+        """Return the peer to ask: the coordinator first, then the others in turn.
+
+        A peer whose link is down is asked only if all links are down.
+        """
         state = self.state
         others = [p for p in state.others if p != lane]
         order = others if lane == state.me else [lane, *others]
@@ -148,7 +151,7 @@ class Query:
         return True
 
     def catch_up(self, peer: ReplicaId) -> None:
-        """Ask a peer whose link came up for everything that this replica missed.
+        """Ask a peer whose link came up for every decision that this replica missed.
 
         The own lane comes last in the query. It tells a peer that was away how far this lane goes.
         """
@@ -159,7 +162,7 @@ class Query:
         self.catching_up.lost(peer)
 
     def link_down(self, peer: ReplicaId) -> None:
-        """Ask other peers for what `peer` was asked for."""
+        """Request from other peers the decisions that `peer` was asked for."""
         self.catching_up.lost(peer)
 
     # -- how far behind
@@ -172,7 +175,7 @@ class Query:
         self._unsure = bool(self.state.others)
 
     def reachable(self, peer: ReplicaId, ranges: Iterable[SlotRange]) -> None:
-        """Take the first query on a new link from `peer`, which has everything below the ranges that it asks for.
+        """Handle the first query on a new link from `peer`, which has every decision below the ranges that it names.
 
         Answers to earlier requests to `peer` were lost.
         """

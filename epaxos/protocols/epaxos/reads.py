@@ -1,9 +1,9 @@
 """Linearizable reads of one key, without an instance: nothing is saved, and no write depends on them.
 
-The reader asks for the dependencies that its batch would get, and joins the answers of a slow quorum. A decided write
-is registered at a slow quorum, or lies under the floor there. Two such quorums share a replica. So the result covers
-every conflicting write that was decided anywhere before the read, and so every write that an earlier read has seen. The
-engine answers once those have executed here.
+`protocol` passes the `Read` events of clients here. The reader asks for the dependencies that its batch would get, and
+joins the answers of a slow quorum. A decided write is registered at a slow quorum, or lies under the floor there. Two
+such quorums share a replica. So the result covers every conflicting write that was decided anywhere before the read,
+and so every write that an earlier read has seen. The engine answers once those have executed here.
 
 The writes of one key execute in one order everywhere, so the value is that of a moment during the read. Two keys have
 no such order: two readers could see independent writes in opposite orders (S26). Such reads stay in the log.
@@ -32,8 +32,11 @@ READ_THRIFT: Final = "read thrift"
 @quick
 @dataclass(slots=True)
 class _Open:
+    """A read of this replica that waits for a slow quorum."""
+
     read: Read
     dep: Vector
+    """The join of the dependencies in all answers so far, this replica's included."""
     silent: tuple[ReplicaId, ...]
     """The peers that have not answered."""
     sent_us: int
@@ -43,18 +46,18 @@ class _Open:
 
 
 class Reads:
-    """The reads of this replica, and its answers to others."""
+    """Collects the dependencies of this replica's reads, and answers the ReadDeps of others."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._open: dict[tuple[int, int], _Open] = {}
-        """By the incarnation and number of the batch. An answer to an earlier incarnation is older than the read."""
+        """The open reads, by incarnation and batch number. An answer to an earlier incarnation matches none of them."""
         self._awaited = state.zero
-        """The join of all results."""
+        """The join of the dependencies of all reads that got a `Serve`."""
         self._thrift = Thrift(state, READ_THRIFT)
 
     def copy(self, state: State) -> Reads:
-        """Return the same role over the copy of its state."""
+        """Return an independent copy that works on `state`."""
         twin = Reads(state)
         twin._open, twin._awaited = {name: replace(each) for name, each in self._open.items()}, self._awaited
         return twin
@@ -89,7 +92,7 @@ class Reads:
         self.state.send((peer,), answer, NOTHING)
 
     def on_read_deps_ok(self, peer: ReplicaId, message: ReadDepsOK) -> None:
-        """Count an answer."""
+        """Join an answer into the dependencies of its read, and serve the read if a slow quorum has answered."""
         asked = self._open.get((message.incarnation, message.number))
         if asked is not None:
             asked.dep = join(asked.dep, message.dep)

@@ -1,7 +1,8 @@
 """Ballot 0 of a scheduled instance: hold it, register it, answer to all, and decide or vote (L1 … L4, K1).
 
-Replicas that register conflicting batches in one order give answers without cycles. A hold is only a delay of a
-message, so no clock bears on safety. docs/explanation/hot-keys.md has the argument.
+`protocol` and `coordinator` call these functions. Replicas that register conflicting batches in one order give answers
+without cycles. A hold is only a delay of a message, so no clock bears on safety. docs/explanation/hot-keys.md has the
+argument.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from epaxos.protocols.epaxos.state import Held, Instance, Own, Phase, State
 from epaxos.protocols.interface import SetTimer
 
 HOLD: Final = "hold"
-"""With an id, the timer at which it is registered."""
+"""The name of the timer (HOLD, id), at which a held instance is registered."""
 
 
 def on_preaccept(state: State, message: PreAccept) -> list[Instance]:
@@ -47,7 +48,10 @@ def hold(state: State, message: PreAccept) -> None:
 
 
 def release(state: State, id_: InstanceId) -> list[Instance]:
-    """Register a held batch after all with an earlier time, and return them. A clock that is set reorders timers."""
+    """Register a held batch, after all held batches with an earlier time, and return those instances.
+
+    The order is restored here, because setting the clock can reorder the timers.
+    """
     last = state.held.get(id_)
     if last is None:
         return []

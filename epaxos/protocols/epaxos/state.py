@@ -1,7 +1,8 @@
-"""What a replica knows of each instance, its records in the log, and helpers that all rules use.
+"""The state of one EPaxos replica: its instances, their records on disk, and helpers that all roles use.
 
-The rules are in the modules beside this one, one for each role. They share one `State`, which also collects the effects
-of the current step.
+The roles are in the modules beside this one. They share one `State`, which also collects the effects of the current
+step. A *mark* is the sequence number of a `Save`. This replica's own answers and votes count only once their mark is
+durable (`State.due`). An instance stays in memory until it has executed and its last record is durable.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ RECORD_VERSION: Final = 1
 
 
 class Phase(enum.IntEnum):
-    """How far an instance is at this replica. COM is final."""
+    """The progress of an instance at this replica: initial, pre-accepted, accepted or committed. COM is final."""
 
     INIT = 0
     PRE = 1
@@ -58,7 +59,7 @@ class Phase(enum.IntEnum):
 
 
 class Own(enum.Enum):
-    """The local disk is one more peer. These are its answers."""
+    """The answers that this replica gives to itself. Each counts like that message of a peer, once it is durable."""
 
     ACK = "PreAcceptOK"
     ANSWER = "PreAcceptOK to all"
@@ -70,7 +71,7 @@ class Own(enum.Enum):
 @quick
 @dataclass(slots=True)
 class Leading:
-    """What only the incarnation that submitted an instance knows of it."""
+    """The coordinator's volatile state of an instance. Only the incarnation that submitted the instance has it."""
 
     deadline_us: int
     sent_us: int
@@ -80,7 +81,7 @@ class Leading:
     skipped: tuple[ReplicaId, ...] = ()
     """The peers to which a thrifty PreAccept has not gone."""
     resent: int = 0
-    """The number of repetitions."""
+    """The number of retransmissions so far."""
     lead0: bool = True
     """True while the coordinator may act for ballot 0: until it joins a higher ballot or restarts."""
     timed: bool = False
@@ -88,11 +89,12 @@ class Leading:
     hurry: bool = False
     """True once T_fast has passed. A slow quorum is enough then."""
     acks: dict[ReplicaId, Vector] = field(default_factory=dict)
+    """The dependencies in each replica's answer to PreAccept, this replica's durable one included."""
     holders: set[ReplicaId] = field(default_factory=set)
-    """Replicas that hold the payload on disk. Their Commit needs none."""
+    """The replicas known to hold the payload, so that their Commit can omit it."""
 
     def copy(self) -> Leading:
-        """Return the same record, to change on its own."""
+        """Return an independent copy."""
         return replace(self, acks=self.acks.copy(), holders=self.holders.copy())
 
 
@@ -100,13 +102,14 @@ class Held(NamedTuple):
     """A scheduled PreAccept that waits for its time."""
 
     until_us: int
+    """The cluster time at which the instance is registered."""
     late_us: int
-    """How long after its `process_at` it arrived. Negative if it was in time."""
+    """The time from its `process_at` to its arrival. Negative if it was in time."""
     message: PreAccept
 
 
 class Stage(enum.Enum):
-    """What a recovery waits for."""
+    """The stages of a recovery, each named after the answers that it waits for."""
 
     EVIDENCE = "RecoverOK from a slow quorum"
     VALIDATION = "ValidateOK from all of Q"
@@ -121,28 +124,28 @@ class Recovery:
     ballot: Ballot
     sent_us: int
     resent: int = 0
-    """The number of repetitions in this stage."""
+    """The number of retransmissions in this stage."""
     stage: Stage = Stage.EVIDENCE
     since_us: int = 0
-    """When the stage began."""
+    """The monotonic time at which the stage began."""
     replies: dict[ReplicaId, RecoverOK] = field(default_factory=dict)
     patient: bool = True
     """True while the recovery waits for more than a slow quorum. More answers make waiting for competitors rarer."""
     patience_us: int | None = None
-    """When that patience ends. Set once a slow quorum has answered."""
+    """The monotonic time at which that wait ends. It is set once a slow quorum has answered."""
     quorum: frozenset[ReplicaId] = frozenset()
     """Q: the replicas whose answers step 2 read. All of them must validate."""
     k: int = 0
-    """The members of Q that pre-accepted the candidate with exactly `initDep`."""
+    """The number of members of Q that pre-accepted the candidate with exactly `initDep`."""
     candidate: Validate | None = None
-    """The value that may have been decided without votes, as the question to Q."""
+    """The value that may have been decided without votes, as the Validate that Q is sent."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
     """Competitors -> True if one rules the candidate out (V2, K3, K4). One that has yielded (W2) is removed."""
     is_partial: bool = False
     """True if a member of Q named only some of its competitors (W6)."""
     scheduled: frozenset[InstanceId] = frozenset()
-    """The scheduled ones among them."""
+    """The competitors in `against` that are scheduled instances (L6)."""
 
     @property
     def needs_all_of_q(self) -> bool:
@@ -156,7 +159,7 @@ class Recovery:
         self.resent = 0
 
     def copy(self) -> Recovery:
-        """Return the same record, to change on its own."""
+        """Return an independent copy."""
         return replace(self, replies=self.replies.copy(), validated=self.validated.copy(), against=self.against.copy())
 
 
@@ -172,9 +175,9 @@ class Instance:
         self.id = id_
         self.phase = Phase.INIT
         self.bal: Ballot = 0
-        """Highest ballot joined."""
+        """The highest ballot that this replica has joined."""
         self.abal: Ballot = 0
-        """Ballot of the last Accept voted for. Never touched by joining a ballot, PreAccept or Validate."""
+        """The ballot of this replica's last vote. Joining a ballot, PreAccept and Validate never change it."""
         self.nop = False
         """True if the vote (ACC) or the decision (COM) is NOP. Otherwise it is `batch`."""
         self.dep: Vector = ()
@@ -185,7 +188,7 @@ class Instance:
         self.ack_dep: Vector | None = None
         """The dependencies in this replica's answer to PreAccept, written once."""
         self.kind = IMMEDIATE
-        """With `oq`, as in PreAccept. Both are written with `init_dep`."""
+        """The kind of the instance, as in PreAccept. It and the bitmap `oq` are written with `init_dep`."""
         self.oq = 0
         self.tried: Vector = ()
         """Of a unanimous instance: the lane-wise minimum of its candidates that were validated here, or () (K3)."""
@@ -193,11 +196,14 @@ class Instance:
         self.mark = 0
         """The mark of the save that holds the newest state."""
         self.stored_batch = False
+        """True if the batch has been saved. It is written only once."""
         self.learned = False
+        """True if the executor has got a `Learn` for the batch."""
         self.executed = False
         self.answers: dict[ReplicaId, Vector] = {}
         """Of a scheduled instance: the answers of its order quorum."""
         self.votes: dict[tuple[Ballot, bool, Vector], set[ReplicaId]] = {}
+        """The replicas known to have voted for each (ballot, is NOP, dependencies)."""
         self.lead: Leading | None = None
         """Set while this incarnation coordinates the instance."""
         self.recovery: Recovery | None = None
@@ -210,8 +216,7 @@ class Instance:
 
     @property
     def led(self) -> bool:
-        """True if this replica leads the instance at any ballot. It sends its messages again until they are
-        answered."""
+        """True if this replica leads the instance at any ballot, and so retransmits until it is answered."""
         return self.recovery is not None or (self.lead is not None and self.lead.lead0)
 
     @property
@@ -220,7 +225,7 @@ class Instance:
         return self.phase is not Phase.COM and not self.led
 
     def copy(self) -> Instance:
-        """Return the same instance, to change on its own."""
+        """Return an independent copy."""
         twin = Instance(self.id)
         for name in Instance.__slots__:
             setattr(twin, name, getattr(self, name))
@@ -284,7 +289,7 @@ def decode_record(id_: InstanceId, value: bytes, n: int) -> Instance:
 
 
 class State:
-    """All that one replica knows, and the effects of the current step."""
+    """The state that all roles of one replica share, and the effects of the current step."""
 
     __slots__ = (
         "core", "decided", "deleted", "due", "durable", "eager", "effects", "evictable", "executed", "facts", "floor",
@@ -308,43 +313,49 @@ class State:
         self.log = log
         self.zero = zero(config.n)
         self.index = ConflictIndex(config.n)
+        """The conflict index of the instances that are registered here. Answers to PreAccept come from it."""
         self.unregistered = ConflictIndex(config.n)
-        """Commands that may never be registered here: own scheduled ones, and those first heard of by their decision.
-        No answer to PreAccept names them. Validate finds them here, and each `initDep` has them (L1)."""
-        self.held: dict[InstanceId, Held] = {}
-        self.old = self.zero
-        """Slots up to here are no sign of contention."""
-        self.overlap_us: int | None = None
-        """When a PreAccept last lacked a recent conflicting instance."""
-        self.live: dict[InstanceId, Instance] = {}
-        """Instances that have not executed here, or whose decision is not durable yet. The others are in the log only.
+        """The conflict index of commands that may never be registered here.
+
+        These are own scheduled commands, and those first heard of by their decision. No answer to PreAccept names them.
+        Validate finds them here, and each `initDep` has them (L1).
         """
+        self.held: dict[InstanceId, Held] = {}
+        """The scheduled PreAccepts that wait for their time."""
+        self.old = self.zero
+        """For each lane, the slot up to which instances are no sign of contention."""
+        self.overlap_us: int | None = None
+        """The monotonic time at which a PreAccept last lacked a recent conflicting instance, or None."""
+        self.live: dict[InstanceId, Instance] = {}
+        """The instances that have not executed here, or whose decision is not durable. Others are only in the log."""
         self.decided = Watermarks(config.n)
         self.executed = Watermarks(config.n)
         self.highest = [0] * config.n
         """For each lane, the highest slot heard of."""
         self.floor = self.zero
-        """The floor of the newest checkpoint that has executed here."""
+        """The low watermark of the newest checkpoint that has executed here."""
         self.forgotten = self.zero
-        """Everything up to here has left the index. All of it has executed here. See `forget`."""
+        """For each lane, the slot up to which instances have executed and are garbage-collected. See `forget`."""
         self.deleted = self.zero
-        """Records up to here are not read any more, and no message about them is answered."""
+        """For each lane, the slot up to which the log is compacted. No message about those slots is answered."""
         self.peers = Peers(config.n, config.retry_us)
         self.facts: dict[InstanceId, tuple[int, Vector]] = {}
         """For each undecided id, the Waiting message with the largest k, as (k, dep) (I20)."""
         self.mark = 0
+        """The sequence number of the last `Save` of this protocol object."""
         self.durable = 0
+        """The highest mark that the engine has reported as durable."""
         self.now = Now(0, 0)
         self.effects: list[Effect] = []
         self.news: list[InstanceId] = []
         """The ids that were decided in this step, or whose entry in `facts` changed. Recoveries may wait for them."""
         self.due: deque[tuple[int, InstanceId, Own, Ballot]] = deque()
-        """(mark, id, what, ballot): this replica's answers to itself, which count once the mark is durable."""
+        """This replica's answers to itself, as (mark, id, answer, ballot). Each counts once its mark is durable."""
         self.evictable: list[tuple[int, InstanceId]] = []
         """A heap of (mark, id): executed instances that leave memory once the mark is durable."""
 
     def copy(self, config: ProtocolConfig, log: LogView) -> State:
-        """Return the same state between two steps, to change on its own, over `log`."""
+        """Return an independent copy of the state, which reads `log`. Call it between two steps."""
         twin = State(config, self.rng, log)
         twin.index, twin.unregistered = self.index.copy(), self.unregistered.copy()
         twin.live = {id_: instance.copy() for id_, instance in self.live.items()}
@@ -415,8 +426,7 @@ class State:
             raise damaged(f"instance {instance.id}: its batch is not in the log")
 
     def restore(self, executed: Frontier) -> list[Instance]:
-        """Rebuild the index and the watermarks from the log. Return the instances that have not executed,
-        in log order."""
+        """Rebuild the indexes and watermarks from the log, and return the unexecuted instances in log order."""
         self.executed.restore(executed)
         self.decided.restore(Frontier(self.forgotten, frozenset()))
         self.highest = list(self.forgotten)
@@ -439,13 +449,13 @@ class State:
         return rest
 
     def _records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of all instances that are not forgotten, lane by lane."""
+        """Yield the records of all instances that are not garbage-collected, lane by lane."""
         for lane, slot in enumerate(self.forgotten):
             first, last = InstanceId(EPOCH, slot + 1, lane), InstanceId(EPOCH, MAX_SLOT + 1, lane)
             yield from self.log.scan(record_key(b"i", first), record_key(b"i", last))
 
     def ran(self, ids: tuple[InstanceId, ...]) -> None:
-        """Take note that these ids have executed. They leave memory once their decision is on disk."""
+        """Record that these ids have executed. They leave memory once their decision is on disk."""
         for id_ in ids:
             self.executed.add(id_.lane, id_.slot)
             instance = self.live[id_]
@@ -456,14 +466,14 @@ class State:
                 heapq.heappush(self.evictable, (instance.mark, id_))
 
     def evict(self) -> None:
-        """Forget executed instances whose decision is on disk."""
+        """Drop from memory the executed instances whose decision is on disk."""
         while self.evictable and self.evictable[0][0] <= self.durable:
             del self.live[heapq.heappop(self.evictable)[1]]
 
     # -- effects
 
     def others_than(self, peers: Container[ReplicaId]) -> tuple[ReplicaId, ...]:
-        """Return the rest of the peers."""
+        """Return all peers except `peers`."""
         return tuple([peer for peer in self.others if peer not in peers])
 
     def save(self, instance: Instance, *, urgent: bool = True) -> int:
@@ -496,14 +506,14 @@ class State:
         self.effects.append(Note(event=event, id=instance.id, detail=detail, batch=instance.batch))
 
     def note_overlap(self, message: PreAccept, found: Vector) -> None:
-        """Take note if the conflicts `found` here include a recent one that the coordinator did not know."""
+        """Record the time if the conflicts `found` here include a recent one that the coordinator did not know."""
         if found != message.init_dep and not message.payload.is_barrier:
             known = join(message.init_dep, self.old)
             if join(known, found) != known:
                 self.overlap_us = self.now.mono_us
 
     def know(self, instance: Instance, batch: Batch) -> None:
-        """Keep the payload of an id, and tell the executor. An id has one payload for ever."""
+        """Store the payload of an id in memory, and tell the executor its keys. An id has one payload for ever."""
         if instance.batch is None:
             instance.batch = batch
         if not instance.learned:

@@ -1,6 +1,7 @@
-"""Thrifty requests: a lone one among near peers goes only to as many as it needs. The others save a wake-up.
+"""Thrifty requests: a lone request among near peers goes only to as many as it needs. The others save a wake-up.
 
-Safety does not depend on it, since any message may be lost. When a timer fires, the caller asks the rest too.
+Safety does not depend on it, since any message may be lost. When a timer fires, the caller (`coordinator` or `reads`)
+asks the rest too.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from epaxos.protocols.interface import SetTimer
 THRIFT_US: Final = 10_000
 """After this time a thrifty request goes to the other peers too."""
 GENEROUS_US: Final = 1_000_000
-"""For how long after that every request goes to all."""
+"""The time for which every request goes to all peers, after a thrifty one was overdue."""
 
 
 class Thrift:
@@ -27,7 +28,7 @@ class Thrift:
         self._timer = timer
         self._generous_until_us = 0
         self._laggards: frozenset[ReplicaId] = frozenset()
-        """The peers that were last too slow."""
+        """The peers that did not answer the last overdue request in time. They are chosen last."""
 
     def skipped(self, needed: int) -> tuple[ReplicaId, ...]:
         """Return the peers that a request for `needed` answers skips. If there are any, the timer is set."""
@@ -40,6 +41,6 @@ class Thrift:
         return state.others_than(sorted(peers.near, key=lambda p: (p in self._laggards, peers.rtt_us[p]))[:needed])
 
     def overdue(self, laggards: Iterable[ReplicaId]) -> None:
-        """Take note that these peers were asked, and have not answered in time."""
+        """Record that these peers were asked and have not answered in time, and suspend thrift for `GENEROUS_US`."""
         self._laggards = frozenset(laggards)
         self._generous_until_us = self._state.now.mono_us + GENEROUS_US

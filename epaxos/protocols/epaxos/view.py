@@ -1,4 +1,4 @@
-"""The state of an EPaxos replica for people: one row an instance."""
+"""Shows the state of an EPaxos replica as text, with one row for each instance. See `protocols/view.py`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ def _out_of_patience(protocol: Protocol, id_: InstanceId) -> None:
 
 
 _PHASES: Final = ("unknown", "init", "pre", "acc", "com", "executed")
-"""`executed` instances have left memory. `com` ones are decided and wait for others or for the disk."""
+"""The phases in which a message can find an instance.
+
+`executed` instances have left memory. `com` ones are decided and wait for others or for the disk.
+"""
 _NAMES: Final = {phase: phase.name.lower() for phase in Phase}
 _MESSAGES: Final = (
     *("PreAccept", "PreAcceptOK", "Accept", "AcceptOK", "Commit", "Recover", "RecoverOK"),
@@ -47,7 +50,7 @@ _MESSAGES: Final = (
 _OF_LANES: Final = ("HighestSlots", "HighestSlotsOK", "Survey", "SurveyOK", "ReadDeps", "ReadDepsOK")
 """The messages that are about no instance."""
 _ANY: Final = "any"
-"""The phase that they find."""
+"""The phase that is counted for a message about no instance."""
 
 _IMPOSSIBLE: Final = frozenset(
     Cell("unknown", answer) for answer in ("RecoverOK", "Validate", "ValidateOK", "ValidatePart", "Nack")

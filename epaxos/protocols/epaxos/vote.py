@@ -1,4 +1,4 @@
-"""Accept and its votes: one Paxos instance whose votes go to all replicas.
+"""The Accept round: single-decree Paxos for one instance, with votes that go to all replicas.
 
 The coordinator's slow path (ballot 0) and recoveries (ballots above 0) use it. They differ only in how they chose the
 value.
@@ -42,6 +42,7 @@ def ask_again(state: State, instance: Instance, peers: tuple[ReplicaId, ...]) ->
 
 
 def _vote(state: State, instance: Instance, ballot: Ballot, payload: Payload, dep: Vector) -> None:
+    """Cast this replica's vote and save it. The replica counts the vote itself once it is durable."""
     state.join(instance, ballot)
     instance.phase = Phase.ACC
     instance.abal = ballot

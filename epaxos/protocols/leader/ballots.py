@@ -1,10 +1,10 @@
-"""Terms that are ballots: each number belongs to one replica, in rotation. Paxos, VR and Zab use them.
+"""The shared classes of Paxos, VR and Zab, whose terms are ballots: each belongs to one replica, in rotation.
 
 No vote is needed to keep two replicas from leading one term. Its owner asks a quorum to leave all earlier terms, and
 learns from their logs what may be committed.
 
 A replica knows no commit of a later term than its own. So its log equals, up to its commit index, the log of every
-leader that it may follow. A snapshot keeps that true by bringing the term of its source.
+leader that it may follow. A snapshot keeps that true by bringing the term of its sender.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from epaxos.storage.damage import newer
 
 TERM_KEY: Final = b"t"
 NUMBER_RECORD: Final = struct.Struct("<BQ")
-"""u8 version | u64 term."""
+"""The record of a term: u8 version | u64 term."""
 RECORD_VERSION: Final = 1
 REPEAT: Final = "repeat"
 
@@ -50,7 +50,7 @@ class BallotMember(Member):
         super().__init__(config, rng, log, kind, quorum)
         self.term = load_number(log, TERM_KEY)
         self.inherited = 0
-        """At the leader: the end of the log that it took over."""
+        """At the leader: the index of the last entry that it took over from earlier terms."""
 
     @property
     def owner(self) -> ReplicaId | None:
@@ -59,7 +59,10 @@ class BallotMember(Member):
 
     @property
     def settled(self) -> bool:
-        """A follower need not wait: the leader knows the batches that it took over, and ignores their copies."""
+        """True at a leader that has committed the log that it took over, and at every other replica.
+
+        A follower need not wait: the leader knows the batches that it took over, and ignores their copies.
+        """
         return self.commit >= self.inherited or not self.is_leader
 
     def enter(self, term: int) -> None:
@@ -82,18 +85,18 @@ class BallotMember(Member):
 
 
 class BallotElection(Election):
-    """A campaign of several exchanges. Its requests are repeated, and it ends with a save."""
+    """An election of several exchanges. Its requests are repeated, and a durable save ends it."""
 
     state: BallotMember
 
     def __init__(self, state: BallotMember) -> None:
         super().__init__(state)
         self._winning_mark = 0
-        """This replica leads once that save is durable. 0 for none."""
+        """The mark of the save after which this replica leads, once it is durable. 0 for none."""
 
     @abc.abstractmethod
     def refuse(self, peer: ReplicaId) -> None:
-        """Tell the owner of an earlier term that it is over."""
+        """Tell `peer`, the owner of an earlier term, that its term is over."""
 
     def from_leader(self, handler: Handler) -> Handler:
         """Return a handler for messages of leaders, which follows their sender unless its term is over."""

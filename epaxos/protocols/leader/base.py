@@ -1,9 +1,9 @@
-"""Where the log begins.
+"""The base of the log: the last compacted entry, which Raft calls the snapshot index.
 
-Once enough members keep the state at a checkpoint on their disks, nobody reads the entries before it again (`Delete` in
-`protocols/interface.py`). The last of them becomes the *base*, and the log begins behind it. The term of the base is
-still needed, to compare logs. So is what `Dedup` has learned from the entries, since it cannot be learned again. One
-record has all three. It is saved with the first deletion. A member that still lacks such entries gets a snapshot, and
+Once a majority holds the snapshot of a checkpoint, the engine stops reading the entries before it (`Delete` in
+`protocols/interface.py`). The last of them becomes the *base*, and the log begins after it. The term of the base is
+still needed, to compare logs. So is the state of `Dedup`, which cannot be rebuilt without the entries. One record has
+all three, and `member` saves it with the first deletion. A member that still lacks such entries gets a snapshot, and
 the record with it (`Install`).
 """
 
@@ -20,16 +20,17 @@ from epaxos.storage.damage import newer
 
 BASE_KEY: Final = b"f"
 BASE_VERSION: Final = 1
-"""Value: CBOR [version, behind, term, decided], as in `Base`."""
+"""The version of the record under `BASE_KEY`, whose value is CBOR [version, behind, term, decided], as in `Base`."""
 
 
 class Base(NamedTuple):
-    """The entry behind which the log begins, and what is known of the log before."""
+    """The last compacted entry, and the facts that are kept about the log up to it."""
 
     behind: int = 0
+    """The index of the entry. The log begins after it."""
     term: int = 0
     decided: Decided = NOTHING_DECIDED
-    """What the log has decided up to `behind` or further."""
+    """The state of `Dedup` after the log up to `behind`, or further."""
 
 
 def load_base(log: LogView) -> Base:

@@ -1,9 +1,9 @@
-"""A batch takes effect once, however often the log holds it.
+"""Deduplication: a batch takes effect once, however often the log holds it. `Member.decided` applies the filter.
 
 Links duplicate, a forwarded batch is sent again until it has executed, and a new leader cannot know what is in flight.
 So the log may hold a batch twice, and the leader could only prevent that by waiting for messages that may never come.
 The second copy has no effect instead. The log before an entry determines whether it is a copy, so every replica decides
-a NOP at the same index, in every life.
+a NOP at the same index, in every incarnation.
 
 The memory is bounded. A batch is named by its origin, the origin's incarnation and a number that grows. For each origin
 a window of numbers below the highest is kept. A batch below the window or of an earlier incarnation is refused as well,
@@ -22,7 +22,7 @@ _NONE_SEEN: Final = (-1, 0, 0)
 
 
 class Decided(NamedTuple):
-    """What the log up to `upto` has decided, as a value for the disk."""
+    """The state of `Dedup` after the log up to `upto`, in the form that is saved with the base."""
 
     upto: int
     refused: list[int]
@@ -35,7 +35,7 @@ NOTHING_DECIDED: Final = Decided(0, [], [])
 
 
 class Dedup:
-    """What the log up to `upto` has decided."""
+    """Remembers which batches the log up to index `upto` has decided, and turns later copies into NOPs."""
 
     def __init__(self, decided: Decided, numbers: int) -> None:
         """The window of each origin has that many `numbers`."""
@@ -47,10 +47,10 @@ class Dedup:
             origin: (incarnation, highest, int.from_bytes(seen, "little"))
             for origin, incarnation, highest, seen in decided.rows
         }
-        """origin -> (incarnation, highest number, bits of the numbers that were there; bit 0 is the highest)."""
+        """For each origin: (incarnation, highest number, a bit for each number seen, with bit 0 for the highest)."""
 
     def decided(self) -> Decided:
-        """Return what to give `Dedup` in the next life, when the log up to `upto` can no longer be read."""
+        """Return the state from which a later incarnation continues, once the log up to `upto` is compacted."""
         rows = [
             (origin, incarnation, highest, seen.to_bytes(seen.bit_length() + 7 >> 3, "little"))
             for origin, (incarnation, highest, seen) in sorted(self._rows.items())
@@ -58,11 +58,11 @@ class Dedup:
         return Decided(self.upto, sorted(self.refused), rows)
 
     def forget(self, index: int) -> None:
-        """Forget what was refused up to `index`. Nobody reads these entries again."""
+        """Drop the refused indices up to `index`. Those entries are compacted, and are never read again."""
         self.refused = {each for each in self.refused if each > index}
 
     def knows(self, name: BatchNumber) -> bool:
-        """True if a batch of this name would have no effect behind `upto`."""
+        """True if a batch of this name would have no effect after `upto`: it was decided, or comes too late."""
         incarnation, highest, seen = self._rows.get(name.origin, _NONE_SEEN)
         if name.incarnation != incarnation:
             return name.incarnation < incarnation
@@ -70,7 +70,7 @@ class Dedup:
         return below >= self._numbers or (below >= 0 and bool(seen >> below & 1))
 
     def decide(self, payload: Payload) -> Payload:
-        """Return what is decided at the entry behind `upto`, which is committed."""
+        """Advance `upto` by one committed entry, and return its decision: `payload`, or NOP for a refused batch."""
         self.upto += 1
         if not isinstance(payload, Batch):
             return payload

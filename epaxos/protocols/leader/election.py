@@ -1,4 +1,8 @@
-"""When to replace a leader: randomised timeouts with back-off, and no election while the leader is heard."""
+"""The election timer: randomised timeouts with back-off, and no election while the leader is heard.
+
+`LeaderProtocol` passes timers and link events to it. Each protocol's `elect.py` subclasses `Election` with the rules by
+which a leader is chosen. Safety rests on those rules, never on a timeout.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +21,20 @@ no candidate waits long enough to win. Large: after a long partition elections a
 
 
 class Election(abc.ABC):
-    """The timeouts of one replica. A protocol adds how a leader is chosen."""
+    """Decides when one replica campaigns. A protocol's subclass adds how a leader is chosen."""
 
     def __init__(self, state: Member) -> None:
         self.state = state
         self.held = 0
-        """Terms that this replica began as a candidate."""
+        """The number of terms that this replica began as a candidate, for the status."""
         self._since_us = 0
-        """When the election timeout began to run."""
+        """The monotonic time at which the election timeout began to run."""
         self._timeout_us = 0
+        """The length of the current timeout, which is drawn at random."""
         self._heard_us: int | None = None
-        """When the leader of this term was last heard, or None if it is not known to be alive."""
+        """The monotonic time at which this term's leader was last heard, or None if it is not known to be alive."""
         self._failures = 0
+        """The number of failed campaigns in a row. Each doubles the timeout, up to `DOUBLINGS_MAX` times."""
 
     @abc.abstractmethod
     def campaign(self, *, is_invited: bool) -> None:
@@ -36,7 +42,7 @@ class Election(abc.ABC):
 
     @abc.abstractmethod
     def wins(self) -> bool:
-        """Take note of durable saves. Return whether this replica begins to lead now."""
+        """Return whether this replica begins to lead now. `LeaderProtocol` calls it after each `Durable` event."""
 
     @abc.abstractmethod
     def ask(self, peers: tuple[ReplicaId, ...]) -> None:
@@ -64,12 +70,12 @@ class Election(abc.ABC):
         self.state.effects.append(SetTimer(timer=ELECTION, at_us=self._since_us + self._timeout_us))
 
     def heard(self) -> None:
-        """Take note that the leader is alive. The timer stays: it checks this time when it fires."""
+        """Record that the leader is alive. The timer is not set again: `due` checks this time when it fires."""
         self._since_us = self._heard_us = self.state.now.mono_us
         self._failures = 0
 
     def wake(self, timer: Timer) -> None:
-        """Take a timer of the election."""
+        """Handle a timer of the election."""
         self.due()
 
     def due(self) -> None:
@@ -87,8 +93,10 @@ class Election(abc.ABC):
         self.campaign(is_invited=False)
 
     def peer_down(self, peer: ReplicaId) -> None:
-        """End the timeout soon if the link to the leader broke. It may be dead, but that alone does not make others
-        vote."""
+        """End the timeout soon if the link to the leader broke.
+
+        The leader may be dead, but a broken link alone does not make other replicas vote.
+        """
         state = self.state
         state.unlinked.add(peer)
         if self._relies_on(peer):

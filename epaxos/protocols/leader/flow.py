@@ -1,7 +1,8 @@
 """Flow control for one follower: a window in bytes that follows the delay of its acknowledgements.
 
-A fixed window is too small for a long link or too large for a slow one, where it delays heartbeats and overflows the
-link's queue. This one doubles in each round trip while entries are acknowledged promptly, and halves while they queue.
+Each `leadership.Progress` has one. A fixed window is too small for a long link or too large for a slow one, where it
+delays heartbeats and overflows the link's queue. This one doubles in each round trip while entries are acknowledged
+promptly, and halves while they queue.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ ENTRY_BYTES: Final = 128
 
 
 def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tuple[int, Entry, bool]]:
-    """Yield (index, entry, True if it fills the page) for the first entries."""
+    """Yield (index, entry, True if it fills the page) for the first entries, until they reach `page_bytes`."""
     size = 0
     for index, entry in entries:
         size += entry.size + ENTRY_BYTES
@@ -29,14 +30,14 @@ def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tupl
 
 
 class Window:
-    """The entries that were sent to one follower and are not acknowledged."""
+    """Counts the unacknowledged entries of one follower, and limits their bytes."""
 
     __slots__ = ("_flight", "_flight_bytes", "_limit_bytes", "_fastest_us", "_slack_us", "_least_bytes", "_most_bytes")
 
     def __init__(self, slack_us: int, limits: InternalLimits) -> None:
         """An acknowledgement is prompt if it takes at most twice as long as the fastest one, or `slack_us` longer."""
         self._flight: deque[tuple[int, int, int]] = deque()
-        """(index, bytes, when it was sent)"""
+        """The unacknowledged entries, oldest first, as (index, bytes, monotonic time of sending)."""
         self._flight_bytes = 0
         self._limit_bytes = self._most_bytes = limits.follower_bytes
         self._least_bytes = min(limits.follower_bytes_min, limits.follower_bytes)

@@ -1,13 +1,13 @@
-"""The batches of this replica's own clients, on their way to the leader and until they have executed here.
+"""Forwarding: it carries the batches of this replica's clients to the leader, and tracks them until they execute.
 
-The leader appends a batch, and the replica that it came from answers it: execution there finds the waiting clients by
-the batch's name. Until then the origin sends it again when the leader changes, when the link broke, and now and then.
-This is safe because a batch takes effect once however often the log holds it (`dedup`). It is needed because a leader
-may be lost with everything that was sent to it.
+`LeaderProtocol` passes each `Propose` here. The leader appends a batch, and the replica that it came from answers it:
+execution there finds the waiting clients by the batch's name. Until then the origin sends it again when the leader
+changes, when the link broke, and now and then. This is safe because a batch takes effect once however often the log
+holds it (`dedup`). It is needed because a leader may be lost with everything that was sent to it.
 
 A batch that was never sent, because no leader was known by its deadline, is rejected: it was certainly not applied. A
 batch that was sent is settled by its decision, even after its deadline. By then its clients know that the outcome is
-unknown, and later commands of their streams wait until it is known.
+unknown, and later commands of their connections wait until it is known.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ class Own:
     batch: Batch
     deadline_us: int
     sent_us: int | None = None
-    """When it was last appended or forwarded, or None if it never was."""
+    """The monotonic time at which the batch was last appended or forwarded, or None if it never was."""
     term: int = 0
-    """The term in which that was."""
+    """The term in which the batch was last appended or forwarded."""
     first_us: int = 0
-    """When it was first sent in that term."""
+    """The monotonic time at which the batch was first sent in that term."""
     doublings: int = 0
-    """How often it was sent again in that term, up to `DOUBLINGS_MAX`."""
+    """The number of retransmissions in that term, up to `DOUBLINGS_MAX`."""
 
 
 class Forwarding:
-    """All own batches."""
+    """Sends this replica's batches to the leader until they are decided, and grants the engine credit for more."""
 
     def __init__(self, state: Member, lead: Leadership) -> None:
         self.state = state
@@ -60,14 +60,14 @@ class Forwarding:
         self._renewed = 0
         """The last term in which batches of earlier terms were sent again."""
         self._latest = 0, 0
-        """Of the own batch that was decided last: (when it was first sent, when it was decided)."""
+        """The monotonic times at which the last decided own batch was first sent, and was decided."""
 
     def start(self) -> None:
-        """Grant the whole window. No client waits for batches of earlier lives."""
+        """Grant the whole window. No client waits for the batches of earlier incarnations."""
         self.state.effects.append(Credit(n=self.state.window))
 
     def propose(self, batch: Batch, deadline_us: int) -> None:
-        """Take a batch of own clients."""
+        """Accept a batch of this replica's clients, and offer it to the leader."""
         own = self.open[batch.name] = Own(batch, deadline_us)
         self._offer(own)
         if own.sent_us is None:
@@ -101,15 +101,17 @@ class Forwarding:
             state.send((state.leader,), Forward(payload=own.batch), NOTHING)
 
     def on_forward(self, peer: ReplicaId, message: Forward) -> None:
-        """Append a forwarded batch. A replica that does not lead, or is about to hand over, stays silent: the origin
-        asks the next."""
+        """Append a forwarded batch to the log.
+
+        A replica that does not lead, or is about to hand over, stays silent. The origin then asks the next leader.
+        """
         batch = message.payload
         if batch.name.origin != self.state.origins[peer]:
             self.state.note("wrong_owner", f"Forward of {batch} from {peer}", batch=batch)
         elif self.state.is_leader and self.lead.accepting:
             self.lead.append(batch)
 
-    # -- again
+    # -- retransmission
 
     def leader_known(self) -> None:
         """Send the batches that were never sent: there is a leader now."""
@@ -138,7 +140,10 @@ class Forwarding:
             self._again(lambda own: self._due_us(own, wait_us) <= now_us)
 
     def _due_us(self, own: Own, wait_us: int) -> int:
-        """Links keep order. While earlier batches are being decided, this one is queued behind them, not lost."""
+        """Return the monotonic time at which a batch is sent again.
+
+        Links keep order. So while earlier batches are being decided, this one is queued behind them, not lost.
+        """
         if own.sent_us is None:
             return 0
         first_us, decided_us = self._latest
@@ -149,10 +154,10 @@ class Forwarding:
         for own in [own for own in self.open.values() if wanted(own)]:
             self._offer(own)
 
-    # -- what becomes of it
+    # -- after the decision
 
     def decided(self, index: int, batch: Batch) -> None:
-        """Take note of a decided batch, which may be of any replica."""
+        """Stop retransmitting a batch that was decided at `index`. A batch of another replica is ignored."""
         own = self.open.pop(batch.name, None)
         if own is None:
             return

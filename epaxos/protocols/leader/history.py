@@ -1,4 +1,4 @@
-"""Leaders that hand over a whole log, as in VR and Zab.
+"""The shared classes of VR and Zab, in which a new leader hands its whole log to the followers.
 
 A replica is *synced* with a term once its disk has the log that the term's leader took over, and no other entries. Only
 then do its acknowledgements count. Logs rank by that term first, so the best log of a majority has every committed
@@ -27,18 +27,18 @@ SYNCED_KEY: Final = b"h"
 
 
 class History(BallotMember):
-    """A replica with a log without gaps. Its quorum is a majority."""
+    """The state of a VR or Zab replica, whose log has no gaps. Its quorum is a majority."""
 
     log: Log
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         super().__init__(config, rng, log, Log, quorums(config.n).majority)
         self.synced = load_number(log, SYNCED_KEY)
-        """The last term that it was synced with."""
+        """The last term that this replica was synced with. It is saved under `SYNCED_KEY`."""
 
     @property
     def is_synced(self) -> bool:
-        """True if it is synced with the present term."""
+        """True if this replica is synced with the present term."""
         return self.synced == self.term
 
     @property
@@ -72,6 +72,7 @@ class HistoryLeadership(BallotLeadership):
     def __init__(self, state: History) -> None:
         super().__init__(state)
         self.synced: set[ReplicaId] = set()
+        """The followers that have reported that they are synced with this term."""
 
     def begin(self) -> None:
         self.synced = set()
@@ -93,7 +94,7 @@ class HistoryView(LeaderView):
     """Shows the term, and the one that the log is synced with."""
 
     SYNCED: ClassVar[str]
-    """The protocol's word for the second."""
+    """The protocol's word for the term that the log is synced with."""
 
     def stored_term(self, log: LogView) -> int:
         return load_number(log, TERM_KEY)

@@ -1,6 +1,7 @@
-"""The leader: it appends, replicates in a pipeline, commits, and knows whether a quorum still follows it.
+"""The leader's role: it appends, replicates in a pipeline, commits, and knows whether a quorum still follows it.
 
-Entries leave as they are appended, without waiting for answers, up to a window for each follower.
+Each protocol's `lead.py` subclasses `Leadership` with its messages. Entries leave as they are appended, without waiting
+for answers, up to a window for each follower.
 
 They leave with `after=NOTHING`, so the leader's disk works while the entry travels (Ongaro's dissertation, 10.2.1). The
 term that they reveal was on disk before the leader began. A follower's log may get ahead of the leader's, which is
@@ -24,41 +25,42 @@ SPREAD: Final = "spread"
 
 
 class Progress:
-    """What the leader knows of one follower."""
+    """The leader's record of one follower: how far its log matches, and which entry is sent next."""
 
     __slots__ = ("match", "next", "probing", "window", "heard_us", "round", "told")
 
     def __init__(self, next_: int, now_us: int, window: Window) -> None:
         self.match = 0
-        """The follower's log equals the leader's up to here, on disk."""
+        """The index up to which the follower's log is known to equal the leader's, on disk. It never decreases."""
         self.next = next_
         """The index of the next entry to send."""
         self.probing = False
         """True after a refusal. Only a question about `next - 1` is sent until the follower agrees."""
         self.window = window
         self.heard_us = now_us
+        """The monotonic time of the follower's last answer, or of the start of the term."""
         self.round = 0
-        """The latest round that it answered. It still followed when that round began."""
+        """The latest round that the follower has answered. It still followed this leader when that round began."""
         self.told = 0
-        """The commit index that it was told, as far as its log goes."""
+        """The last commit index that was sent to the follower, capped at the entries that were sent to it."""
 
     def is_open(self) -> bool:
         """True if one more entry may be sent."""
         return not self.probing and self.window.is_open()
 
     def sent(self, index: int, size: int, now_us: int) -> None:
-        """Take note that the entry `next` was sent."""
+        """Record that the entry at `index` was sent, with a batch of `size` bytes."""
         self.next = index + 1
         self.window.sent(index, size, now_us)
 
     def acknowledged(self, index: int, now_us: int) -> None:
-        """Take note that the follower holds everything up to `index`."""
+        """Record that the follower's disk holds the log up to `index`."""
         self.match = max(self.match, index)
         self.next = max(self.next, index + 1)
         self.window.acknowledged(self.match, now_us)
 
     def agrees(self, index: int, now_us: int, *, counts: bool = True) -> None:
-        """Take an acknowledgement, which may answer the probe. Unless it `counts`, it only opens the window."""
+        """Record an acknowledgement, which may end the probe. Unless it `counts`, it does not raise `match`."""
         if counts:
             self.match = max(self.match, index)
         self.window.acknowledged(index, now_us)
@@ -84,7 +86,7 @@ class Leadership(abc.ABC):
         self.state = state
         self.progress: dict[ReplicaId, Progress] = {}
         self.round = 0
-        """The rounds of this term. Each message names the latest, and an answer confirms that it had begun."""
+        """The number of the latest round of this term. Each message names it, and an answer confirms it had begun."""
         self.accepting = True
         """False while leadership is being handed over."""
         self._names: set[BatchNumber] = set()
@@ -128,7 +130,7 @@ class Leadership(abc.ABC):
         self._send_entry(ready, log.last)
 
     def committed(self, name: BatchNumber) -> None:
-        """Forget a committed batch. `Dedup` knows it from here on."""
+        """Drop the name of a committed batch. From now on `Dedup` recognises its copies."""
         self._names.discard(name)
 
     # -- sending
@@ -148,7 +150,7 @@ class Leadership(abc.ABC):
         self._transmit(peers, prev, entry, round_)
 
     def _pump(self, peer: ReplicaId) -> None:
-        """Send what the follower lacks, as far as its window goes. Old entries are read from disk."""
+        """Send the entries that the follower lacks, as far as its window allows. Old ones are read from disk."""
         progress = self.progress[peer]
         while progress.next <= self.state.log.last and progress.is_open():
             self._send_entry((peer,), progress.next)
@@ -177,21 +179,21 @@ class Leadership(abc.ABC):
             self._send(tuple(group), next_ - 1, None, round_)
 
     def shortened(self) -> None:
-        """Go on behind the new base of the log with followers that were to be sent entries before it."""
+        """After a compaction, move the `next` index of each follower past the new base of the log."""
         for progress in self.progress.values():
             progress.next = max(progress.next, self.state.log.base + 1)
 
     # -- answers
 
     def _heard(self, peer: ReplicaId, round_: int = 0) -> Progress:
-        """Take note of an answer of this term, and return the follower's progress."""
+        """Record an answer of this term, and return the follower's progress."""
         progress = self.progress[peer]
         progress.heard_us = self.state.now.mono_us
         progress.round = max(progress.round, round_)
         return progress
 
     def advance(self) -> None:
-        """Commit what a quorum has on disk."""
+        """Commit the entries that a quorum has on disk."""
         state, index = self.state, self._committable()
         if index > state.commit:
             state.commit_upto(index)
@@ -217,8 +219,7 @@ class Leadership(abc.ABC):
         return sorted((self.round, *(p.round for p in self.progress.values())), reverse=True)[self.state.quorum - 1]
 
     def is_cut_off(self) -> bool:
-        """True if no quorum was heard for an election timeout (CheckQuorum). The others may have elected a new
-        leader."""
+        """True if no quorum was heard for an election timeout (CheckQuorum), so another leader may exist."""
         heard = (p.heard_us for p in self.progress.values())
         latest = sorted((self.state.now.mono_us, *heard), reverse=True)[self.state.quorum - 1]
         return latest + self.state.election_us() <= self.state.now.mono_us

@@ -3,8 +3,8 @@
 Entries that have not executed or are not durable are in memory. The others are read from disk when a follower lags. The
 terms of all entries are in memory, as the few indices at which they change. Indices begin at 1; entry 0 has term 0.
 
-The log begins behind its base (see `base`), which is entry 0 until something is deleted. Of the entries before, only
-the term of the base is known.
+`Member` owns the log, and emits its saves. The log begins after its base (see `base`), which is entry 0 until the first
+compaction. Of the entries before, only the term of the base is known.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from epaxos.storage.damage import damaged, newer
 
 RECORD_VERSION: Final = 1
 ENTRY_HEADER: Final = struct.Struct("<BQ")
-"""Value of an entry: u8 version | u64 term | the batch, as received; nothing behind the term is a NOP.
-Its key is the letter l and the index (u64, big-endian)."""
+"""The header of an entry's record: u8 version | u64 term. The batch follows as received, and nothing for a NOP.
+
+The key of the record is the letter l and the index (u64, big-endian).
+"""
 
 
 class Entry(NamedTuple):
@@ -67,14 +69,14 @@ def load_entry(view: LogView, index: int) -> Entry | None:
 
 
 class Entries(abc.ABC):
-    """The entries behind `base`, up to `last`. The methods change memory only; `Member` saves."""
+    """The entries after `base`, up to `last`. The methods change memory only, and `Member` emits the saves."""
 
     def __init__(self, view: LogView, base: Base) -> None:
         """Read the entries from disk. Raises StorageError if they do not fit together."""
         self._view = view
         self._entries: dict[int, Entry] = {}
         self._unsynced: deque[tuple[int, int]] = deque()
-        """(mark, index): entries up to the index are on disk once the mark is durable."""
+        """Pairs of (mark, index): the entries up to the index are on disk once the save with that mark is."""
         self.base = base.behind
         """The index of the last entry before the log. It is committed, and has executed here."""
         first = entry_key(base.behind + 1)
@@ -93,7 +95,7 @@ class Entries(abc.ABC):
 
     @abc.abstractmethod
     def _found(self, index: int, value: bytes) -> None:
-        """Take note of the next record on the disk."""
+        """Account for the next record on the disk, while the log is loaded."""
 
     @abc.abstractmethod
     def term(self, index: int) -> int:
@@ -130,12 +132,12 @@ class Entries(abc.ABC):
         self._unsynced = deque((mark, min(index, last)) for mark, index in self._unsynced)
 
     def synced(self, mark: int) -> None:
-        """Take note that saves up to that mark are durable."""
+        """Raise `durable`, now that the saves up to that mark are on disk."""
         while self._unsynced and self._unsynced[0][0] <= mark:
             self.durable = max(self.durable, self._unsynced.popleft()[1])
 
     def evict(self, executed: int) -> None:
-        """Forget entries up to `executed` that are on disk."""
+        """Drop from memory the entries up to `executed` that are on disk."""
         upto = min(executed, self.durable)
         while self._lowest <= upto:
             self._entries.pop(self._lowest, None)
@@ -162,7 +164,7 @@ class Log(Entries):
 
     def __init__(self, view: LogView, base: Base) -> None:
         self._starts = [base.behind]
-        """The base, and the indices behind it at which a new term begins. `_terms` has the terms."""
+        """The base, and the indices after it at which a new term begins. `_terms` has the terms."""
         self._terms = [base.term]
         super().__init__(view, base)
 
@@ -215,7 +217,7 @@ class Log(Entries):
             self._terms.append(term)
 
     def put(self, index: int, entry: Entry, mark: int) -> range:
-        """Make `entry` the last one."""
+        """Make `entry` the last one, at `index`. Return the indices of the entries that this drops."""
         assert index <= self.last + 1, f"entry {index} would leave a gap after entry {self.last}"
         dropped = self.cut(index - 1) if index <= self.last else range(0)
         self._extend(index, entry.term)
@@ -224,7 +226,7 @@ class Log(Entries):
         return dropped
 
     def cut(self, last: int) -> range:
-        """Drop all entries behind `last` and return their indices."""
+        """Drop all entries after `last`, and return their indices."""
         dropped = range(last + 1, self.last + 1)
         for index in dropped:
             self._entries.pop(index, None)

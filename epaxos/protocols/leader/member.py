@@ -1,4 +1,8 @@
-"""What the shared rules know of a replica: log, leader, term, commit index and timeouts."""
+"""The state that all protocols with a leader share: log, leader, term, commit index and timeouts.
+
+Each protocol's `State` extends `Member`, and all its roles work on that one object. The commit index never decreases,
+and a committed entry is never replaced. A *mark* is the sequence number of a `Save`.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +34,10 @@ from epaxos.quorums import quorums
 from epaxos.storage.damage import damaged
 
 ERASED_FOR_EACH: Final = 2
-"""The records that are deleted for each entry that executes. Above 1, so that deletion keeps up. Large: syncs take
-longer behind a checkpoint."""
+"""The number of records that are deleted for each entry that executes.
+
+It is above 1, so that deletion keeps up. Large: syncs take longer after a checkpoint.
+"""
 
 
 class Role(enum.Enum):
@@ -50,7 +56,7 @@ def index_id(index: int) -> InstanceId:
 
 
 class Member(abc.ABC):
-    """One replica, and the effects of the current step."""
+    """The state of one replica, and the effects of the current step."""
 
     TERM: ClassVar[str] = "term"
     """The protocol's word for a term, and the name of that field in its messages."""
@@ -71,9 +77,9 @@ class Member(abc.ABC):
         self.origins = tuple(map(config.origin, range(config.n)))
         """The origin in the names of each replica's batches."""
         self.quorum = quorum
-        """The replicas that commit an entry or confirm a leader. Every election must include one of them."""
+        """The number of replicas that commit an entry or confirm a leader. Every election must include one of them."""
         self.election_quorum = quorums(config.n).majority
-        """The replicas that elect a leader."""
+        """The number of replicas that elect a leader."""
         self.unlinked: set[ReplicaId] = set()
         """The peers whose link is down."""
         self.others = tuple(p for p in range(config.n) if p != config.me)
@@ -88,10 +94,13 @@ class Member(abc.ABC):
         self.fresh: list[tuple[int, Batch, bool]] = []
         """(index, batch, True if it takes effect there) of the entries committed in this step."""
         self.executed = 0
+        """The index of the last entry that has executed here."""
         self.unread = 0
-        """No entry up to this index will be read again. The log will begin behind it."""
+        """The index up to which the engine reads no entry again. `shorten` makes it the base of the log."""
         self.mark = 0
+        """The sequence number of the last `Save` of this protocol object."""
         self.durable = 0
+        """The highest mark that the engine has reported as durable."""
         self.rtt_us = [0] * config.n
         self.measured: set[ReplicaId] = set()
         """The peers whose round trip was measured. The others have an estimate."""
@@ -117,7 +126,7 @@ class Member(abc.ABC):
         """Return the member with the log that an election among these would choose. None of them is started."""
 
     def start(self, executed: int) -> None:
-        """Decide what has executed. The rest of the log waits for a leader."""
+        """Treat the entries up to `executed` as committed. The rest of the log waits for a leader."""
         if executed < self.log.base:
             raise damaged(f"{executed} entries have executed, and the log begins after entry {self.log.base}")
         if executed > self.log.base:
@@ -138,7 +147,7 @@ class Member(abc.ABC):
         """Commit and decide the entries up to `index`, in order. A lower index than before is ignored.
 
         This replica's disk need not hold them, since a quorum's disks do and every later leader has them. If a power
-        cut takes the copies here, it also takes the apply mark, which is saved behind them, and the entries are sent
+        cut takes the copies here, it also takes the applied record, which is saved after them, and the entries are sent
         again.
         """
         for each in range(self.commit + 1, index + 1):
@@ -148,7 +157,7 @@ class Member(abc.ABC):
                 self.fresh.append((each, held, payload is held))
         self.commit = max(self.commit, index)
 
-    # -- what is saved
+    # -- saves
 
     def put(self, index: int, entry: Entry) -> None:
         """Put `entry` at `index`, and drop the entries that it contradicts.
@@ -164,11 +173,12 @@ class Member(abc.ABC):
             self.note("suffix_dropped", f"{len(dropped)} entries behind {index - 1}")
 
     def shorten(self, executed: int) -> bool:
-        """Let the log begin behind `unread`, and delete a few records before it, now that `executed` more entries ran.
-        Return whether the base has moved.
+        """Compact the log up to `unread`, and return whether the base has moved.
+
+        Each call deletes a few records before the base, in proportion to the `executed` entries that have just run.
 
         Nothing waits for the disk: if a power cut takes the new base, it takes all later deletions as well. Raises
-        AssertionError if the entry behind the new base has not executed, or is not on this disk.
+        AssertionError if the entry after the new base has not executed, or is not on this disk.
         """
         puts: tuple[tuple[bytes, bytes], ...] = ()
         if self.unread > self.log.base:
@@ -183,11 +193,11 @@ class Member(abc.ABC):
         return bool(puts)
 
     def memory(self, executed: int) -> bytes:
-        """Return what `install` needs with a snapshot: the record of a log that begins behind that entry."""
+        """Return the protocol's part of a snapshot: the base record of a log that begins after entry `executed`."""
         return encode_base(Base(executed, self.log.term(executed), self.dedup.decided()))
 
     def install(self, memory: bytes) -> None:
-        """Save what the next incarnation needs to begin behind the entry of a snapshot."""
+        """Save the base of a fetched snapshot for the next incarnation, and drop the entries that contradict it."""
         base = decode_base(memory)
         if base.term > self.term:
             self.enter(base.term)

@@ -1,4 +1,13 @@
-"""A protocol with a leader behind `Protocol.step`: which rule handles which event."""
+"""The entry point that Raft, Paxos, VR and Zab share: `LeaderProtocol.step` passes each event to its role.
+
+The roles work on one `Member` (`member`), which holds the log (`log`, `base`, `dedup`) and collects the effects:
+
+- `election` decides when to campaign, and `transfer` hands leadership to the preferred replica.
+- `leadership` replicates and commits entries, with the flow control of `flow`.
+- `forward` and `reads` carry the writes and the reads of this replica's clients to the leader.
+
+`ballots` and `history` hold the rules that only some of the four protocols share.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +58,7 @@ Handler = Callable[[ReplicaId, Any], None]
 
 
 class LeaderProtocol(Protocol):
-    """One replica. A subclass supplies its state, its election, its leader, and the handlers of its messages."""
+    """A protocol with a leader at one replica. A subclass supplies the state, the roles and the message handlers."""
 
     reads_apart = True
 
@@ -117,7 +126,7 @@ class LeaderProtocol(Protocol):
                 self.reads.leader_known()
         self.forward.renew()
 
-    # -- life
+    # -- start, timers and other events
 
     def _start(self, event: Start) -> None:
         self.state.start(event.executed.watermark[0])
@@ -126,7 +135,7 @@ class LeaderProtocol(Protocol):
         self.elect.start()
 
     def _has_to_tick(self) -> bool:
-        """True if ticks are needed: there are peers, or there is something to send again."""
+        """True if ticks are needed: this replica leads, or has batches or reads that it may have to send again."""
         return self.state.is_leader or bool(self.forward.open or self.reads.open)
 
     def _tick_later(self) -> None:
@@ -190,7 +199,10 @@ class LeaderProtocol(Protocol):
         self.forward.executed(event.ids)
 
     def _delete(self, event: Delete) -> None:
-        """Remember what can go. It goes when something executes, in one write with the engine's record that says so."""
+        """Record up to where the log may be compacted.
+
+        The entries go when something next executes, in one write with the engine's record of that compaction.
+        """
         assert isinstance(event.floor, int)
         self.state.unread = max(self.state.unread, event.floor)
 
@@ -223,8 +235,10 @@ class LeaderProtocol(Protocol):
     # -- views
 
     def recall(self, id_: InstanceId) -> tuple[Payload, Order] | None:
-        """Return the decision of `id_`. Before `Start` the engine asks for executed ids only, which shows how much is
-        committed."""
+        """Return the decision of `id_`, or None.
+
+        Before `Start` the commit index is unknown, so every entry counts. The engine then asks for executed ids only.
+        """
         state, index = self.state, id_.slot
         known = state.log.base < index <= (state.commit if self._started else state.log.last)
         if id_.epoch != EPOCH or id_.lane or not known:

@@ -5,8 +5,8 @@ waits for the execution of that index sees everything that was answered before t
 leader for an index only, and answers the read itself. While enough rounds are in flight, further reads share the next
 one. There are no leases, so no clock is trusted.
 
-A request and its answer name the incarnation that asked. Otherwise a late answer to an earlier life could be taken for
-one to a read with the same number, and its index would be too old.
+A request and its answer name the incarnation that asked. Otherwise a late answer to an earlier incarnation could be
+taken for one to a read with the same number, and its index would be too old.
 """
 
 from __future__ import annotations
@@ -27,27 +27,30 @@ every read has heartbeats of its own."""
 
 
 class _Round(NamedTuple):
+    """A round of heartbeats in flight, the commit index when it began, and the reads that wait for it."""
+
     round: int
     commit: int
     names: list[BatchNumber]
 
 
 class Reads:
-    """The reads of this replica's clients, and at the leader those of all replicas."""
+    """Gets a read index for the reads of this replica's clients. At the leader it also confirms those of all others."""
 
     def __init__(self, state: Member, lead: Leadership) -> None:
         self.state = state
         self.lead = lead
         self.open: dict[BatchNumber, int] = {}
-        """Own reads without an index -> when each was asked for, or 0 if it was not. Oldest first."""
+        """The own reads without an index, oldest first, each with the monotonic time of its request, or 0."""
         self._waiting: list[BatchNumber] = []
+        """At the leader: the reads that wait for the next round to begin."""
         self._rounds: deque[_Round] = deque()
         self.served = 0
 
     # -- at the replica that was asked
 
     def read(self, name: BatchNumber, deadline_us: int) -> None:
-        """Take a batch of own clients that only reads."""
+        """Accept a read-only batch of this replica's clients, and ask the leader for its index."""
         self.state.effects.append(SetTimer(timer=("read", name), at_us=deadline_us))
         self._ask([name])
 
@@ -101,8 +104,10 @@ class Reads:
     # -- at the leader
 
     def on_read_index(self, peer: ReplicaId, message: ReadIndex) -> None:
-        """Take a read of a follower's clients. A replica that leads no longer stays silent, and the follower asks the
-        next leader."""
+        """Queue a follower's read for the next round.
+
+        A replica that no longer leads stays silent, and the follower asks the next leader.
+        """
         if self.state.is_leader:
             self._waiting.append(BatchNumber(self.state.origins[peer], message.incarnation, message.number))
             self.proceed()

@@ -1,4 +1,4 @@
-"""Handing leadership to the preferred replica (Ongaro's dissertation, 3.10).
+"""Leadership transfer to the preferred replica (Ongaro's dissertation, 3.10). `LeaderProtocol` runs it at the leader.
 
 The election that follows deposes the leader whether it succeeds or not. And a leader may serve with fewer replicas than
 an election needs (Flexible Paxos). So it hands over only once an election quorum has shown that it works.
@@ -16,8 +16,11 @@ from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import TimeoutNow
 
 PATIENCE: Final = 10
-"""Election timeouts between two attempts. Small: a preferred replica that cannot lead costs an election each time.
-Large: the leader stays far from its clients for longer."""
+"""The number of election timeouts between two attempts.
+
+Small: a preferred replica that cannot lead costs an election each time. Large: the leader stays far from its clients
+for longer.
+"""
 NEAR_TICKS: Final = 4
 """The preferred replica is nearly caught up if it has what the log held this many heartbeat intervals ago. That is up
 to two of the longest round trips, more than an answer takes on a link that keeps up. Proposals wait until it has the
@@ -31,8 +34,11 @@ class Transfer:
         self.state = state
         self.lead = lead
         self.target: ReplicaId | None = None
+        """The replica that is to take over, or None if no transfer is in progress."""
         self._until_us = 0
+        """The monotonic time at which the transfer in progress is given up."""
         self._next_us = 0
+        """The monotonic time before which no transfer begins."""
         self._ends: deque[int] = deque(maxlen=NEAR_TICKS)
         """The end of the log at the latest ticks, the oldest first."""
 
@@ -43,8 +49,10 @@ class Transfer:
         self._next_us = self.state.now.mono_us + self.state.election_us()
 
     def tick(self) -> None:
-        """Begin a hand-over when an election quorum with the preferred replica is nearly caught up. Give up if that
-        replica does not take over in time."""
+        """Begin a transfer when an election quorum with the preferred replica is nearly caught up.
+
+        Give the transfer up if that replica does not take over within an election timeout.
+        """
         state, now_us, preferred = self.state, self.state.now.mono_us, self.state.preferred
         self._ends.append(state.log.last)
         if self.target is not None:
@@ -70,8 +78,10 @@ class Transfer:
         self.check()
 
     def check(self) -> None:
-        """Tell the target to take over once an election quorum has the whole log. Repeated with every answer, since
-        messages may be lost."""
+        """Send TimeoutNow to the target once an election quorum has the whole log.
+
+        The message is repeated with every answer of a follower, since it may be lost.
+        """
         if self.target is not None and self._can_elect(self.target, self.state.log.last):
             # reveals only the term, which was on disk before the election
             self.state.send((self.target,), TimeoutNow(term=self.state.term), NOTHING)

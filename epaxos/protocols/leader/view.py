@@ -1,4 +1,7 @@
-"""What people and the simulator read of a protocol with a leader: rows, and neutral notes in place of its messages."""
+"""Shows the state of a protocol with a leader as rows of text. See `protocols/view.py`.
+
+It also translates each protocol's messages into `Leads` and `Holds`, so that one invariant can check all of them.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class LeaderView(abc.ABC):
 
     lanes: Final = False
     actions: Final[Mapping[str, Action]] = {}
-    """None: a scenario begins an election with the timer of that name."""
+    """There are no actions: a scenario begins an election with the timer of that name."""
     TERM: ClassVar[str]
     ROLES: ClassVar[Mapping[Role, str]]
     """The protocol's roles, and its words for them."""
@@ -49,7 +52,7 @@ class LeaderView(abc.ABC):
 
     @abc.abstractmethod
     def note(self, message: Message) -> Leads | Holds | None:
-        """Return what a message says about its sender."""
+        """Return the claim that a message makes about its sender, or None if it makes none."""
 
     @abc.abstractmethod
     def stored_term(self, log: LogView) -> int:
@@ -61,7 +64,7 @@ class LeaderView(abc.ABC):
 
     @abc.abstractmethod
     def stored_promises(self, log: LogView, words: Words) -> str:
-        """Return the same from a disk."""
+        """Return the text of `promises` for the records on a disk."""
 
     def rows(self, protocol: Protocol, words: Words) -> list[Row]:
         """Return the term and role, the commit index, and the log."""

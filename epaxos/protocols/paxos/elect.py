@@ -1,4 +1,4 @@
-"""Phase 1, once for the whole log: a proposer collects promises and votes, and fills the gaps with NOPs.
+"""Phase 1 of Multi-Paxos, once for the whole log: a proposer collects promises and votes, and fills gaps with NOPs.
 
 The proposer's own acceptor promises last. So a replica that is cut off raises no promise, and does not preempt the
 leader when it returns. A ballot reaches phase 2 only after that promise is durable, hence in one incarnation only.
@@ -29,13 +29,13 @@ class _Report:
     next: int
     """The first slot that is not reported, or 0 if the report is complete."""
     early: dict[int, tuple[int, bool]] = field(default_factory=dict)
-    """`Promise.first` -> (`next` after that message, True if it pauses)."""
+    """The messages that overtook earlier ones: `Promise.first` -> (`next` after it, True if it pauses)."""
     is_flowing: bool = False
-    """True if it has grown since the last request."""
+    """True if the report has grown since the last request."""
 
 
 class Elect(BallotElection):
-    """Proposer and acceptor in phase 1."""
+    """The proposer and the acceptor of one replica in phase 1."""
 
     state: State
 
@@ -45,12 +45,15 @@ class Elect(BallotElection):
         self._ballot = 0
         """The ballot of the current campaign, or 0."""
         self._highest = 0
+        """The highest ballot that this replica has campaigned with, or has seen in a Prepare."""
         self._transfer = False
         self._retries = False
         """True if the last preemption was answered without a pause."""
         self._reports: dict[ReplicaId, _Report] = {}
+        """The progress of each acceptor's report in the current campaign."""
         self._decrees = defaultdict[int, Decree](Decree)
         self._reported = 0
+        """The number of Promise messages that this campaign has read in order. It is sent as `Prepare.heard`."""
         self._progress = 0, 0
         """The highest (`ballot`, `heard`) of a Prepare that was promised."""
 
@@ -86,7 +89,7 @@ class Elect(BallotElection):
         )
 
     def on_promise(self, peer: ReplicaId, message: Promise) -> None:
-        """Take a part of a report. Votes of acceptors outside the quorum do no harm."""
+        """Record one part of an acceptor's report. Votes of acceptors outside the quorum do no harm."""
         if message.ballot != self._ballot or self._winning_mark:
             return
         report = self._reports[peer]
@@ -103,13 +106,14 @@ class Elect(BallotElection):
         self._count()
 
     def _count(self) -> None:
+        """Once an election quorum has reported, save the own promise. The campaign is won when that is durable."""
         state = self.state
         if 1 + sum(not report.next for report in self._reports.values()) >= state.election_quorum:
             state.enter(self._ballot)
             self._winning_mark = state.mark
 
     def wins(self) -> bool:
-        """Vote, in the new ballot, for everything that may be chosen."""
+        """Return whether the campaign is won. If so, vote in the new ballot for every value that may be chosen."""
         state, decrees = self.state, self._decrees
         if not super().wins():
             return False
@@ -165,6 +169,7 @@ class Elect(BallotElection):
         return 0 < message.first <= max(state.log.base, lagging)
 
     def _promise(self, peer: ReplicaId, message: Prepare) -> None:
+        """Promise the ballot, and report one page of votes from slot `message.first` on."""
         state, ballot, first = self.state, message.ballot, message.first
         self.follow(ballot)
         if (ballot, message.heard) > self._progress:  # a proposer that hears no answers must not delay others

@@ -1,4 +1,7 @@
-"""Phase 2 at an acceptor, which is also a learner. It votes in any order of slots."""
+"""Phase 2 of Multi-Paxos at an acceptor, which also learns the chosen values. It votes in any order of slots.
+
+`protocol` passes on only the messages of a leader whose ballot is not below the promise.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,13 @@ from epaxos.protocols.paxos.state import State
 
 
 class Follow:
-    """Takes the messages of the promised ballot's leader. Every answer waits for the disk."""
+    """Handles the messages of the promised ballot's leader. Every answer waits for the disk."""
 
     def __init__(self, state: State) -> None:
         self.state = state
 
     def on_accept(self, peer: ReplicaId, message: Accept) -> None:
-        """Vote. A slot that is known to be chosen has this payload already."""
+        """Vote for the payload, and answer. A slot that is known to be chosen has this payload already."""
         state, slot = self.state, message.slot
         if slot > state.commit and not state.log.has_vote(slot, message.ballot):
             state.put(slot, Entry(message.ballot, message.payload))
@@ -23,7 +26,7 @@ class Follow:
         self._answer(peer, slot, message.round)
 
     def on_chosen(self, peer: ReplicaId, message: Chosen) -> None:
-        """Learn, and ask for the slots that were lost."""
+        """Decide the chosen slots, and ask for those whose Accept was lost."""
         state = self.state
         self._learn(message.commit)
         if message.sent > state.log.matched:

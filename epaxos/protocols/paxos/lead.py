@@ -1,4 +1,4 @@
-"""Phase 2 at the leader. Each slot is chosen by a quorum of its own, and slots are decided in order."""
+"""Phase 2 of Multi-Paxos at the leader. Each slot is chosen by a quorum of its own, and slots are decided in order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from epaxos.protocols.paxos.synod import Decree
 
 
 class Lead(BallotLeadership):
-    """What a replica does while it leads."""
+    """The leader's role in Multi-Paxos: it sends Accept and Chosen, and counts votes."""
 
     def __init__(self, state: State) -> None:
         super().__init__(state)
@@ -32,7 +32,10 @@ class Lead(BallotLeadership):
             self._pump(peer)
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
-        """A chosen value is safe in this ballot too, so an acceptor catches up by Accept."""
+        """Send Accept, or Chosen without an entry.
+
+        A chosen value is safe in this ballot too, so an acceptor also catches up by Accept.
+        """
         state = self.state
         if entry is None:
             state.send(peers, Chosen(ballot=state.term, sent=prev, commit=state.commit, round=round_), NOTHING)

@@ -1,4 +1,7 @@
-"""Multi-Paxos: which rule handles which message. The rules are in the modules beside this one; begin with `synod`."""
+"""The entry point of Multi-Paxos: it gives `LeaderProtocol` the handlers of its messages.
+
+The rules are in `elect` (phase 1), and in `lead` and `follow` (phase 2). Read `synod` first.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class Paxos(LeaderProtocol):
         return text
 
     def status(self) -> Mapping[str, object]:
-        """Leave votes of lower ballots out of `known`: they stay until the log reaches their slots."""
+        """Return the status. `known` leaves out votes of lower ballots, which stay until the log reaches them."""
         state = self.state
         sizes = {"commit_quorum": state.quorum, "election_quorum": state.election_quorum}
         return {**super().status(), "known": state.log.matched, **sizes}

@@ -1,6 +1,6 @@
-"""What an acceptor keeps: one promise for all slots, and its last vote in each.
+"""The durable state of a Paxos acceptor: one promise for all slots, and its last vote in each slot.
 
-Both are on disk before they are told or counted. Votes are never dropped, only replaced or compacted. A slot that is
+Both are on disk before they are sent or counted. Votes are never dropped, only replaced or compacted. A slot that is
 chosen keeps its vote as the log entry, so each batch is written once.
 """
 
@@ -73,7 +73,7 @@ class Slots(Entries):
 
 
 class State(BallotMember):
-    """All that one replica knows. `term` is its promise, and `quorum` that of phase 2."""
+    """The state of one Paxos replica. `term` is its promise, and `quorum` the size of a quorum in phase 2."""
 
     TERM = "ballot"
     log: Slots

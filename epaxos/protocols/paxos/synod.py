@@ -5,7 +5,7 @@
 3. With the reports of an election quorum, the proposer asks for votes on `Decree.value`.
 4. An acceptor that still `may_join` votes for it. With the votes of a commit quorum the value `is_chosen`.
 
-Promises and votes are on disk before they are told. Suppose that a value is chosen in ballot b. The election quorum of
+Promises and votes are on disk before they are sent. Suppose that a value is chosen in ballot b. The election quorum of
 any higher ballot includes one of its voters, so the highest reported vote is of b or later. By induction all those
 votes are for that value, and it is proposed again. Only quorums of different kinds have to intersect (Flexible Paxos).
 
@@ -36,7 +36,7 @@ class Decree:
         self.voters: set[ReplicaId] = set()
 
     def report(self, vote: Entry) -> None:
-        """Take the last vote of an acceptor that has promised this ballot."""
+        """Record the last vote of an acceptor that has promised this ballot."""
         if self.highest is None or vote.term > self.highest.term:
             self.highest = vote
 

@@ -1,4 +1,4 @@
-"""The state of a Paxos replica for people: its promise, its role, and its votes, one row a slot."""
+"""Shows the state of a Paxos replica as text: its promise, its role, and a row for each vote."""
 
 from __future__ import annotations
 
@@ -38,6 +38,6 @@ class PaxosView(LeaderView):
         return str(self.stored_term(log))
 
     def stored_entry(self, log: LogView, index: int) -> tuple[int, Payload] | None:
-        """Give term 0: each new leader votes for the same entry under its own ballot."""
+        """Return the stored vote with term 0, since each new leader votes for the same entry under its own ballot."""
         vote = load_entry(log, index)
         return None if vote is None else (0, vote.payload)

@@ -1,9 +1,8 @@
-"""Elections: when to hold one, which replica may win it, and how a returning replica is kept from disturbing the
-others.
+"""Raft's elections: which replica may win, and how a returning replica is kept from disturbing the others.
 
-Dissertation 3.4 (leader election), 3.6.1 (complete logs), 9.6 (PreVote), 6.2 and 6.4 (CheckQuorum and leader
-stickiness), 3.10 (transfer). Term and vote are saved before any message that rests on them leaves: `Send` waits for
-them by default, and this replica's own vote counts once it is on disk.
+`leader/election.py` has the timeouts. See Ongaro's dissertation, 3.4 (leader election), 3.6.1 (complete logs), 9.6
+(PreVote), 6.2 and 6.4 (CheckQuorum and leader stickiness), 3.10 (transfer). Term and vote are saved before any message
+that rests on them leaves: `Send` waits for them by default, and this replica's own vote counts once it is on disk.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from epaxos.protocols.raft.state import State
 
 
 class Elect(Election):
-    """The part that every replica plays in elections."""
+    """The candidate and the voter of one replica."""
 
     state: State
 
@@ -25,7 +24,9 @@ class Elect(Election):
         self._votes: set[ReplicaId] = set()
         """The replicas that granted a vote in the current campaign. A set, since links duplicate."""
         self._vote_mark = 0
+        """The mark of the save with this replica's vote for itself, which counts once that mark is durable."""
         self._asked_us = 0
+        """The monotonic time at which the current campaign asked for votes."""
         self._request: RequestVote | None = None
 
     # -- the candidate

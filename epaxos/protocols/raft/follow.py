@@ -1,4 +1,7 @@
-"""How a follower takes entries and drops conflicting ones. Dissertation 3.5, 5.3."""
+"""Raft's follower: it appends the leader's entries, and drops conflicting ones (Ongaro's dissertation, 3.5, 5.3).
+
+`protocol` calls `on_append` for the leader of the current term only. An acknowledged entry is always on disk.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from epaxos.protocols.raft.state import State
 
 
 def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
-    """Take an entry or a heartbeat of the leader of this term.
+    """Handle an entry or a heartbeat from the leader of this term.
 
     The answer waits for the disk (`after=NEWEST`), also for a duplicate of an entry that is still being written.
     """

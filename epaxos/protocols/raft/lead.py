@@ -1,4 +1,4 @@
-"""The leader's messages, and its rule for entries of old terms. Dissertation 3.5, 3.6.2.
+"""Raft's leader: its messages, and its rule for entries of old terms (Ongaro's dissertation, 3.5, 3.6.2).
 
 One AppendEntries carries one entry, which is a batch. If a link loses a message, the follower refuses the next one, a
 heartbeat at the latest, and says where to continue. `leader/leadership.py` has the pipeline.
@@ -16,7 +16,7 @@ from epaxos.protocols.raft.state import State
 
 
 class Lead(Leadership):
-    """What a replica does while it leads."""
+    """The leader's role in Raft: it sends AppendEntries, and counts the answers."""
 
     state: State
 

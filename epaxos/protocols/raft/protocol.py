@@ -1,4 +1,4 @@
-"""Raft: which rule handles which message. The rules are in the modules beside this one."""
+"""The entry point of Raft: it gives `LeaderProtocol` the message handlers of `elect`, `lead` and `follow`."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""What a replica knows, its records in the log, and helpers that all rules use.
+"""The state of one Raft replica: its term, its vote, its log, and their records on disk.
 
-Names are those of Ongaro's dissertation. The rules are in `elect`, `lead`, `follow` and `protocols/leader`. They
-share one `State`, which also collects the effects of the current step.
+Names are those of Ongaro's dissertation. The rules are in `elect`, `lead`, `follow` and `protocols/leader`. They share
+one `State`, which also collects the effects of the current step.
 
-**What must be durable before what.** Term and vote are on disk before a vote is asked for, given or counted. Entries
-are on disk before a follower sends AppendOK and before the leader counts itself. These `Save`s are urgent, and later
-effects wait for them by default. Each `after=NOTHING` says why it may leave at once. The commit index is not saved: the
-next leader tells it, and the engine's marks say what has been applied.
+**Durability.** Term and vote are on disk before a vote is asked for, given or counted. Entries are on disk before a
+follower sends AppendOK and before the leader counts itself. These `Save`s are urgent, and later effects wait for them
+by default. Each `after=NOTHING` says why it may leave at once. The commit index is not saved: the next leader tells it,
+and the engine's applied records say how far the log has been applied.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from epaxos.storage.damage import newer
 
 TERM_KEY: Final = b"t"
 TERM_RECORD: Final = struct.Struct("<BQh")
-"""u8 version | u64 term | i16 vote, -1 for none."""
+"""The record under `TERM_KEY`: u8 version | u64 term | i16 vote, -1 for none."""
 RECORD_VERSION: Final = 1
 
 
 class State(Member):
-    """All that one replica knows. Its quorum is a majority, for elections and for commits."""
+    """The state of one Raft replica. Its quorum is a majority, for elections and for commits."""
 
     log: Log
 
@@ -49,8 +49,7 @@ class State(Member):
 
     @property
     def settled(self) -> bool:
-        """True if an entry of this term is committed. Then everything that earlier terms may have committed is
-        committed too."""
+        """True if an entry of this term is committed, and with it all that earlier terms may have committed."""
         return self.log.term(self.commit) == self.term
 
     def survivor(self, others: Sequence[Self], executed: int) -> Self:

@@ -1,4 +1,4 @@
-"""The state of a Raft replica for people: its term, its role, and its log, one row an entry."""
+"""Shows the state of a Raft replica as text: its term, its role, and a row for each entry. See `protocols/view.py`."""
 
 from __future__ import annotations
 

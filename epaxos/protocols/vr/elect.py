@@ -1,4 +1,4 @@
-"""View change and recovery ("Viewstamped Replication Revisited", 4.2 and 4.3).
+"""The view change and the recovery of VR ("Viewstamped Replication Revisited", 4.2 and 4.3).
 
 A replica leaves its view only when a majority wants another, so one that was cut off disturbs no primary. The new
 primary is the next in rotation, whatever its log. It fetches the best log of a majority before it starts the view.
@@ -29,16 +29,18 @@ class Elect(BallotElection):
         super().__init__(state)
         self.nonce = 0
         self._responses: dict[ReplicaId, tuple[int, bool]] = {}
-        """(view, True for its primary) of the answers to the nonce."""
+        """For each replica that has answered the nonce: its view, and True if it is that view's primary."""
         self._linked = {state.me}
         self._wanted = 0
         """The view that this replica wants and has not begun, or 0."""
         self._wanting: set[ReplicaId] = set()
+        """The replicas that want the view `_wanted`, this one included."""
         self._logs: dict[ReplicaId, DoViewChange] = {}
+        """At the new primary: the DoViewChange of each replica so far."""
         self._source: ReplicaId | None = None
         """The replica with the best log."""
         self._is_flowing = False
-        """True if an operation has come from it since the last request."""
+        """True if an operation has come from `_source` since the last request."""
 
     def _end_campaign(self) -> None:
         super()._end_campaign()
@@ -99,7 +101,10 @@ class Elect(BallotElection):
                 self._begin(message.view)
 
     def _join(self, view: int) -> None:
-        """A restart resumes only a view change that had not ended here: no view is led by two incarnations."""
+        """Join the change to a later view, or resume the present one after a restart.
+
+        A restart resumes only a view change that had not ended here: no view is led by two incarnations.
+        """
         state = self.state
         if view > state.term or (view == state.term and state.role is Role.RECOVERING and not state.is_synced):
             self._begin(view)
@@ -151,7 +156,7 @@ class Elect(BallotElection):
                 state.send((peer,), NewLog(view=state.term, op=op, op_view=op_view, payload=payload, pauses=pauses))
 
     def on_new_log(self, peer: ReplicaId, message: NewLog) -> None:
-        """Take the next operation of the best log. Committed ones execute at once, and so leave the memory."""
+        """Store the next operation of the best log. Committed ones execute at once, and so leave the memory."""
         state = self.state
         if (message.view, peer, message.op) == (state.term, self._source, state.matched + 1):
             self._is_flowing = True

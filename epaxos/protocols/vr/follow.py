@@ -1,4 +1,8 @@
-"""A backup: it takes operations in order, and asks for a state transfer at a gap (4.1, 5.2)."""
+"""The backup of VR: it appends operations in order, and asks for a state transfer at a gap (4.1, 5.2).
+
+`protocol` passes on only the messages of the current view's primary. The numbers are sections of "Viewstamped
+Replication Revisited".
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from epaxos.protocols.vr.state import State
 
 
 class Follow:
-    """Takes the messages of this view's primary. Every answer waits for the disk."""
+    """Handles the messages of this view's primary. Every answer waits for the disk."""
 
     def __init__(self, state: State) -> None:
         self.state = state
@@ -21,14 +25,14 @@ class Follow:
             self._answer(peer, message.op, 0)
 
     def on_operation(self, peer: ReplicaId, message: Prepare | NewState) -> None:
-        """Take an operation of this view or of an earlier one."""
+        """Append an operation of this view or of an earlier one, if it is the next, and answer."""
         view = message.view if isinstance(message, Prepare) else message.op_view
         self.state.take(message.op, Entry(view, message.payload))
         self._learn(message.commit)
         self._answer(peer, message.op, message.round)
 
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
-        """Take a heartbeat or a new commit number."""
+        """Handle a heartbeat or a new commit number."""
         self._learn(message.commit)
         if message.round or message.sent > self.state.matched:
             self._answer(peer, message.sent, message.round)

@@ -1,4 +1,4 @@
-"""The primary in normal operation, and as the source of state transfers (4.1, 5.2)."""
+"""The primary of VR, in normal operation and as the source of state transfers (4.1, 5.2 of the paper)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from epaxos.protocols.vr.messages import Commit, NewState, NewStateOK, Prepare, 
 
 
 class Lead(HistoryLeadership):
-    """What a replica does while it is the primary."""
+    """The primary's role: it starts the view, sends operations, and counts the copies of normal backups."""
 
     def _take_over(self) -> None:
         self._start_view(self.state.others)

@@ -1,8 +1,8 @@
-"""What a replica keeps: its view, its last normal view (`synced`), and its log. All three are durable.
+"""The durable state of a VR replica: its view, its last normal view (`synced`), and its log.
 
 In the paper a state transfer begins by cutting the log back to the commit number. That drops operations which the
 replica has acknowledged, and a view change may then lose them. Here the transfer begins at the same place, but cuts
-nothing: an operation goes in the save that brings a different one, or once the whole new log is saved.
+nothing: an operation is dropped only in the save that brings a different one, or once the whole new log is saved.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from epaxos.protocols.leader.log import Entry
 
 
 class State(History):
-    """All that one replica knows."""
+    """The state of one VR replica."""
 
     TERM = "view"
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         super().__init__(config, rng, log)
         self.matched = 0
-        """The log is known to be that of this view up to here."""
+        """The index up to which the log is known to equal the log of this view."""
         self.goal: int | None = None
         """The end of the log with which this view began, if it is known."""
 
@@ -37,14 +37,14 @@ class State(History):
         self.matched, self.goal = self.commit, None
 
     def aim(self, op: int, op_view: int) -> None:
-        """Take note of the last operation of the view's log. A log that has it needs no transfer."""
+        """Record the last operation of the log with which the view began. A log that has it needs no transfer."""
         self.goal = op
         if self.log.holds(op, op_view):
             self.matched = max(self.matched, op)
         self._become_normal()
 
     def take(self, op: int, entry: Entry) -> None:
-        """Take an operation of the view's log, if it is the next one."""
+        """Store an operation of the view's log, if it is the next one after `matched`."""
         if op == self.matched + 1:
             if not self.log.holds(op, entry.term):
                 self.put(op, entry)
@@ -52,6 +52,7 @@ class State(History):
             self._become_normal()
 
     def _become_normal(self) -> None:
+        """Once the log has reached `goal`, drop the entries after `matched`, and save this view as normal."""
         if not self.is_synced and self.goal is not None and self.matched >= self.goal:
             self.cut(self.matched)
             self.save_synced()

@@ -1,4 +1,4 @@
-"""The state of a VR replica for people: its view, its status, and its log, one row an operation."""
+"""Shows the state of a VR replica as text: its view, its status, and a row for each operation."""
 
 from __future__ import annotations
 

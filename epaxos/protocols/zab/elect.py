@@ -1,4 +1,4 @@
-"""Leader election and discovery.
+"""The leader election and the discovery phase of Zab.
 
 Looking replicas pass on the best vote that they have heard: the highest current epoch, then the highest zxid. This
 saves nothing and promises nothing. Safety rests on discovery: a majority accepts the winner's new epoch, and shows that
@@ -29,6 +29,7 @@ class Elect(BallotElection):
         self._vote: Notification | None = None
         """This replica's vote, while it is looking."""
         self._agreeing: set[ReplicaId] = set()
+        """The replicas whose vote equals this replica's, itself included."""
         self._epochs: dict[ReplicaId, int] = {}
         """The accepted epochs of the replicas that have elected this one."""
 
@@ -98,6 +99,7 @@ class Elect(BallotElection):
             self.follow(message.epoch)
 
     def _discover(self, above: int) -> None:
+        """Begin discovery: accept this replica's next epoch after `above`, and send NewEpoch to all."""
         state = self.state
         self._stand(Role.CANDIDATE, next_ballot(above, state.me, state.n))
         self.held += 1

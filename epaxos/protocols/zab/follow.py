@@ -1,4 +1,4 @@
-"""A follower: synchronisation, then proposals in order.
+"""The follower of Zab: it synchronises with the leader, and then appends proposals in order.
 
 It saves the history, then its current epoch, and then acknowledges the new leader. With the epoch first, a crash leaves
 a short history that wins the next election (ZOOKEEPER-4643). With the acknowledgement first, the leader commits
@@ -16,13 +16,16 @@ from epaxos.protocols.zab.state import State
 
 
 class Follow:
-    """Takes the messages of the accepted epoch's leader. Every answer waits for the disk."""
+    """Handles the messages of the accepted epoch's leader. Every answer waits for the disk."""
 
     def __init__(self, state: State) -> None:
         self.state = state
 
     def on_diff(self, peer: ReplicaId, message: Diff) -> None:
-        """Take proposals from here on."""
+        """Accept proposals from now on, if the leader has confirmed the last zxid here.
+
+        Acknowledge, or report again.
+        """
         if (message.zxid_epoch, message.counter) == self.state.zxid:
             self.state.is_prefix = True
         if self._has(peer, message.counter):
@@ -57,7 +60,7 @@ class Follow:
             self._ack(peer, message.round)
 
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
-        """Take a heartbeat or a new commit counter."""
+        """Handle a heartbeat or a new commit counter."""
         if self._has(peer, message.sent):
             self.state.commit_upto(min(message.commit, self.state.log.last))
             if message.round:

@@ -1,4 +1,4 @@
-"""The leader: synchronisation by DIFF, TRUNC and SNAP, then broadcast.
+"""The leader of Zab: it synchronises followers by DIFF, TRUNC and SNAP, and then broadcasts.
 
 Primary order: a leader proposes nothing before a majority has its initial history, which commits that history. Its own
 proposals then commit in the order of their counters. The engine keeps the commands of one client in FIFO order.
@@ -27,7 +27,7 @@ from epaxos.protocols.zab.state import State
 
 
 class Lead(HistoryLeadership):
-    """What a replica does while it leads."""
+    """The leader's role in Zab: it synchronises each follower, sends proposals, and counts acknowledgements."""
 
     state: State
 
@@ -60,6 +60,7 @@ class Lead(HistoryLeadership):
             self._pump(peer)
 
     def _synchronise(self, peer: ReplicaId) -> None:
+        """Answer the follower's last report with Diff, Trunc or Snap. Without a report, send NewEpoch again."""
         state, log, epoch, report = self.state, self.state.log, self.state.term, self.state.reports.get(peer)
         if report is None:
             state.send((peer,), NewEpoch(epoch=epoch), NOTHING)
@@ -116,7 +117,7 @@ class Lead(HistoryLeadership):
         state.send(flowing, Commit(epoch=epoch, sent=prev, commit=commit, round=round_), NOTHING)
 
     def on_ack(self, peer: ReplicaId, message: Ack) -> None:
-        """Take an acknowledgement. Before AckNewLeader it only serves flow control."""
+        """Record an acknowledgement. Before AckNewLeader it only serves flow control."""
         self._acknowledged(peer, message.counter, message.round, counts=peer in self.synced)
 
     def digest(self) -> tuple[object, ...]:

@@ -1,4 +1,4 @@
-"""Zab: which rule handles which message. The rules are in the modules beside this one."""
+"""The entry point of Zab: it gives `LeaderProtocol` the handlers of its messages, from `elect`, `lead` and `follow`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a replica keeps: its accepted epoch (`term`), its current epoch (`synced`), and its history. All are durable."""
+"""The durable state of a Zab replica: its accepted epoch (`term`), its current epoch (`synced`), and its history."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from epaxos.protocols.zab.messages import AckEpoch
 
 
 class State(History):
-    """All that one replica knows."""
+    """The state of one Zab replica."""
 
     TERM = "epoch"
 

@@ -1,4 +1,4 @@
-"""The state of a Zab replica for people: its epochs, its phase, and its history, one row a transaction."""
+"""Shows the state of a Zab replica as text: its epochs, its phase, and a row for each transaction."""
 
 from __future__ import annotations
 

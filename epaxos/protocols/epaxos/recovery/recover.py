@@ -1,8 +1,11 @@
-"""Recovery of any instance by any replica. `trigger` decides when it starts.
+"""The recoverer, with which any replica can finish any instance. `trigger` decides when a recovery starts.
 
 Step 1 joins a new ballot at a slow quorum. Step 2 reads the answers (rules R0 … R3). A candidate goes through Validate
 (R4) and the verdicts of step 3 (V1 … V4 and W1 … W6, in `verdict`). Step 4 is an ordinary round of votes. A restarted
 replica also recovers its own undecided instances: it never acts for ballot 0 again (S18).
+
+Q is the set of replicas whose answers step 2 read. The *candidate* is the value that may have been decided without
+votes. Its *competitors* are the conflicting instances that have no dependency on it in either direction.
 """
 
 from __future__ import annotations
@@ -24,29 +27,31 @@ from epaxos.protocols.interface import SetTimer
 BACK_OFF_MAX: Final = 10
 """The most doublings of the time between two attempts."""
 ROUNDS_MAX: Final = 4
-"""The most of them that other replicas' ballots cause. A replica in a crash loop takes a new ballot at each start."""
+"""The most doublings that other replicas' ballots cause. A replica in a crash loop takes a new ballot at each start."""
 
 
 class Recoverer:
-    """The recoveries that this replica leads, at ballots above 0."""
+    """Runs the recoveries that this replica leads, at ballots above 0."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.started = 0
+        """The number of recoveries that this object has started, for the status."""
         self.nops = 0
+        """The number of those that proposed a NOP, for the status."""
         self.active: dict[InstanceId, None] = {}
         """Ids that this replica recovers, oldest first. Some may have ended since the last tick."""
         self.competing: dict[InstanceId, None] = {}
         """Ids in `active` that wait for competitors, as of the last tick."""
         self._waiters: dict[InstanceId, dict[InstanceId, None]] = {}
-        """An undecided competitor -> the ids whose recoveries have waited for it."""
+        """For each undecided competitor, the ids whose recoveries have waited for it."""
         self.outbid: dict[InstanceId, Ballot] = {}
-        """Ballots from Nacks that are higher than the joined one."""
+        """For each id, the highest ballot in a Nack, if it was above the joined one. The next attempt exceeds it."""
         self.attempts: dict[InstanceId, int] = {}
-        """How often this replica has started to recover an undecided id."""
+        """For each undecided id, the number of recoveries that this replica has started. It sets the back-off."""
 
     def copy(self, state: State) -> Recoverer:
-        """Return the same role over the copy of its state."""
+        """Return an independent copy that works on `state`."""
         twin = Recoverer(state)
         twin.started, twin.nops = self.started, self.nops
         twin.active, twin.competing = self.active.copy(), self.competing.copy()
@@ -100,6 +105,7 @@ class Recoverer:
             self._judge(instance)
 
     def _read_evidence(self, instance: Instance) -> None:
+        """Once a slow quorum with this replica has answered: propose, wait for more, or test the candidate."""
         state = self.state
         recovery = instance.recovery
         assert recovery is not None
@@ -183,6 +189,7 @@ class Recoverer:
             self._weigh(instance)
 
     def _weigh(self, instance: Instance) -> None:
+        """Once all of Q has validated durably, collect the competitors. Then propose, or wait for them."""
         state = self.state
         recovery = instance.recovery
         assert recovery is not None
@@ -229,6 +236,7 @@ class Recoverer:
         return found is not None
 
     def _tell_waiting(self, instance: Instance) -> None:
+        """Send Waiting to all, so that the recoveries of competitors can use this one's evidence (V4, W3)."""
         recovery = instance.recovery
         assert recovery is not None
         assert recovery.candidate is not None
@@ -239,7 +247,7 @@ class Recoverer:
         self.state.send(self.state.others, message)
 
     def look_again(self) -> None:
-        """Take the news of this step to the recoveries that wait for those ids. Each looks at that competitor alone."""
+        """Pass the ids in `State.news` to the recoveries that wait for them. Each checks only that competitor."""
         state = self.state
         while state.news:
             other = state.news.pop()
@@ -251,6 +259,7 @@ class Recoverer:
                 self._waiters.pop(other, None)
 
     def _hear_of(self, instance: Instance, other: InstanceId) -> None:
+        """Continue the recovery of `instance` if its competitor `other` has yielded or rules the candidate out."""
         recovery = instance.recovery
         assert recovery is not None
         if other not in recovery.against:
@@ -293,6 +302,7 @@ class Recoverer:
     # -- step 4
 
     def _propose(self, instance: Instance, payload: Payload, dep: Vector) -> None:
+        """Enter the last stage, and send Accept for this value at the ballot of the recovery."""
         recovery = instance.recovery
         assert recovery is not None
         recovery.enter(Stage.VOTES, self.state.now.mono_us)
@@ -300,7 +310,7 @@ class Recoverer:
         self.state.note("recover", instance, "nop" if payload is NOP else "value")
         vote.propose(self.state, instance, recovery.ballot, payload, dep)
 
-    # -- links lose, and others may be faster
+    # -- retransmission, and higher ballots of other replicas
 
     def on_nack(self, message: Nack) -> None:
         """Stop the recovery: another replica leads a higher ballot. Wait for its decision."""
@@ -339,7 +349,7 @@ class Recoverer:
         self.start(stale)
 
     def ask_again(self, peer: ReplicaId) -> None:
-        """Send `peer` at once what it has not answered.
+        """Resend at once the requests that `peer` has not answered.
 
         Messages to a replica that returns are lost until it can be reached, and the next timeout may be long by then.
         """
@@ -354,7 +364,7 @@ class Recoverer:
         self._send_ranges(again)
 
     def resend(self) -> None:
-        """Send again at once what was not answered."""
+        """Resend at once every request that is unanswered. Only the model checker needs this."""
         again: dict[tuple[ReplicaId, ...], list[Instance]] = {}
         for id_ in list(self.active):
             instance = self.state.live.get(id_)
@@ -386,8 +396,10 @@ class Recoverer:
         again: dict[tuple[ReplicaId, ...], list[Instance]],
         peers: tuple[ReplicaId, ...],
     ) -> None:
-        """Send the current question to those of `peers` that have not answered. A Recover is added to `again`, to join
-        a range."""
+        """Send the request of the current stage to those of `peers` that have not answered.
+
+        A Recover is not sent yet, but added to `again`, so that consecutive slots share a message.
+        """
         if recovery.stage is Stage.VOTES:
             vote.ask_again(self.state, instance, peers)
         elif recovery.stage is Stage.VALIDATION:
@@ -407,15 +419,17 @@ class Recoverer:
         return self.state.peers.round_trip_us << min(max(self.attempts.get(id_, 0), rounds), BACK_OFF_MAX)
 
     def settled(self, id_: InstanceId) -> None:
-        """Forget an id that was decided."""
+        """Drop the bookkeeping of an id that was decided."""
         self.attempts.pop(id_, None)
         self.active.pop(id_, None)
         self.outbid.pop(id_, None)
 
 
 def on_waiting(state: State, message: Waiting) -> None:
-    """Keep a Waiting message: k replicas other than the coordinator pre-accepted the id with `dep`. It stays true
-    (I20)."""
+    """Store a Waiting message: k replicas other than the coordinator pre-accepted the id with `dep`.
+
+    That fact stays true for ever (I20).
+    """
     if message.id not in state.decided:
         known = state.facts.get(message.id)
         if known is None or known[0] < message.k:

@@ -1,4 +1,7 @@
-"""Salvage: the best guess at the unexecuted instances, from the records of fewer replicas than a recovery needs."""
+"""Salvage: the best guess at the unexecuted instances, from the records of fewer replicas than a recovery needs.
+
+`epaxos recover` calls it through `Protocol.salvage`. It only reads the logs. A running replica never uses it.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""When a recovery starts. One replica begins, and others only if it does not finish.
+"""The trigger decides when a recovery starts. One replica begins, and others follow only if it does not finish.
 
-What the coordinator of a lane left undecided is recovered at once if that replica is taken for dead, whether or not
-anything waits for it. While the coordinator seems alive, an id that execution or a recovery needs is asked for several
-times first. Asking is cheap, and a recovery may turn a slow command into a NOP.
+`protocol` calls it at each tick, and when a link breaks. Its choices affect liveness only. The undecided instances of a
+coordinator that is taken for dead (*orphans*) are recovered at once, even if nothing waits for them. While the
+coordinator seems alive, an id that execution or a recovery needs is asked for several times first. Asking is cheap, and
+a recovery may turn a slow command into a NOP.
 
 Replicas take turns. Their order comes from a hash of the id and the attempt. The next one begins when the messages of
 the one before should have arrived, and then backs off with jitter. Gaps of which nothing is known come last, after
@@ -20,12 +21,13 @@ from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 
 TURN: Final = "turn"
-"""The timer of this replica's turns to recover what dead coordinators left."""
+"""The timer at which this replica's next turn to recover orphans comes."""
 TURNS_APART: Final = 8
-"""The timer rings at most this many times during one turn."""
+"""The timer fires at most this many times during one turn."""
 RANK_SLOTS: Final = 16
-"""Consecutive slots of a lane in the same replica's turn, so that one message names many."""
+"""The number of consecutive slots of a lane that share an order of turns, so that one Recover names many."""
 ASKS_IF_GONE: Final = 1
+"""The number of CommitQueries for a needed id before it is recovered, if its coordinator is gone or avoided."""
 ASKS_IF_ALIVE: Final = 6
 """The number of CommitQueries for a needed id before it is recovered, a round trip apart."""
 GAP_ROUND_TRIPS: Final = 24
@@ -39,12 +41,12 @@ class Trigger:
         self.state = state
         self.recoverer = recoverer
         self._due: dict[InstanceId, tuple[Ballot, int]] = {}
-        """id -> (the highest ballot known when the turn was computed, the time of this replica's turn)."""
+        """For each id: the highest ballot known when the turn was computed, and the monotonic time of the turn."""
         self._stuck: list[tuple[int, int] | None] = [None] * state.n
         """For each lane, the decided watermark and since when it has not moved."""
 
     def copy(self, state: State, recoverer: Recoverer) -> Trigger:
-        """Return the same role over the copies of its state and of the recoverer."""
+        """Return an independent copy that works on `state` and `recoverer`."""
         twin = Trigger(state, recoverer)
         twin._due, twin._stuck = self._due.copy(), self._stuck[:]
         return twin
@@ -59,7 +61,7 @@ class Trigger:
         self.recoverer.start(start)
 
     def orphans(self) -> None:
-        """Recover what dead coordinators left undecided, and set the timer for later turns."""
+        """Recover the undecided instances of dead coordinators, and set the timer for later turns."""
         state = self.state
         if not state.peers.gone:
             return
@@ -141,5 +143,5 @@ class Trigger:
         return sum(peer not in state.peers.suspected and peer != id_.lane for peer in before)
 
     def settled(self, id_: InstanceId) -> None:
-        """Forget an id that was decided."""
+        """Drop the turn of an id that was decided."""
         self._due.pop(id_, None)

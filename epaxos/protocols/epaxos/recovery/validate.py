@@ -2,6 +2,8 @@
 
 Validating registers the command at every member of the quorum. A conflicting command that is submitted through one of
 them later depends on it (S8). Validate changes neither phase nor votes (B18, S37).
+
+`protocol` calls `on_validate` for a peer's request, and `recover` calls `validate` for the recoverer's own answer.
 """
 
 from __future__ import annotations
@@ -78,8 +80,8 @@ def invalidators(state: State, id_: InstanceId, batch: Batch, dep: Vector) -> It
     """Yield the competitors of `id_`: known ids that conflict, are not in its `dep` and do not have it in theirs.
 
     The indexes give the last slot of each lane that can conflict. Slots above it are not looked at. Executed ones would
-    have to be read from disk, even for a command that conflicts with nothing. A checkpoint stands for all that is
-    forgotten.
+    have to be read from disk, even for a command that conflicts with nothing. A checkpoint stands for all
+    garbage-collected instances.
     """
     last = join(state.index.conflicts(batch), state.unregistered.conflicts(batch))
     for lane in range(state.n):

@@ -1,6 +1,7 @@
 """The verdicts of recovery, as functions of the answers. docs/explanation/protocol.md says why they are safe.
 
-Each returns the (payload, dependencies) to propose, or None if its rules do not apply or the recovery must wait.
+`recover` calls them, and they change no state. A verdict is the (payload, dependencies) to propose, or None if its
+rules do not apply or the recovery must wait.
 """
 
 from __future__ import annotations
