@@ -1,6 +1,7 @@
 """The admin subcommands of `EPAXOS`. The Redis server and the admin port of an embedded replica both answer them.
 
-None of them waits. A long operation is started by one command, and observed by another.
+`kv/server/local.py` and `embedding/admin.py` call `answer`. No subcommand waits: a long operation is started by one
+command, and observed by another.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ OK: Final = b"+OK\r\n"
 
 
 class Jobs(Interface):
-    """The part of `changes.Changes` for remote clients."""
+    """The methods of `membership.changes.Changes` through which remote clients start and follow a change."""
 
     def start(self, token: str, plan: Plan, timeout_s: float, *, dry_run: bool = False) -> None:
         """See `Changes.start`."""
@@ -53,6 +54,7 @@ class Request(NamedTuple):
     """The input of an admin command."""
 
     replica: Administered
+    """The replica that received the command."""
     args: Sequence[str]
     """The arguments after the subcommand."""
     clients: Mapping[str, int]
@@ -63,13 +65,15 @@ class AdminCommand(NamedTuple):
     """One subcommand."""
 
     name: str
+    """The subcommand's name, in lower case."""
     arity: int
-    """As in Redis: the number of words, `EPAXOS` included. A negative one is a minimum."""
+    """The number of words, `EPAXOS` included. As in Redis, a negative number is a minimum."""
     summary: str
+    """One line of help for the subcommand."""
     run: Callable[[Request], str | bytes | None]
-    """Returns the reply, or None for OK. Raises EpaxosError."""
+    """The handler. It returns the reply, or None for OK, and raises EpaxosError for an error reply."""
     changes: bool = False
-    """True if it needs the admin role: it changes the cluster, or reveals all data."""
+    """True if the subcommand needs the admin role, because it changes the cluster or reveals all data."""
 
 
 def _backup(request: Request) -> bytes:
@@ -133,5 +137,5 @@ def answer(replica: Administered, words: Sequence[bytes], clients: Mapping[str, 
 
 
 def error(text: str) -> bytes:
-    """Return an error reply."""
+    """Return `text` as a RESP error reply, on one line."""
     return b"-ERR %b\r\n" % " ".join(text.split()).encode()

@@ -1,4 +1,8 @@
-"""Reading the log and the newest snapshot of a running replica, for consumers."""
+"""Reads the applied log and the newest snapshot of a running replica, for `Replica.log` and `Replica.snapshot`.
+
+A reader asks for the current driver at each step, so it continues across a restart of the replica. It must not hold a
+driver while it waits: that would keep the old incarnation's state in memory.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,12 @@ from epaxos.errors import LogTruncated, Rejected
 from epaxos.shell.driver import Driver
 
 LOG_CHUNK: Final = 256
-"""Entries of the log that are read at once."""
+"""The most log entries that one call fetches from the engine."""
 SNAPSHOT_ATTEMPTS: Final = 5
-"""How often a snapshot is read again because a newer one has replaced it."""
+"""The most attempts to read a snapshot. An attempt fails if a newer snapshot replaces the one being read."""
 
 Running = Callable[[], Awaitable[Driver | None]]
-"""Returns the driver of the running incarnation, after a restart if need be, or None if the replica has ended."""
+"""A function that returns the running driver, after a restart if need be, or None if the replica has ended."""
 
 
 class Snapshot(NamedTuple):
@@ -52,7 +56,10 @@ async def read_snapshot(running: Running) -> Snapshot:
 
 
 class LogReader:
-    """An iterator rather than a generator: a loop over it may be left without anything to close."""
+    """Iterates over the applied log, from a cursor or a checkpoint, and waits for new entries at its end.
+
+    It is a class rather than a generator, so a caller may leave its loop without closing anything.
+    """
 
     def __init__(self, running: Running, after: int, checkpoint: int | None, *, is_foreign: bool = False) -> None:
         if checkpoint is not None and (after or not isinstance(checkpoint, int) or checkpoint < 0):
@@ -62,7 +69,7 @@ class LogReader:
         self._is_foreign = is_foreign and after > 0
         self._checkpoint = checkpoint or 0
         self._after = None if checkpoint else after
-        """None until the checkpoint has executed here."""
+        """The cursor after which reading continues. None until the requested checkpoint has executed here."""
         self._ready: deque[LogEntry] = deque()
 
     def __aiter__(self) -> LogReader:

@@ -1,8 +1,12 @@
-"""The trio shell around the engine: sockets, disk, clock. No rule of a protocol lives here.
+"""The driver, which connects the pure engine to sockets, a disk and a clock. No rule of a protocol lives here.
 
-One task drives the engine. `net/loop.py` hands it what arrived on every socket and from the disk; it makes one
-`Engine.turn` of all that, carries out what the turn says, and lets other tasks run before the next. Batches form while
-a turn runs.
+`incarnation.py` creates one `Driver` for each incarnation, and `Replica` submits commands through it. The driver builds
+the engine and the parts around it: links, membership, readiness and the memory limit.
+
+Clients, peers and the disk put inputs into an inbox. `net/loop.py` reads all sockets and then calls `Driver._turn`.
+That method passes the inputs to one `Engine.turn`, and carries out the result: it queues the messages on the links and
+hands the write batch to the store. The store reports back with the input `Durable`. A turn never waits, and other tasks
+run only between turns. Commands that arrive during one turn are batched in the next.
 """
 
 from __future__ import annotations
@@ -55,11 +59,11 @@ from epaxos.storage.interface import FreeSpace, Mounted, Pollable, WriteBatch
 from epaxos.storage.records import END_OF_KEYS
 
 ROOM_EVERY_S: Final = 1.0
-"""How often the free space of the disk is measured between commits. Too long: other programs use up the reserve."""
+"""The interval at which free disk space is measured between commits. Too long: other programs use up the reserve."""
 REPLAY_SLICE_S: Final = 0.01
-"""How long the replay keeps other tasks waiting."""
+"""The longest time for which the replay at startup runs before it yields to other tasks."""
 REST_US: Final = 10_000
-"""For this long after a turn, only an input or a timer causes another. Half a frame, for example, needs none."""
+"""For this long after a turn, only an input or a timer causes another. Half a frame, for example, causes none."""
 
 
 class Driver:
@@ -140,22 +144,24 @@ class Driver:
         self.is_busy = False
         """True if commands wait for the next turn, or for the next round."""
         self._backlog_percent = 0
-        """As the engine was last told."""
+        """The disk's write backlog that the engine was last given, in percent of the store's maximum."""
         self._room: FreeSpace | None = None
-        """The same."""
+        """The free disk space that the engine was last given, or None before the first turn."""
         self._cluster_version = FIRST_VERSION
-        """The same."""
+        """The cluster version that the engine was last given."""
         self._wake_us: int | None = None
-        """As the last turn said."""
+        """The monotonic time at which the last turn asked to be called again, or None if it set no timer."""
         self._rests_until_us = 0
+        """The monotonic time before which `_turn` skips the engine unless there is input (`REST_US`)."""
         self._durable = 0
+        """The sequence number (`WriteBatch.mark`) of the last write batch that the engine was told is durable."""
         self._delivered = 0
-        """The highest cursor of the log that is durable."""
+        """The highest durable cursor of the applied log."""
         self.readers = trio.lowlevel.ParkingLot()
         """The tasks that wait for the log to grow."""
 
     def now_us(self) -> int:
-        """The monotonic clock that deadlines are counted on."""
+        """Return the time of the monotonic clock on which deadlines are counted, in microseconds."""
         return round(self.clock.current_time() * 1_000_000)
 
     def put(self, submit: Submit) -> None:
@@ -167,13 +173,17 @@ class Driver:
             self.is_busy = True
 
     def cancel(self, waiter: Waiter, number: int | None = None) -> None:
-        """See `submission.Cancel`."""
+        """Withdraw the commands of a client that has gone, unless they are proposed. See `submission.Cancel`."""
         if not self.is_closed:
             self._inbox.put(Cancel(waiter, number))
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run for as long as the block lasts, which is entered when the replica can serve."""
+        """Replay the log, start the replica's tasks, and run them for as long as the block lasts.
+
+        The block is entered once the rollback check lets the replica take part. It may have no quorum yet. When the
+        block ends, every waiting client gets an outcome.
+        """
         with closing(self.loop):
             await self._replay()
             if not self.rollback_check.awaits_callers:
@@ -202,7 +212,7 @@ class Driver:
         self.log.event("stopped")
 
     async def _replay(self) -> None:
-        """Bring the machine up to date with the log."""
+        """Bring the state machine up to date with the stored log, and report the progress."""
         progress = Progress(self.log, "replaying", "commands")
         rested_s = trio.current_time()
         for commands in self.engine.replay():
@@ -212,11 +222,14 @@ class Driver:
                 rested_s = trio.current_time()
 
     async def _drive(self) -> None:
-        """Turn after turn, with a rest in between in which the others run."""
+        """Run turns until cancelled. Other tasks run between the turns."""
         await self.loop.run(self._turn)
 
     def _turn(self) -> int | None:
-        """One turn of the engine, and what it asks for; when to call again at the latest."""
+        """Run one turn of the engine and carry out its effects.
+
+        Return the monotonic time by which this method must be called again, or None if no timer is set.
+        """
         inputs = self._inbox.take()
         self._look_around(inputs)
         began_us = self.now_us()
@@ -226,9 +239,9 @@ class Driver:
             and (not self.pools.waiting or self.pools.awaited_commands > 0)
         ):
             return self._wake_us
-        if self.pools.waiting:  # they come first: their clients may have sent more
+        if self.pools.waiting:  # pooled commands come first: their clients may have sent later ones
             inputs[:0] = self.pools.take(began_us)
-        if self.store.room != self._room:  # each commit of the table changes it, which is not worth a turn
+        if self.store.room != self._room:  # each LMDB commit changes the free space, which is not worth a turn
             self._room = self.store.room
             inputs.insert(0, self._room)
         turn = self.engine.turn(Now(began_us, self._wall_us()), inputs)
@@ -253,6 +266,7 @@ class Driver:
         return wake_us
 
     def _write(self, group: WriteBatch) -> None:
+        """Queue a write batch in the store, without waiting for the disk."""
         try:
             self.store.write(group)
         except StorageError:
@@ -260,7 +274,7 @@ class Driver:
                 raise
 
     def _look_around(self, inputs: list[Input]) -> None:
-        """Have the engine told first what has changed: the disk's backlog, memory, the cluster version."""
+        """Prepend an input for each change of the disk's backlog, the memory pressure or the cluster version."""
         percent = 100 * self.store.backlog_bytes // self.store.backlog_bytes_max
         if percent != self._backlog_percent:
             self._backlog_percent = percent
@@ -278,6 +292,7 @@ class Driver:
         return MemoryFull(self.engine.me, self.memory.advice if is_full else "", self.memory.limit_bytes)
 
     def _observe(self, turn: Turn) -> None:
+        """Pass a turn's results to the metrics, the readiness check, the event log and the readers of the log."""
         self.metrics.observe(turn)
         if turn.groups or turn.executions:
             self.readiness.has_executed = True
@@ -290,11 +305,11 @@ class Driver:
 
     @property
     def pressure(self) -> Pressure:
-        """The disk pressure."""
+        """The current disk pressure, from the store's free space and `limits.reserve_bytes`."""
         return pressure(self.store.room, self.config.limits.reserve_bytes)
 
     async def _watch_room(self) -> None:
-        """Measure the free space of the disk: other programs use it, too. Tell the log when it runs short."""
+        """Measure the free disk space periodically, since other programs use it too. Log each change of pressure."""
         told = Pressure.NONE
         while True:
             if self.pressure is not told:
@@ -309,7 +324,7 @@ class Driver:
                 self.loop.wake()  # a turn measures the memory
 
     async def _watch_disk(self) -> None:
-        """Tell the engine what has become durable. Raises StorageError when nothing more will."""
+        """Tell the engine which write batches have become durable. Raises StorageError when the store has failed."""
         store, pollable = self.store, self._pollable
         if pollable is not None:
             with self.loop.watching(pollable.fileno(), lambda _: self._moved(pollable.acknowledge())):
@@ -318,14 +333,15 @@ class Driver:
             self._moved(await store.moved())
 
     def _moved(self, mark: int) -> None:
+        """Queue `Durable` for the engine if the durable sequence number has advanced. Raises the store's failure."""
         if self.store.failure is not None:
             raise self.store.failure
-        if mark != self._durable:  # a commit of the table moves no mark
+        if mark != self._durable:  # an LMDB commit wakes the driver too, without a new sequence number
             self._durable = mark
             self._inbox.put(Durable(mark=mark))
 
     async def _connect(self, listeners: Sequence[trio.abc.Listener[trio.abc.Stream]], nursery: trio.Nursery) -> None:
-        """Start the links. A restored replica has a step before that, and one after."""
+        """Start the links to peers. A restored replica first applies its backup, and afterwards promotes the others."""
         async with AsyncExitStack() as unused:
             for listener in listeners:
                 await unused.enter_async_context(listener)
@@ -343,7 +359,7 @@ class Driver:
         await trio.serve_listeners(accept, [listener], handler_nursery=nursery)
 
     def _shut(self) -> None:
-        """Give every waiting client the outcome of its commands."""
+        """Close the driver, and give every waiting client the outcome of its commands."""
         self.is_closed = True
         self.changes.nursery = None
         for item in (*self.pools.take(self.now_us()), *self._inbox.take()):
@@ -365,7 +381,7 @@ def _link_limits(config: Config, network: Network) -> LinkLimits:
 
 
 def _hello(config: Config, mounted: Mounted) -> Hello:
-    """Return the part of the hello that lasts for the incarnation."""
+    """Return the fields of the hello that are known at startup. `RollbackCheck.hello` adds those that change."""
     owner = mounted.owner
     return Hello(
         cluster=owner.cluster,
@@ -393,6 +409,7 @@ def _engine(
     *,
     ignore_snapshot: bool,
 ) -> Engine:
+    """Build the engine on the records of the mounted volume."""
     limits, owner = config.limits, mounted.owner
     preferred = None if config.preferred is None else config.names[config.preferred]
     build = builder(limits.engine(), limits.retry_us, rng, preferred)

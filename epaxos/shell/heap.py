@@ -1,4 +1,7 @@
-"""How much memory this process uses, and how much Linux lets it have."""
+"""Measures the memory that this process uses and the memory that Linux allows it, and tunes glibc's allocator.
+
+`memory.py` compares these measurements with the replica's memory limit. All sizes are those of the whole process.
+"""
 
 from __future__ import annotations
 
@@ -15,27 +18,27 @@ from typing import Final, NamedTuple
 
 PROC: Final = Path("/proc/self")
 _CGROUP_FILES: Final = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
-"""File system type -> the files with a limit."""
+"""For each cgroup file system type, the names of the files that hold a memory limit."""
 BUFFER_BYTES_MAX: Final = 1 << 23
-"""A larger block goes back to the system as soon as it is free."""
+"""The allocator's mmap threshold. A larger block goes back to the system as soon as it is freed."""
 SPARE_BYTES: Final = 1 << 25
 """The free memory that a replica may keep for its buffers."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 class Sizes(NamedTuple):
-    """The sizes of this process."""
+    """The memory sizes of this process."""
 
     resident_bytes: int
-    """Without the pages of files, which the kernel takes back when it needs them."""
+    """Resident memory without file-backed pages, which the kernel reclaims when it needs them."""
     data_bytes: int
-    """What counts for `ulimit -d`."""
+    """The size that counts against `ulimit -d`."""
     mapped_bytes: int
-    """What counts for `ulimit -v`."""
+    """The size that counts against `ulimit -v`."""
 
 
 def sizes() -> Sizes:
-    """Measure them, in a few microseconds. Raises OSError."""
+    """Return the current memory sizes of this process. It takes a few microseconds. Raises OSError."""
     fd = os.open("/proc/self/statm", os.O_RDONLY)
     try:
         mapped, resident, shared, _, _, data, _ = (int(pages) * mmap.PAGESIZE for pages in os.read(fd, 256).split())
@@ -45,7 +48,7 @@ def sizes() -> Sizes:
 
 
 def allowed(now: Sizes) -> tuple[int, str]:
-    """Return the resident size at which the process would be killed or refused memory, and what sets it."""
+    """Return the resident bytes at which the process would be killed or refused memory, and the name of that limit."""
     bounds = [(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE, "the machine")]
     with suppress(OSError):
         bounds += [(size_bytes, "the cgroup") for size_bytes in _cgroup_limits()]
@@ -60,7 +63,10 @@ def allowed(now: Sizes) -> tuple[int, str]:
 
 
 def _cgroup_limits() -> Iterator[int]:
-    """Yield the limits of this process's cgroup and of those above it. Only version 1 tells of invisible ones."""
+    """Yield the memory limits of this process's cgroup and of its ancestors, in bytes.
+
+    Only cgroup version 1 also reports the limits of ancestors that the process cannot see.
+    """
     groups = {}
     for line in os.fsdecode((PROC / "cgroup").read_bytes()).splitlines():
         _, controllers, path = line.split(":", 2)
@@ -99,22 +105,22 @@ class Malloc:
         if self._is_there:
             self._libc.mallinfo2.restype = _MallocInfo
         self._least_free_bytes = 0
-        """Since the last trim."""
+        """The lowest amount of free memory in the allocator since the last trim."""
         self._untouched_bytes: int | None = None
         """The memory that was mapped and not resident before the first trim."""
 
     def info(self) -> _MallocInfo:
-        """Return its counters. This walks the free lists."""
+        """Return the allocator's counters. This walks its free lists."""
         return self._libc.mallinfo2() if self._is_there else _MallocInfo()
 
     def keep_buffers(self) -> None:
-        """Have freed batches and frames reused. Mapping each one anew costs a page fault for every 4 KB."""
+        """Make the allocator reuse freed batches and frames. Mapping each one anew costs a page fault per 4 KB."""
         if self._is_there:
             self._libc.mallopt(_M_MMAP_THRESHOLD, BUFFER_BYTES_MAX)
             self._libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
 
     def trim(self) -> None:
-        """Return free pages to the system if there are more than `SPARE_BYTES` of new ones."""
+        """Return free pages to the system if free memory has grown by more than `SPARE_BYTES` since the last trim."""
         free_bytes = self.info().fordblks
         self._least_free_bytes = min(self._least_free_bytes, free_bytes)
         if free_bytes > self._least_free_bytes + SPARE_BYTES:
@@ -124,7 +130,7 @@ class Malloc:
             self._least_free_bytes = free_bytes
 
     def returned_bytes(self) -> int:
-        """Estimate the pages that `trim` has returned. They still count as mapped, and as free in `info`."""
+        """Estimate the bytes that `trim` has returned. They still count as mapped, and as free in `info`."""
         if self._untouched_bytes is None:
             return 0
         return max(0, min(_absent_bytes() - self._untouched_bytes, int(self.info().fordblks)))
@@ -152,12 +158,12 @@ class FreedMemory:
         self.forget()
 
     def forget(self) -> None:
-        """Forget the mean size: the pools may fill with other objects before the next measurement."""
+        """Discard the mean block size: the pools may fill with other objects before the next measurement."""
         self._full_blocks = 0
         self._full_bytes = 0
 
     def measure(self, resident_bytes: int) -> int:
-        """Return the bytes. This walks the lists of both allocators."""
+        """Return the estimated number of reusable bytes. This walks the lists of both allocators."""
         malloc, returned_bytes = MALLOC.info(), MALLOC.returned_bytes()
         pool_bytes = max(0, resident_bytes + returned_bytes - malloc.arena - malloc.hblkhd)
         blocks = max(1, sys.getallocatedblocks())

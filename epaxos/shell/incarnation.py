@@ -1,4 +1,8 @@
-"""One incarnation of a replica: from the opening of its data directory to its shutdown."""
+"""One incarnation of a replica: from the opening of its data directory to its shutdown.
+
+`embedding/opening.py` and `cli/replica.py` call `open_incarnation`. The volume is opened before the driver starts, and
+closed only after the driver has stopped.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from epaxos.storage.interface import Volume
 from epaxos.storage.volume import DirectoryVolume
 
 ClientServer = Callable[[Driver, Sequence[trio.SocketListener]], Awaitable[None]]
-"""Answers on the client port of an incarnation, until cancelled."""
+"""A function that serves the client port of an incarnation until it is cancelled."""
 
 
 @asynccontextmanager
@@ -46,8 +50,9 @@ async def open_incarnation(
 ) -> AsyncIterator[Driver]:
     """Run the replica while the block lasts. The arguments and errors are those of `open_replica`.
 
-    The block begins when the replica takes clients: a learner waits for its promotion, within `waiting`. Until then a
-    machine that has applied nothing can take a fetched snapshot, so the replica restarts without a new one.
+    The block begins when the replica takes clients: a learner first waits for its promotion, within `waiting`. If it
+    fetches a snapshot before that, and its state machine has applied nothing, this function starts the next incarnation
+    with the same machine. Otherwise `StateFetched` reaches the caller.
 
     With a `server`, the client port is bound before the state is loaded and before any peer is called. So a replica
     that lacks the port is never promoted, and never ready. The server runs from the beginning of `waiting`.
@@ -114,8 +119,8 @@ def log_restart(log: Log, error: StateFetched) -> None:
 
 
 def _machine_name(machine: StateMachine | BatchMachine) -> str:
-    """Return its name for the data directory. Raises TypeError if that is no text."""
-    name: object = getattr(machine, "machine_name", BatchMachine.machine_name)  # the compiled twin inherits nothing
+    """Return the state machine's name, which the data directory stores. Raises TypeError unless it is printable."""
+    name: object = getattr(machine, "machine_name", BatchMachine.machine_name)  # a compiled machine inherits nothing
     if not (isinstance(name, str) and name and name.isprintable()):
         raise TypeError(f"machine_name is a short text, such as 'ledger', not {name!r}")
     return name

@@ -1,6 +1,9 @@
-"""The memory limit of a replica: the process is measured against it.
+"""Measures the process against the replica's memory limit, and derives the memory pressure.
 
-`engine/batching/pressure.py` has what follows from that."""
+The driver calls `MemoryLimit.look` before each turn, and passes changes to the engine and the peers.
+`engine/batching/pressure.py` decides which commands are then refused. Since the call is on the hot path, measurements
+are rate-limited.
+"""
 
 from __future__ import annotations
 
@@ -12,24 +15,30 @@ from epaxos.observe.log import Log
 from epaxos.shell import heap
 
 DEFAULT_SHARE: Final = 2 / 3
-"""The default limit, of the memory that the system allows. The rest is for snapshots, replies and writes in flight."""
+"""The default limit, as a share of the memory that the system allows. The rest is for snapshots, replies and writes in
+flight."""
 RESIDENT_SHARE: Final = 0.9
-"""With this much of it resident, writes are refused even if much is free for reuse: new values may not fit the gaps."""
+"""With this share of the allowed memory resident, writes are refused even if much is free for reuse: new values may not
+fit the gaps."""
 WARNING_SHARE: Final = 0.8
-"""Of the limit."""
+"""The share of the limit at which the pressure becomes `Pressure.LOW`."""
 HYSTERESIS: Final = 0.02
 """A level of pressure ends this share of the limit below where it began, so that it does not flap."""
 MEASURE_EVERY_S: Final = 0.005
+"""The shortest interval between two measurements of the resident size."""
 STEP_BYTES: Final = 50_000_000
-"""More than the process can fill in that time. It skips one measurement for each such step that is free."""
+"""More than the process can allocate in `MEASURE_EVERY_S`. One measurement is skipped for each such step that is
+free."""
 SKIPPED_MAX: Final = 20
+"""The most measurements that are skipped in a row."""
 SURVEY_EVERY_S: Final = 0.5
+"""The shortest interval between two surveys: the expensive measurements of freed memory and of the system's limits."""
 SURVEY_SHARE: Final = 0.005
-"""The most time that the expensive measurements may take: of freed memory, and of the system's limits."""
+"""The largest share of the time that surveys may take."""
 
 
 class MemoryLimit:
-    """The memory pressure of this process. It counts real time, since memory fills in real time."""
+    """Tracks the memory pressure of this process. It uses the real clock, since memory fills in real time."""
 
     def __init__(self, setting_bytes: int, log: Log, *, has_default: bool) -> None:
         """`setting_bytes` is `limits.memory_bytes`. If that is 0, there is a limit only with `has_default`."""
@@ -76,6 +85,7 @@ class MemoryLimit:
         return True
 
     def _survey(self, sizes: heap.Sizes) -> None:
+        """Measure the system's limit and the reusable memory, and schedule the next survey."""
         began_s = time.thread_time()
         self._allowed_bytes, self._source = heap.allowed(sizes)
         self.limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
@@ -98,7 +108,7 @@ class MemoryLimit:
 
     @property
     def advice(self) -> str:
-        """What is in use, and what to do."""
+        """A message for the operator that says how much memory is in use, and what to do."""
         if self._is_at_ceiling:
             return (
                 f"{self._resident_bytes / 1e6:.0f} MB of memory are resident, and {self._source} allows "

@@ -1,7 +1,10 @@
-"""Pools: single commands of many clients that arrive before one turn. Together they cost the engine as much as one.
+"""Coalesces single commands of many clients into one submission, which costs the engine as much as one command.
 
-All commands of a pool write one key each, or all read one. So their shared stream makes none wait for a command on
-another key.
+A *pool* holds such commands from their arrival until the next turn. `Replica` adds commands to the driver's
+`Coalescer`, and the driver takes all pools at the start of a turn.
+
+The commands of a pool share one connection id (`stream`), and the engine keeps the order within a connection. So either
+all commands of a pool write one key each, or all read one. Then none waits for a command on another key.
 """
 
 from __future__ import annotations
@@ -23,32 +26,33 @@ from epaxos.runtime.clock import now_us
 from epaxos.sessions.table import Outcome
 
 POOLED_BYTES_MAX: Final = 1024
-"""The largest command in a pool, with its key."""
+"""The size of the largest command that may join a pool, including its key."""
 
 Canceller = Callable[[Waiter, int | None], None]
-"""Takes the fields of `submission.Cancel`."""
+"""A function that withdraws commands. It takes the fields of `submission.Cancel`."""
 
 
 class TaskPool:
-    """The commands of tasks in this process, and their `Waiter`."""
+    """A pool of commands from trio tasks in this process. As their `Waiter`, it wakes each task with its outcome."""
 
     def __init__(self, stream: int, cancel: Canceller) -> None:
         self.stream = stream
+        """The connection id under which the pool is submitted."""
         self.commands: dict[trio.lowlevel.Task, Command] = {}
-        """Of the tasks that wait."""
+        """The command of each task that still waits for its outcome."""
         self._cancel = cancel
         self._tasks: list[trio.lowlevel.Task] = []
-        """In the order of the submitted run."""
+        """The tasks in the order of their submitted commands. Empty until `close`."""
 
     def leave(self, task: trio.lowlevel.Task, raise_cancel: object) -> trio.lowlevel.Abort:
-        """Forget a task that is cancelled, and withdraw its command."""
+        """Remove a cancelled task from the pool, and withdraw its command."""
         del self.commands[task]
         if self._tasks:
             self._cancel(self, self._tasks.index(task) if self.commands else None)
         return trio.lowlevel.Abort.SUCCEEDED
 
     def close(self, secret: bytes) -> tuple[bytes, int]:
-        """Return the run and the number of its commands. There is at least one."""
+        """Return the packed commands and their number. The pool must not be empty."""
         self._tasks = list(self.commands)
         return encode_run(secret, self.commands.values()), len(self._tasks)
 
@@ -65,7 +69,10 @@ class TaskPool:
 
 
 class RunPool:
-    """The packed commands of connections, and their `Waiter`. A client that leaves does not cancel its command."""
+    """A pool of packed commands from client connections. As their `Waiter`, it passes each outcome to its client.
+
+    A client that disconnects does not cancel its command.
+    """
 
     def __init__(self, stream: int) -> None:
         self.stream = stream
@@ -91,18 +98,18 @@ _Pool = TypeVar("_Pool", TaskPool, RunPool)
 
 
 class Coalescer:
-    """The pools of the next turn."""
+    """Collects single commands into pools until the next turn takes them."""
 
     def __init__(self, config: Config, cancel: Canceller, wake: Callable[[], None]) -> None:
         limits = config.limits
         self.waiting: list[tuple[TaskPool | RunPool, int]] = []
-        """Each with the time of its first command."""
+        """The pools for the next turn, each with the monotonic time of its first command, in microseconds."""
         self.awaited_commands = 0
-        """The packed commands that may still join before the pools need a turn. See `Turn.awaited_commands`."""
+        """The number of packed commands that may still join before a turn is needed. See `Turn.awaited_commands`."""
         self._of_tasks: dict[int, TaskPool] = {}
-        """The newest ones, by the flags of their commands."""
+        """The task pools that take new commands, by the flags of their commands."""
         self._of_runs: dict[int, RunPool] = {}
-        """The same, by `keys_read`."""
+        """The pools that take new packed commands, by the result of `keys_read`."""
         self._secret, self._timeout_us = config.secret, limits.request_timeout_ms * 1_000
         self._cancel, self._wake = cancel, wake
         # A pool is rejected as a whole, so it is small beside the queue.
@@ -112,7 +119,7 @@ class Coalescer:
     def join(self, command: Command, streams: Iterator[int]) -> Callable[[object], trio.lowlevel.Abort] | None:
         """Add a command of the current task, which is rescheduled with the outcome. Return its abort function.
 
-        Return None if the command must go alone: by its keys or its size.
+        Return None if the command is too large or does not name exactly one key. The caller then submits it alone.
         """
         _, flags, key, payload = command[0]
         if len(command) > 1 or flags & WHOLE or len(key) + len(payload) > POOLED_BYTES_MAX:
@@ -126,7 +133,10 @@ class Coalescer:
         return MethodType(pool.leave, task)
 
     def add(self, waiter: Waiter, run: bytes, streams: Iterator[int]) -> int:
-        """Add a packed command and return the stream of its pool, or 0 if it goes alone: by its keys or its size."""
+        """Add one packed command to a pool, and return the pool's connection id.
+
+        Return 0 if the command is too large or does not name exactly one key. The caller then submits it alone.
+        """
         if len(run) > POOLED_BYTES_MAX or not has_one_key(run):
             return 0
         reads = keys_read(run)
@@ -146,7 +156,7 @@ class Coalescer:
         return pool
 
     def take(self, turn_us: int) -> list[SubmitSingly]:
-        """Close the pools, and return their submissions for the turn at that time."""
+        """Close all pools, and return their submissions for the turn that begins at `turn_us`."""
         waiting, self.waiting, self._of_tasks, self._of_runs = self.waiting, [], {}, {}
         deadline_us = turn_us + self._timeout_us  # not from a pool's first command: the process may have been frozen
         return [

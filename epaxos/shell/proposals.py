@@ -1,4 +1,7 @@
-"""Commands of tasks in the replica's own process, and the wait for their outcomes."""
+"""Packs the commands that a task of the replica's own process proposes, and lets the task wait for their outcomes.
+
+`Replica` uses this module for commands that do not go through a pool (`pools.py`).
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,17 @@ from epaxos.sessions.table import Outcome
 
 
 class Proposal:
-    """The `Waiter` of a `SubmitSingly`. One task waits for it."""
+    """Collects the outcomes of one `SubmitSingly`, as its `Waiter`. One task waits until it has them all."""
 
     __slots__ = ("outcomes", "left", "task")
 
     def __init__(self, count: int) -> None:
         self.outcomes: list[Outcome] = [b""] * count
+        """The reply or the error of each command, in the order of submission."""
         self.left = count
+        """The number of commands without an outcome."""
         self.task: trio.lowlevel.Task | None = None
+        """The task that is suspended in `wait`, if any."""
 
     def reply(self, first: int, count: int, data: Outcome) -> None:
         """See `submission.Waiter`."""
@@ -49,7 +55,10 @@ class Proposal:
 
 
 def runs_of(secret: bytes, commands: Sequence[Command], limits: LimitsConfig) -> Iterator[tuple[bytes | Rejected, int]]:
-    """Yield runs that fit a batch, each with the number of its commands. A command that fits none stands alone."""
+    """Pack commands into pieces that each fit a batch, and yield each piece with its number of commands.
+
+    A command that fits no batch is yielded alone. For one that cannot be packed, the error replaces the bytes.
+    """
     for at in range(0, len(commands), limits.batch_commands):
         some = commands[at : at + limits.batch_commands]
         run: bytes | Rejected

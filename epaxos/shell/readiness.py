@@ -1,4 +1,8 @@
-"""The one definition of *ready*: the replica can serve commands now. Status, INFO and exit codes all report it."""
+"""The one definition of *ready*: the replica can serve commands now. Status, INFO and exit codes all report it.
+
+The driver runs `Readiness.run`, and `status.py` asks `Readiness.why_not`. This module only observes the engine, the
+links and the store, and changes none of them.
+"""
 
 from __future__ import annotations
 
@@ -17,29 +21,36 @@ from epaxos.quorums import quorums
 from epaxos.storage.interface import LiveStore
 
 DISK_STALL_S: Final = 3
-"""A disk is hung if writes wait and none becomes durable for this long."""
+"""The disk counts as hung if writes wait and none becomes durable for this long."""
 NEW_EPOCH_S: Final = 2
-"""A ready replica stays so while the protocol of a new epoch starts. Otherwise blocked clients would fail over."""
+"""A ready replica stays ready for this long while the protocol of a new epoch starts. Otherwise blocked clients would
+fail over."""
 LOG_AFTER_S: Final = 2
-"""Shorter outages are not logged: every start and every election has one."""
+"""Outages shorter than this are not logged: every start and every election has one."""
 
 
 class Readiness:
-    """Observes a replica once a second. Durations count these samples, so that a pause of the process adds nothing."""
+    """Decides whether the replica is ready, from its current state and from one sample a second.
+
+    Durations count samples rather than clock time, so that a pause of the process adds nothing to them.
+    """
 
     def __init__(self, config: Config, engine: Engine, membership: Membership, store: LiveStore, log: Log) -> None:
         self.not_ready_s = 0
-        """How long the replica had not been ready at the last sample."""
+        """The number of consecutive samples in which the replica was not ready."""
         self.has_executed = False
-        """Set by the driver when a turn executes commands."""
+        """True if a turn has executed commands since the last sample. The driver sets it."""
         self._timeout_s = max(config.limits.request_timeout_ms / 1_000, DISK_STALL_S)
         self._engine = engine
         self._membership = membership
         self._store = store
         self._log = log
         self._durable = store.durable
+        """The store's durable sequence number at the last sample."""
         self._disk_stall_s = 0
+        """The number of consecutive samples in which writes waited and none had become durable."""
         self._stall_s = 0
+        """The number of consecutive samples in which commands waited and none had executed."""
 
     @property
     def has_quorum(self) -> bool:
@@ -85,7 +96,7 @@ class Readiness:
         return protocol.obstacle()
 
     async def run(self) -> None:
-        """Sample until cancelled, and log the changes."""
+        """Take a sample every second until cancelled, and log when the replica stops or resumes being ready."""
         while True:
             await trio.sleep(1)
             self._sample()

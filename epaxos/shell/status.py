@@ -1,4 +1,7 @@
-"""The status of a running replica. `docs/reference/status.md` explains every field."""
+"""Assembles the status of a running replica, for `Replica.status`. `docs/reference/status.md` explains every field.
+
+Programs read these fields, so a released field keeps its name and meaning.
+"""
 
 from __future__ import annotations
 

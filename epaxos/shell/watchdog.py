@@ -1,4 +1,7 @@
-"""The end of a replica's process: it comes even if the disk hangs or the memory is exhausted, and names its cause."""
+"""Ensures that a replica's process ends, and names the cause, even if the disk hangs or memory is exhausted.
+
+Only the command `epaxos replica` uses the watchdog, because it may end the whole process.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ from epaxos.errors import OUT_OF_MEMORY, EpaxosError, MachineError
 SHUTDOWN_S: Final = 30.0
 """How long a shutdown may take. Cutting it short is as safe as `kill -9`."""
 LAST_WORDS_S: Final = 1.0
-"""The time for the thread that writes stderr."""
+"""The time that the thread which writes stderr gets for the last message, before the process exits."""
 RESERVE_BYTES: Final = 4 << 20
-"""Released when a shutdown begins, so that it finds memory."""
+"""The size of a memory reserve that is released when a shutdown begins, so that the shutdown can allocate."""
 
 
 class Watchdog:
@@ -32,12 +35,12 @@ class Watchdog:
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
 
     def arm(self) -> None:
-        """Take note that a shutdown begins."""
+        """Begin the countdown of `SHUTDOWN_S` for a shutdown, and release the memory reserve."""
         self._reserve.close()
         self._set(True)
 
     def disarm(self) -> None:
-        """Take note that the shutdown is over, and the process goes on."""
+        """Stop the countdown because the shutdown is over and the process goes on. Allocate the reserve again."""
         self._set(False)
         self._reserve = mmap.mmap(-1, RESERVE_BYTES, flags=mmap.MAP_PRIVATE)
 
@@ -80,7 +83,7 @@ class Watchdog:
 
 
 def _causes(error: object) -> Iterator[BaseException]:
-    """Yield an error, those in it and those that led to it, each once."""
+    """Yield an error, its causes and contexts, and the members of exception groups among them, each once."""
     left, seen = [error], set()
     while left:
         each = left.pop()
