@@ -1,8 +1,10 @@
-"""A first member list with a typo: when a data directory may take the corrected configuration.
+"""Decides when a data directory may take a corrected configuration, after a typo in the first member list.
+
+`directory.py` calls this module at a start whose configuration differs from the stored one.
 
 A link carries messages only when both ends accept each other, and a peer is written to the file `identity` before this
-replica accepts it. So a replica that knows no peer has cast no vote that left it. In a cluster of two or more it has
-acknowledged nothing either. Its records may then be dropped. The id of its disk stays, for a peer may know it.
+replica accepts it. So a replica that knows no peer has sent no vote. In a cluster of two or more it has acknowledged
+nothing either. Its records may then be dropped. Its disk id stays, because a peer may know it.
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ from epaxos.storage.recovery import recover
 from epaxos.storage.stages import POSITION
 
 _ROOM_BYTES: Final = 16 << 20
-"""How far the file may grow while its records are dropped."""
+"""The most that the data file may grow while its records are dropped."""
 
 
 def keeps_places(written: Owner, asked: Owner, met: Collection[str]) -> bool:
-    """Return True if `asked` only renames members that were never met. The records hold places, not names."""
+    """Return True if `asked` only renames members that were never met. The records hold lanes, not names."""
     fixed = {written.replica, *met}
     return (
         len(asked.members) == len(written.members)
@@ -42,7 +44,7 @@ def promised_nothing(written: Owner, asked: Owner, met: Collection[str]) -> bool
 
 
 def drop_records(path: Path) -> None:
-    """Delete every record in `path` but that of the disk itself, durably. Raises StorageError when that fails."""
+    """Durably delete all records in `path`, except the disk's history and the WAL position. Raises StorageError."""
     file = path / DATA_FILE
     if not file.exists():
         return

@@ -1,4 +1,7 @@
-"""Errors for records that no start can use: what is wrong with them, then what to do."""
+"""The errors for stored records that a replica cannot use. Each says what is wrong, and then what to do.
+
+The engine, the protocols and the store raise them when they read their records.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The length of LMDB's data file, checked before LMDB maps it.
+"""Checks the length of LMDB's data file. Code that opens an existing file calls `check_length` before LMDB maps it.
 
-Reading a mapped page behind the end of a file kills the process (SIGBUS), and LMDB does not look. A sound file may be
-shorter than its number of pages says, for free pages at its end were perhaps never written. So a short file is sound if
-all pages behind its end are free, or if at least no tree leads to one of them.
+Reading a mapped page beyond the end of a file kills the process (SIGBUS), and LMDB does not check for that. An intact
+file may be shorter than its page count says, because free pages at its end may never have been written. So a short file
+is intact if all pages beyond its end are free, or at least no tree leads to one of them.
 
 The layout is that of LMDB 0.9 on 64-bit machines, little-endian, as its source documents it (`MDB_page`, `MDB_meta`,
 `MDB_node`): a page begins with `u64 number | u16 | u16 flags | u16 lower | u16 upper`, and pages 0 and 1 hold the two
@@ -25,14 +25,15 @@ DATA_FILE: Final = "data.mdb"
 _PAGE: Final = struct.Struct("<QHHHH")
 _BRANCH, _LEAF, _META = 0x01, 0x02, 0x08
 _META_PAGE: Final = struct.Struct("<II16xI4x32xQ8x32xQQQ")
-"""magic, version, page size, root of the free pages, root of the records, last page, transaction."""
+"""The fields of a meta page: magic, version, page size, root of the free list, root of the records, last page,
+transaction id."""
 _MAGIC: Final = 0xBEEFC0DE
 _VERSION: Final = 1
 _NODE: Final = struct.Struct("<HHHH")
 _ELSEWHERE: Final = 0x01
-"""Flag of a node whose value has pages of its own, the first of which is named instead of it."""
+"""The flag of a node whose value is on overflow pages. The node holds the number of the first one instead."""
 _NONE: Final = (1 << 64) - 1
-"""The root of an empty tree."""
+"""The root page number of an empty tree."""
 
 
 class _Meta(NamedTuple):
@@ -46,7 +47,10 @@ class _Meta(NamedTuple):
 
 
 def check_length(directory: Path) -> None:
-    """Raise StorageError when the data file in `directory` lacks pages that are in use. A missing file is none."""
+    """Raise StorageError if the data file in `directory` lacks pages that are in use.
+
+    A missing or empty file passes.
+    """
     try:
         fd = os.open(directory / DATA_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -97,7 +101,7 @@ class _DataFile:
         return True
 
     def _values(self, root: int) -> Iterator[bytes]:
-        """Every value of a tree. Raises EOFError when a page of it is not there, or struct.error for a damaged one."""
+        """Yield every value of a tree. Raises EOFError if a page is missing, or struct.error if one is damaged."""
         pages = [] if root == _NONE else [root]
         left = self.needed_bytes // self._page_bytes
         while pages:

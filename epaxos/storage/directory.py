@@ -1,16 +1,19 @@
-"""A replica's data directory: whose it is, and that one process at a time uses it.
+"""A replica's data directory: its owner, its incarnations, and the lock that admits one process at a time.
 
-    identity    JSON for people: whose it is, the disk, the incarnation, the peers it has met, schema and origin
-    lock        held (flock) while the directory is open; holds the process id, for the message
-    records/    the WAL and LMDB (`wal_store.py`); it knows the disk and its incarnations as well (`incarnations.py`)
-    unusable    only after a failure that no start may follow: why, and what to do
+`volume.py` opens it for a replica. Tools that read a stopped replica use `looked_at`. The directory holds:
 
-The incarnation grows at every start and is durable before anything can be said under it. A peer is written down before
-anything is said to it. So a replica tells a peer that restarted from a late message of its earlier life, and from a
-replica that comes under its name with another disk.
+    identity    readable JSON: the owner, the disk id, the incarnation, the peers it has met, schema and origin
+    lock        held (flock) while the directory is open; holds the process id, for the error message
+    records/    the WAL and LMDB (`wal_store.py`), which also store the disk's history (`incarnations.py`)
+    unusable    exists only after a failure that forbids any later start; says why, and what to do
+
+The incarnation grows at every start, and is durable before the replica sends anything. A peer is stored before any
+message is sent to it. So a replica can tell a restarted peer from a late message of its earlier incarnation, and from a
+replica that has its name but another disk.
 
 A first start writes `identity` with incarnation 0, then the records, then `identity` with incarnation 1. Every later
-one writes the records and then `identity`. Power may fail in between: records may be ahead of `identity`, never behind.
+start writes the records and then `identity`. Power may fail in between, so the records may be ahead of `identity`, but
+never behind it.
 """
 
 from __future__ import annotations
@@ -47,65 +50,73 @@ from epaxos.storage.incarnations import begin_life
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, sync_directory
 
 SCHEMA_VERSION: Final = NEWEST_VERSION
-"""The newest layout. The schema of a directory is the cluster version that it has agreed to (`Identity.agreed`)."""
+"""The newest layout of a directory. A directory's schema is the cluster version that it has agreed to
+(`Identity.agreed`)."""
 
 WAL_SCHEMA: Final = 2
 """The lowest schema of a directory whose newest records are in the write-ahead log, which 0.1.0 does not read."""
 
 RECORDS: Final = "records"
-"""Where in the directory the store lives."""
+"""The name of the subdirectory that holds the store."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity(Owner):
-    """What the file `identity` says."""
+    """The contents of the file `identity`. A field that was added after the first release has a default."""
 
     disk: str
-    """Random, hexadecimal, drawn when the directory was created: no two disks share one unless one was copied."""
+    """The disk id: random, hexadecimal, drawn when the directory was created. Only copies of a directory share one."""
     incarnation: int
     """How many times a replica was started on this directory, the current start included."""
     peers: Mapping[str, PeerRecord]
-    """By name: those that were met, in this incarnation and earlier ones."""
+    """The records of the peers that were met in this or an earlier incarnation, by `Hello.key`."""
     schema: int
+    """The version of the directory's layout. A release refuses a schema above its `SCHEMA_VERSION`."""
     created_by: str
     """The release that created the directory."""
     created_at: str
-    """UTC, ISO 8601."""
+    """The time at which the directory was created, in UTC and ISO 8601."""
     life: int = 0
-    """The token of this incarnation (`PeerRecord.life`)."""
+    """The random token of this incarnation (`PeerRecord.life`), or 0 if the release that wrote the file has none."""
     reached: int = 0
-    """The commits that the records had counted when this file was written."""
+    """The number of durable write batches when this file was written (`PeerRecord.reached`)."""
     agreed: int = FIRST_VERSION
     """The cluster version that the replica has agreed to: the lowest schema that this file has from then on."""
     in_use: int = FIRST_VERSION
-    """A cluster version that all members have agreed to."""
+    """The cluster version that the replica uses, because it knows that all members have agreed to it."""
 
     @property
     def seen(self) -> PeerRecord:
-        """How this file saw the disk."""
+        """The record of the own disk in this file, which a start compares with the history in the records."""
         return PeerRecord(self.disk, self.incarnation, self.life, self.reached, self.agreed)
 
     @property
     def may_lack_records(self) -> bool:
         """True if the replica may have stopped before it had any records.
 
-        Releases that know no lives wrote this file first. Without a peer they were part of no majority, unless the
-        cluster has one member only.
+        Releases without incarnation tokens wrote this file before the records. If they had met no peer, they were part
+        of no majority, unless the cluster has only one member.
         """
         started = self.peers or (len(self.members) == 1 and self.incarnation > 1)
         return not self.life and not started
 
 
 class DataDirectory:
-    """An open data directory: a context manager, made by `open`. Closing it lets another process have it."""
+    """An open, locked data directory. `open` creates it, and closing it releases the lock.
+
+    It implements `PeerRecords` on the file `identity`.
+    """
 
     def __init__(self, path: Path, identity: Identity, past: DiskHistory, lock_fd: int) -> None:
         self.path = path
         self.identity = identity
+        """The identity as it was last written while the directory is open."""
         self.past = past
+        """The disk's history, including this incarnation."""
         self._peers = dict(identity.peers)
+        """The current peer records. They may be ahead of those in `identity`."""
         self.reached: Callable[[], int] = lambda: self.identity.reached
-        """The commits that the records have counted; set when they are in use."""
+        """Returns the number of durable write batches. `DirectoryVolume` connects it to the store once that is open."""
         self._lock_fd: int | None = lock_fd
         _OPEN.add(self)
 
@@ -191,7 +202,7 @@ class DataDirectory:
         await self._write(_joined(replace(self._now({}), cluster_id=cluster_id)))
 
     async def _write(self, identity: Identity) -> None:
-        """Write the file in a thread, for it takes two syncs. Raises StorageError."""
+        """Replace the file `identity`, in a worker thread because that takes two syncs. Raises StorageError."""
         try:
             await trio.to_thread.run_sync(_write_durably, self.path, identity)
         except OSError as error:
@@ -203,26 +214,26 @@ class DataDirectory:
         await trio.to_thread.run_sync(mark_unusable, self.path, why)
 
     def use_log(self) -> None:
-        """Write down that from now on the newest records are in a log. Raises OSError."""
+        """Durably raise the schema to at least `WAL_SCHEMA`, before records exist only in the WAL. Raises OSError."""
         self.identity = replace(self.identity, schema=max(WAL_SCHEMA, self.identity.agreed))
         _write_durably(self.path, self.identity)
 
     def rest(self, *, in_order: bool) -> None:
-        """Write down how far the records had got when they were closed. A full disk may refuse it.
+        """Store the final progress after the store has closed. A failure, such as a full disk, is ignored.
 
-        `in_order` says that the records need no log any more.
+        `in_order` says that the store closed cleanly, so that LMDB has all records and the WAL is not needed.
         """
         identity = self._now({})
         with contextlib.suppress(OSError):
             _write_durably(self.path, replace(identity, schema=identity.agreed) if in_order else identity)
 
     def _now(self, met: Mapping[str, PeerRecord]) -> Identity:
-        """The identity with what is known by now, and these peers."""
+        """Return the identity with the current progress and peer records, and with the records in `met` added."""
         return replace(self.identity, peers={**self._peers, **met}, reached=self.reached())
 
     @property
     def records(self) -> Path:
-        """Where the store lives: `WalStore.open(directory.records)`. Close the store before the directory."""
+        """The path of the store, for `WalStore.open`. Close the store before the directory."""
         return self.path / RECORDS
 
     def close(self) -> None:
@@ -233,7 +244,10 @@ class DataDirectory:
             self.leave()
 
     def leave(self) -> None:
-        """Close this process's descriptor of the lock, and no more: the lock is that of the process that took it."""
+        """Close this process's descriptor of the lock without unlocking.
+
+        A forked child leaves the lock to its parent.
+        """
         if self._lock_fd is not None:
             os.close(self._lock_fd)
             self._lock_fd = None
@@ -252,7 +266,7 @@ _OPEN: Final[weakref.WeakSet[DataDirectory]] = weakref.WeakSet()
 
 
 def _forked() -> None:
-    """A forked child lets go of its parent's locks. Otherwise they would last for as long as the child lives."""
+    """Close the inherited lock descriptors in a forked child. Otherwise the locks would last as long as the child."""
     for directory in list(_OPEN):
         directory.leave()
     _OPEN.clear()
@@ -262,13 +276,16 @@ os.register_at_fork(after_in_child=_forked)
 
 
 def mark_unusable(path: Path, why: str) -> None:
-    """Have every later start on the directory refused with `why`, durably if the disk still takes it."""
+    """Write the file `unusable`, so that every later start is refused with `why`. A failure to write is ignored."""
     with contextlib.suppress(OSError):
         _replace(path, _UNUSABLE, f"{why}\n".encode())
 
 
 def raise_version(path: Path, version: int) -> None:
-    """Have a new directory that is not open use at least this cluster version. Raises StorageError."""
+    """Raise the cluster version of a new, closed directory to at least `version`, for a restore.
+
+    Raises StorageError.
+    """
     with _explained(path):
         identity = _read(path)
         assert identity is not None
@@ -277,7 +294,7 @@ def raise_version(path: Path, version: int) -> None:
 
 
 def unusable(path: Path) -> str:
-    """Why no replica may start on the directory any more; empty when one may."""
+    """Return why no replica may start on the directory, or an empty text if it is not marked as unusable."""
     try:
         why = (path / _UNUSABLE).read_text(encoding="utf-8", errors="replace").strip()
     except FileNotFoundError:
@@ -287,7 +304,7 @@ def unusable(path: Path) -> str:
 
 @contextlib.contextmanager
 def looked_at(path: Path) -> Iterator[Identity]:
-    """A directory that no replica uses, and none can for as long as the block lasts. Changes nothing.
+    """Yield the identity of a stopped replica, under a shared lock that keeps replicas out. Change nothing.
 
     Raises StorageError when `path` is not a data directory, is in use, or its identity cannot be read.
     """
@@ -310,6 +327,7 @@ _UNUSABLE: Final = "unusable"
 
 @contextlib.contextmanager
 def _explained(path: Path) -> Iterator[None]:
+    """Turn errors of the system and of LMDB in this block into a StorageError with advice."""
     try:
         yield
     except (OSError, lmdb.Error) as error:
@@ -321,7 +339,7 @@ def _explained(path: Path) -> Iterator[None]:
 
 
 def _make_directory(path: Path) -> None:
-    """Create `path` and what is missing above it, durably."""
+    """Create `path` and its missing parents, durably."""
     if path.is_dir():
         return
     missing = [path, *(parent for parent in path.parents if not parent.exists())]
@@ -331,7 +349,7 @@ def _make_directory(path: Path) -> None:
 
 
 def _lock(path: Path) -> int:
-    """The file descriptor that holds the lock. It is not inherited by programs this process runs."""
+    """Take the exclusive lock, and return its descriptor. Programs that this process runs do not inherit it."""
     lock_fd = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         _hold(path, lock_fd, fcntl.LOCK_EX)
@@ -344,6 +362,7 @@ def _lock(path: Path) -> int:
 
 
 def _hold(path: Path, lock_fd: int, how: int) -> None:
+    """Take the lock in the mode `how`, without waiting. Raises StorageError if another process holds it."""
     try:
         fcntl.flock(lock_fd, how | fcntl.LOCK_NB)
     except BlockingIOError as error:
@@ -360,7 +379,10 @@ def _hold(path: Path, lock_fd: int, how: int) -> None:
 
 
 def _read(path: Path) -> Identity | None:
-    """The identity in `path`; None when there is none."""
+    """Return the identity in `path`, or None if there is no such file.
+
+    Raises StorageError if it is damaged or newer.
+    """
     try:
         text = (path / _IDENTITY).read_bytes()
     except FileNotFoundError:
@@ -374,11 +396,11 @@ def _read(path: Path) -> Identity | None:
 
 
 _JSON: Final = {"bool": bool, "str": str, "int": int, "tuple[str, ...]": list, "Mapping[str, PeerRecord]": dict}
-"""The types of the fields in `Identity` -> in the file."""
+"""Maps the annotation of each field of `Identity` to the type of its value in the JSON file."""
 
 
 def _parse(path: Path, text: bytes) -> Identity:
-    """Raises ValueError, KeyError or TypeError when `text` is no identity, StorageError when it is a newer one."""
+    """Parse the file `identity`. Raises ValueError, KeyError or TypeError if it is invalid, StorageError if newer."""
     said = json.loads(text)
     if not isinstance(said, dict):
         raise TypeError("not an object")
@@ -393,7 +415,7 @@ def _parse(path: Path, text: bytes) -> Identity:
         )
     known: dict[str, Any] = {}
     for field in fields(Identity):
-        # What later releases added has a default.
+        # Fields that later releases added have defaults.
         value = said[field.name] if field.default is MISSING else said.get(field.name, field.default)
         if type(value) is not _JSON[str(field.type)]:
             raise TypeError(f"{field.name} is {value!r}")
@@ -420,7 +442,7 @@ def _parse(path: Path, text: bytes) -> Identity:
 
 
 def _begin_life(path: Path, identity: Identity) -> tuple[DiskHistory, int]:
-    """Begin a life on the records. When writes to them were lost, no start may follow this one."""
+    """Begin an incarnation in the records. If the kernel has lost writes to them, mark the directory as unusable."""
     try:
         return begin_life(path / RECORDS, identity.seen, may_lack=identity.may_lack_records)
     except SyncFailed as error:
@@ -459,6 +481,7 @@ def _corrected(path: Path, identity: Identity, owner: Owner) -> Identity:
 
 
 def _joined(identity: Identity) -> Identity:
+    """Return the identity as that of a learner, which begins at `JOINING_VERSION`."""
     return replace(identity, joined=True, schema=JOINING_VERSION, agreed=JOINING_VERSION, in_use=JOINING_VERSION)
 
 
@@ -481,7 +504,7 @@ def _write_durably(path: Path, identity: Identity) -> None:
 
 
 def _replace(path: Path, name: str, data: bytes) -> None:
-    """Write the file `name`: after a power cut at any moment the old or the new one is there, whole."""
+    """Replace the file `name` atomically and durably. After a power cut, either the old or the new one is there."""
     new = path / f"{name}.new"
     fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
     with os.fdopen(fd, "wb") as file:

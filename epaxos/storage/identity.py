@@ -1,9 +1,13 @@
-"""Who a replica is, and how far its disk has got: what its data and its peers remember of it.
+"""The identity of a replica's data, and the rule by which the rollback check detects an older copy of it.
 
-One rule finds a disk that lost its memory. Each start on a disk is a life, with a random token. The disk keeps the
-list of its lives (`DiskHistory`) and counts its commits. A witness is anything that saw the disk earlier: the file
-`identity` beside the records, and every peer. What a witness saw was durable before. So it stands in the disk's past,
-or the disk is an older copy, or another one (`DiskHistory.holds`).
+This module holds types and rules, and does no I/O. `directory.py` and `incarnations.py` store them, and
+`peers/hello.py` sends them to peers.
+
+Each start on a disk is an incarnation (`Life`), with a number and a random token. The disk keeps the list of its
+incarnations (`DiskHistory`), and counts its durable write batches (`reached`; error messages call them commits). The
+file `identity` and every peer keep a `PeerRecord` of the disk as they last saw it. Such a record holds only facts that
+were already durable. So it must be part of the disk's history. If it is not, the disk is an older copy, or another disk
+(`DiskHistory.holds`).
 """
 
 from __future__ import annotations
@@ -14,12 +18,13 @@ from typing import Any, Final, NamedTuple, Protocol as Interface
 
 DISK_ID_BYTES: Final = 16
 LIVES_KEPT: Final = 64
-"""The lives that a disk lists. Of older ones it knows only how far the disk had got when the list begins."""
+"""The number of incarnations that a disk's history lists. For older ones, only the count of write batches at the
+beginning of the list is known."""
 MACHINE_UNNAMED: Final = "opaque"
-"""The machine of an embedder whose class has no `machine_name`."""
+"""The stored name of an embedded state machine whose class has no `machine_name`."""
 MACHINE_KEY_VALUE: Final = "key-value"
 FIRST_VERSION: Final = 1
-"""The cluster version of 0.1.0, which says none."""
+"""The cluster version of release 0.1.0, which does not announce one."""
 
 JOINING_VERSION: Final = 3
 """The cluster version that learners need. A directory that joins agrees to no higher one by itself."""
@@ -31,35 +36,40 @@ LOST: Final = (
     "this replica is lost: move the directory aside, start the replica on an empty one, and run "
     "`epaxos members replace NAME` (without a majority of sound replicas: `epaxos recover`)"
 )
-"""What to do about a replica whose data is gone or not sound."""
+"""The advice that ends the error message when a replica's data is gone or damaged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Owner:
-    """The replica that data belongs to. None of this changes once there is some: votes were cast under it."""
+    """The replica that a data directory belongs to. Votes were cast under these values, so a start must match them.
+
+    `correction.py` describes the exceptions.
+    """
 
     cluster: str
+    """The name of the cluster."""
     replica: str
-    """Its name in `cluster.toml`."""
+    """The replica's name in `cluster.toml`."""
     members: tuple[str, ...]
     """The names of the founders, by lane. Like `protocol`, it describes epoch 0: the records have the later ones."""
     protocol: str
+    """The protocol of epoch 0."""
     secret: str
     """A fingerprint of the secret, hexadecimal: batches are stored with hashes that the secret keys."""
     machine: str = ""
-    """The kind of state machine that the log is for; empty when that was never said."""
+    """The name of the state machine that the log is for, or an empty text if none was ever stored."""
     joined: bool = False
     """False for a founder, which votes in epoch 0. A directory that joined has no use for `members` and `protocol`."""
     cluster_id: str = ""
-    """The id of the cluster that it joined, once that is known. A founder's is the name of the cluster."""
+    """The id of the cluster that the replica joined, once that is known. A founder uses the cluster's name instead."""
 
     @property
     def home(self) -> str:
-        """The id of its cluster, or an empty text for a directory that has not found one yet."""
+        """The id of the replica's cluster, or an empty text for a directory that has not found one yet."""
         return self.cluster_id if self.joined else self.cluster
 
     def refusal_reason(self, asked: Owner) -> str:
-        """Why `asked` may not have the data of this one, and what to do; empty when it may."""
+        """Return why `asked` may not use this owner's data, and what to do, or an empty text if it may."""
         if asked.cluster != self.cluster:
             return (
                 f"belongs to cluster {self.cluster!r}, not {asked.cluster!r}. Correct the path of the data or the name "
@@ -96,43 +106,47 @@ def takes_machine(stored: str, machine: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord:
-    """How a disk was seen. Each field was durable on the disk before it was told."""
+    """The state of a disk as it was last observed. Each value was durable on that disk before it was announced."""
 
     disk: str
-    """Its id: see `is_disk`."""
+    """The disk id. See `is_disk`."""
     incarnation: int
-    """The highest on that disk."""
+    """The highest incarnation that was seen on the disk."""
     life: int = 0
-    """The token of that incarnation; 0 when it was not told."""
+    """The random token of that incarnation, or 0 if the release did not announce one."""
     reached: int = 0
-    """The commits that the disk had counted, in all its lives."""
+    """The number of write batches that were durable on the disk, counted over all its incarnations."""
     agreed: int = FIRST_VERSION
     """The cluster version that its replica has agreed to: no release that knows only lower ones can start on it."""
 
     def later(self, *, reached: int = 0, agreed: int = FIRST_VERSION) -> PeerRecord:
-        """How the disk is seen once it has shown this as well."""
+        """Return this record, advanced to the given values. Neither value ever decreases."""
         return replace(self, reached=max(self.reached, reached), agreed=max(self.agreed, agreed))
 
 
 class Life(NamedTuple):
-    """One start on a disk."""
+    """One incarnation in the history of a disk."""
 
     incarnation: int
+    """The number of the incarnation. It grows at every start."""
     token: int
-    """Random: two copies of one disk that are both started have lives of one number, but not of one token."""
+    """A random number. If two copies of a disk are both started, their incarnations differ only in this token."""
     since: int
-    """The commits that the disk had counted when the life began."""
+    """The number of durable write batches on the disk when the incarnation began."""
 
 
 class DiskHistory(NamedTuple):
-    """What a disk knows of itself."""
+    """The id of a disk and the list of its recent incarnations. `incarnations.py` stores it among the records."""
 
     disk: str
     lives: tuple[Life, ...]
-    """The last `LIVES_KEPT`, the newest last."""
+    """The last `LIVES_KEPT` incarnations, oldest first."""
 
     def holds(self, seen: PeerRecord, reached: int) -> bool:
-        """True if this disk is the one that was seen, and no older copy of it. It has counted `reached` commits."""
+        """True if `seen` is part of this history: this is the same disk, and not an older copy of it.
+
+        `reached` is the number of write batches that are durable on this disk now.
+        """
         if seen.disk != self.disk or seen.incarnation > self.incarnation:
             return False
         for life in reversed(self.lives):
@@ -145,23 +159,24 @@ class DiskHistory(NamedTuple):
 
     @property
     def incarnation(self) -> int:
-        """That of the newest life; 0 before the first."""
+        """The number of the newest incarnation, or 0 before the first."""
         return self.lives[-1].incarnation if self.lives else 0
 
     def begin(self, life: Life) -> DiskHistory:
-        """The past once `life` has begun."""
+        """Return the history with a new incarnation appended."""
         return DiskHistory(self.disk, (*self.lives, life)[-LIVES_KEPT:])
 
     def seen(self, reached: int) -> PeerRecord:
-        """How the disk is seen when it has counted `reached` commits."""
+        """Return the record of this disk in its newest incarnation, with `reached` durable write batches."""
         return PeerRecord(self.disk, self.incarnation, self.lives[-1].token if self.lives else 0, reached)
 
 
 def records_refusal_reason(identity: PeerRecord, past: DiskHistory | None, reached: int) -> str:
-    """Why these records are not those that the identity file belongs to; empty when they are.
+    """Return why the records do not belong to the file `identity`, or an empty text if they do.
 
-    `past` is what the records say of themselves, and None when they say nothing. Records that are ahead are accepted:
-    a start writes to them first. Releases that know no lives leave `identity.life` at 0, and may have run in between.
+    `past` is the history that the records hold, or None if they hold none. Records that are ahead are accepted, because
+    a start writes to them first. Releases without incarnation tokens leave `identity.life` at 0, and may have run in
+    between.
     """
     if past is None:
         return "were recreated: they lack the record of this replica's last start" if identity.life else ""
@@ -176,51 +191,58 @@ def records_refusal_reason(identity: PeerRecord, past: DiskHistory | None, reach
 
 
 class PeerRecords(Interface):
-    """The peers that a replica has met, in this life and earlier ones, and what becomes of its own data."""
+    """A replica's durable records of its peers' disks, its cluster versions, and its cluster.
+
+    `peers/` uses this interface, and `DataDirectory` implements it. The records last across incarnations. Calls of
+    `agree`, `use`, `remember` and `join` must not overlap.
+    """
 
     @property
     def agreed(self) -> int:
         """The cluster version that the replica itself has agreed to (`PeerRecord.agreed`)."""
 
     async def agree(self, version: int) -> None:
-        """Agree to a higher cluster version; durable on return. As `remember`, one call at a time of both."""
+        """Agree to a higher cluster version. It is durable on return. Raises StorageError."""
 
     @property
     def in_use(self) -> int:
-        """The cluster version that `use` was given last."""
+        """The cluster version that was last stored as being in use."""
 
     async def use(self, version: int) -> None:
-        """Write down that all members have agreed to a cluster version. Otherwise as `remember`."""
+        """Store that all members have agreed to a cluster version. It is durable on return. Raises StorageError."""
 
     def known(self, peer: str) -> PeerRecord | None:
-        """How the disk of that peer was seen last, if it was."""
+        """Return the record of the peer with this `Hello.key`, or None if it was never met."""
 
     def saw(self, peer: str, *, reached: int = 0, agreed: int = FIRST_VERSION) -> None:
-        """Take note of how far the disk of a known peer has got, or of the cluster version that it has agreed to.
+        """Advance the record of a known peer in memory: its durable write batches, or its agreed cluster version.
 
-        It is durable with the next `remember`, or at the end.
+        The change becomes durable with the next `remember`, or when the volume is closed.
         """
 
     async def remember(self, met: Mapping[str, PeerRecord]) -> None:
-        """Have these peers known from now on, and how far the own disk has got; durable on return.
+        """Store these peer records, together with all others and the progress of the own disk.
 
-        One call at a time. Raises StorageError when that fails.
+        They are durable on return. Raises StorageError if the write fails.
         """
 
     @property
     def met(self) -> Mapping[str, PeerRecord]:
-        """All that `known` gives, in the order of the first meetings."""
+        """All peer records by `Hello.key`, in the order in which the peers were first met."""
 
     def forget(self, peer: str) -> None:
-        """Drop a peer that is no voter. It is durable as with `saw`."""
+        """Drop the record of a peer that is not a voter. The change becomes durable as with `saw`."""
 
     async def join(self, cluster_id: str) -> None:
-        """Write down that this directory is no founder's, and belongs to that cluster. Otherwise as `remember`."""
+        """Durably store that this directory is not a founder's, and belongs to this cluster. Raises StorageError."""
 
     async def give_up(self, why: str) -> None:
-        """Have every later start on this data refused, with this reason; durable on return if that is possible."""
+        """Make every later start on this data fail with the reason `why`.
+
+        It is durable on return, if the disk allows.
+        """
 
 
 def is_disk(value: Any) -> bool:
-    """Is this the id of a disk: 16 bytes, hexadecimal?"""
+    """True if `value` is a disk id: 16 bytes in lower-case hexadecimal."""
     return isinstance(value, str) and len(value) == 2 * DISK_ID_BYTES and set(value) <= set("0123456789abcdef")

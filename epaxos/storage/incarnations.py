@@ -1,7 +1,8 @@
-"""What the records know of themselves: the lives of their disk, in a record among them.
+"""The list of a disk's incarnations, stored as a record for the rollback check.
 
-A start writes here first and to the file `identity` after that, so records may be ahead of it and never behind. The
-commits that a disk has counted are the groups of its log (`wal.py`), which are numbered through all lives.
+`directory.py` calls `begin_life` at every start. A start writes this record first and the file `identity` after it, so
+the records may be ahead of that file, but never behind it. A disk's progress (`reached`) is the sequence number of its
+newest write batch in the WAL (`wal.py`). These numbers continue through all incarnations.
 """
 
 from __future__ import annotations
@@ -22,19 +23,22 @@ from epaxos.storage.recovery import commit_all, recover
 from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
 
 KEY: Final = b"disk"
-"""The record that holds the disk's past."""
+"""The key of the record that holds the `DiskHistory`."""
 
 TOKEN_MAX: Final = (1 << 32) - 1
+"""The largest incarnation token. Tokens begin at 1, since 0 means that there is none."""
 _ROOM_BYTES: Final = 1 << 20
-"""How far the file may grow by one life."""
+"""The map space beyond the file's size with which a start opens LMDB, to store the new incarnation."""
 
 
 def begin_life(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[DiskHistory, int]:
-    """Begin a life on the records in `path`, durably; their past, and the commits that they have counted.
+    """Recover the records in `path`, check them, and durably add an incarnation to their history.
 
-    `identity` is what the file beside them says. With `may_lack`, there need not be any records yet. Raises
-    StorageError when the records are not those that belong to it, SyncFailed when writes to them were lost, and
-    lmdb.Error or OSError for what LMDB and the system refuse.
+    Return the new history and the number of durable write batches. `identity` is the record of this disk in the file
+    `identity`. With `may_lack`, there need not be any records yet.
+
+    Raises StorageError if the records do not belong to that file, SyncFailed if writes to them were lost, and
+    lmdb.Error or OSError for other failures of LMDB or the system.
     """
     _check_there(path, identity, may_lack=may_lack)
     file = path / DATA_FILE
@@ -42,7 +46,7 @@ def begin_life(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[Dis
     with lmdb.open(os.fspath(path), map_size=size_bytes + _ROOM_BYTES, max_spare_txns=1) as env:
         watch = SyncWatch(file)
         try:
-            # What a killed process had written and not yet synced can be read, and is not durable before this.
+            # A killed process may have left writes that can be read, but are not durable before this sync.
             env.sync(True)
             began = _begin(path, env, identity)
         except lmdb.Error as error:
@@ -57,7 +61,7 @@ def begin_life(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[Dis
 
 
 def check_past(path: Path, identity: PeerRecord, stored: bytes | None, reached: int) -> DiskHistory | None:
-    """Return the past that the record `KEY` holds, if there is one, as it is stored.
+    """Decode and check the disk's history. `stored` is the record `KEY` with its checksum; without one, return None.
 
     Raises StorageError when the records are not those that belong to `identity`.
     """
@@ -86,7 +90,7 @@ def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
     if size_bytes and identity.incarnation:
         check_length(path)
     elif size_bytes and not _can_be_opened(path):
-        file.unlink()  # of a first start that a power cut ended: this replica has never said a word
+        file.unlink()  # left by a power cut during the first start: this replica has never sent anything
     elif not size_bytes and not may_lack:
         raise _refusal(path, "are missing" if size_bytes is None else "are empty")
 

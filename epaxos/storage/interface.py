@@ -1,16 +1,17 @@
-"""What the replica asks of a disk: groups of records that become durable in order.
+"""The interface between a replica and its disk: write batches of records that become durable in order.
 
-The engine owns the durability gate; a store only promises the following, and `epaxos.testing.conformance` holds
-the suite that every store passes.
+The engine decides what must be durable before a message or a reply leaves (`engine/gate.py`). It reads the store, and
+the driver writes to it. A store promises only the following, and `epaxos.testing.conformance` holds the suite that
+every store passes.
 
-1. `write` returns at once. The group becomes durable later, whole or not at all, after every group before it.
-2. `durable` is the mark of the newest group that would survive a power cut; it only grows.
-3. `get` and `scan` show the records of durable groups (they may show later ones too).
-4. A store that cannot write stops for good: `durable` never moves again, and `failure` says why. If only room is
+1. `write` returns at once. The batch becomes durable later, whole or not at all, after every batch before it.
+2. `durable` is the sequence number (`mark`) of the newest batch that would survive a power cut. It only grows.
+3. `get` and `scan` show the records of durable batches. They may show those of later ones too.
+4. A store that cannot write stops for good: `durable` never moves again, and `failure` says why. If only free space is
    missing, it may wait for some instead.
 
-A `LiveStore` is one that a shell can wait for, and a `Volume` what stores live on from one start of a replica to the
-next: a data directory (`volume.py`), or something in memory that behaves like one (`epaxos.testing.virtual`).
+A `LiveStore` is a store that the shell can wait for. A `Volume` keeps the records from one incarnation to the next: a
+data directory (`volume.py`), or an imitation of one in memory (`epaxos.testing.virtual`).
 """
 
 from __future__ import annotations
@@ -29,116 +30,132 @@ from epaxos.storage.identity import DiskHistory, Owner, PeerRecords
 @quick
 @dataclass(frozen=True, slots=True)
 class WriteBatch:
-    """Records to put and keys to delete (deletions after puts), and the mark that stands for them."""
+    """Changes to records that become durable together or not at all."""
 
     puts: tuple[tuple[bytes, bytes], ...]
+    """The records to store, as pairs of key and value."""
     drops: tuple[bytes, ...]
+    """The keys to delete. Deletions apply after the puts."""
     mark: int
+    """The writer's sequence number for this batch. It is above 0, and grows from batch to batch in one incarnation."""
 
 
 class SyncCounters(NamedTuple):
-    """What was made durable in this life of a store."""
+    """Statistics on the writes that have become durable since the store was opened."""
 
     syncs: int = 0
+    """The number of syncs."""
     records: int = 0
-    """Puts and deletions; a key that was written several times between two syncs counts once."""
+    """The number of puts and deletions."""
     stored_bytes: int = 0
-    """Keys and values of the groups, as they were handed in."""
+    """The size of the keys and values in the write batches, as they were passed to `write`."""
     max_sync_us: int = 0
-    """The longest, from the begin of the transaction to durable."""
+    """The duration of the longest sync, including the writes that it covered."""
 
 
 class FreeSpace(NamedTuple):
-    """How much more a store can take."""
+    """The space that a store has left, under each of its two limits."""
 
     disk_bytes: int
-    """What the file system has left."""
+    """The space that the file system has left for the store."""
     map_bytes: int
-    """What `limits.map_bytes` leaves."""
+    """The space that is left under `limits.map_bytes`."""
     size_bytes: int
-    """What an empty store could take."""
+    """The capacity of the store if it were empty."""
 
     @property
     def free_bytes(self) -> int:
-        """What can still be written."""
+        """The number of bytes that can still be written under both limits."""
         return min(self.disk_bytes, self.map_bytes)
 
 
 class Store(abc.ABC):
-    """One replica's disk. Not thread-safe: one owner calls it."""
+    """An ordered key-value store for one replica's records. It is not thread-safe: one owner calls it."""
 
     @abc.abstractmethod
     def write(self, group: WriteBatch) -> None:
-        """Queue `group`. Marks grow from group to group. Raises StorageError when the store has failed or is closed."""
+        """Queue a write batch, whose `mark` must exceed the last.
+
+        Raises StorageError if the store failed or is closed.
+        """
 
     @property
     @abc.abstractmethod
     def durable(self) -> int:
-        """The mark of the newest durable group; 0 before the first one of this life."""
+        """The `mark` of the newest durable write batch, or 0 before the first one since the store was opened."""
 
     @property
     @abc.abstractmethod
     def failure(self) -> StorageError | None:
-        """Why the store stopped, if it did."""
+        """The error that has stopped the store, or None."""
 
     @abc.abstractmethod
     def get(self, key: bytes) -> bytes | None:
-        """The value of `key`. Raises StorageError when the record's checksum is wrong."""
+        """Return the value of `key`, or None if there is none.
+
+        Raises StorageError if the record's checksum is wrong.
+        """
 
     @abc.abstractmethod
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Every (key, value) with first <= key < last, in key order. Raises StorageError as `get`."""
+        """Yield every (key, value) with first <= key < last, in key order. Raises StorageError as `get` does."""
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Make durable what is queued, then release everything. Idempotent."""
+        """Make the queued write batches durable, then release all resources. Idempotent."""
 
 
 class LiveStore(Store):
-    """A store that a shell can wait for, and be warned by."""
+    """A store that syncs in the background, and reports its progress, its backlog and its free space to the shell."""
 
     @abc.abstractmethod
     async def moved(self) -> int:
-        """Return `durable` when it has moved, or `failure` was set, since the last return. One task at a time."""
+        """Wait until `durable` or `failure` may have changed since the last call, and return `durable`.
+
+        Only one task may wait at a time.
+        """
 
     @property
     @abc.abstractmethod
     def backlog_bytes(self) -> int:
-        """What the groups that are not durable yet take: 0 when all is durable."""
+        """The size of the write batches that are not durable yet. It is 0 when all are durable."""
 
     @property
     @abc.abstractmethod
     def backlog_bytes_max(self) -> int:
-        """At this backlog the store fails: the owner takes in less long before."""
+        """The backlog at which the store fails. The owner must apply backpressure long before that."""
 
     @property
     @abc.abstractmethod
     def used_bytes(self) -> int:
-        """How much of `max_bytes` the records take."""
+        """The part of `max_bytes` that the records take."""
 
     @property
     @abc.abstractmethod
     def max_bytes(self) -> int:
-        """The most that they may take."""
+        """The most space that the records may take."""
 
     @property
     def room(self) -> FreeSpace:
-        """How much more it can take, as of the last sync or `look_for_room`."""
+        """The free space, as of the last sync or `look_for_room`."""
         left_bytes = max(0, self.max_bytes - self.used_bytes)
         return FreeSpace(left_bytes, left_bytes, self.max_bytes)
 
     def look_for_room(self) -> None:
-        """Measure `room` again, and go on with what waited for some. The owner calls this now and then."""
+        """Measure the free space again, and retry the writes that waited for some.
+
+        The owner calls this periodically.
+        """
 
     @property
     @abc.abstractmethod
     def reached(self) -> int:
-        """The commits that are durable on this disk, counted over all its lives."""
+        """The number of write batches that are durable on this disk, counted over all its incarnations."""
 
     @property
     @abc.abstractmethod
     def counters(self) -> SyncCounters:
-        """What was done so far."""
+        """The statistics on syncs since the store was opened."""
 
 
 @runtime_checkable
@@ -146,27 +163,29 @@ class Pollable(Interface):
     """A store that a loop can wait for together with its sockets."""
 
     def fileno(self) -> int:
-        """A descriptor that is readable when `LiveStore.moved` would return."""
+        """Return a descriptor that is readable when `LiveStore.moved` would return."""
 
     def acknowledge(self) -> int:
-        """Take note of what moved, and return `durable`."""
+        """Process the store's progress after the descriptor became readable, and return `durable`."""
 
 
 class Mounted(NamedTuple):
-    """A volume in use."""
+    """The parts of an open volume. They may be used only until it is closed."""
 
     store: LiveStore
     past: DiskHistory
-    """What the volume knows of itself, this life included; durable before anything is said under it."""
+    """The disk's history. It includes this incarnation, which is already durable."""
     peer_records: PeerRecords
-    """The peers that were met with this volume; to be used no longer than it is open."""
+    """The records of the peers that were met with this volume."""
     owner: Owner
     """The owner as it is stored, which overrides the one that was asked for."""
 
 
 class Volume(Interface):
-    """What a replica's records live on, from one start to the next."""
+    """The place that keeps a replica's records from one incarnation to the next."""
 
     def open(self, owner: Owner, *, map_bytes: int) -> AbstractContextManager[Mounted]:
-        """Use the volume for as long as the block lasts; it is the first owner's for good. Raises StorageError when it
-        cannot be used, or not by this owner."""
+        """Begin an incarnation, and keep the volume open for as long as the block lasts.
+
+        A volume belongs to its first owner. Raises StorageError if it cannot be used, or not by this owner.
+        """

@@ -1,4 +1,6 @@
-"""The table behind the write-ahead log: LMDB, and one thread that commits.
+"""The table behind the write-ahead log: an LMDB database, and one thread that commits to it.
+
+`WalStore` owns the `Table`, and hands it the records of many write batches as one commit.
 
     owner's thread:  take -> queue;  get, scan -> a read transaction
     committer:       queue -> one transaction -> synced -> `durable` -> wake the owner
@@ -6,12 +8,13 @@
 Every commit is durable when it is reported, since LMDB syncs the data and then the page that names it. The options that
 trade this away (`sync`, `metasync`, `writemap`) are not offered.
 
-**Failure is for good.** After a failed write it is not known what the kernel still holds of it, so the store stops at
-the first error: `durable` stands, `failure` says why, the owner is woken. What was reported durable stays so. When the
-kernel lost writes, no later start may trust the files: `on_lost_writes` is called as well (`syncs.py`).
+**Failure is permanent.** After a failed write it is unknown how much of it the kernel still holds. So the table stops
+at the first error: `durable` no longer moves, `failure` says why, and the owner is woken. Commits that were reported
+durable stay durable. If the kernel lost writes, no later start may trust the files, and `on_lost_writes` is called as
+well (`syncs.py`).
 
-**A full disk is no failure** for an owner that clears `gives_up`. Nothing of the commit counts then, so it is made
-again until there is room.
+**A full disk is not a failure** for an owner that clears `gives_up`. The commit then has no effect, and is retried
+until there is space.
 """
 
 from __future__ import annotations
@@ -38,29 +41,30 @@ from epaxos.storage.recovery import recover
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch, sync_directory
 
 MAP_BYTES: Final = 1 << 36
-"""How far the memory map may grow, and so the most that the store can hold. Too small: the store fails with room left
-on the disk. Too large: the disk is filled, whoever else wants some of it."""
+"""The largest size of the memory map, and so the most that the store can hold. Too small: the store is full with space
+left on the disk. Too large: the store may fill a disk that other programs need too."""
 
 FIRST_MAP_BYTES: Final = 1 << 30
-"""The map to begin with; a full one is doubled. Too small: a short pause each time. Too large: no start where address
-space is limited (`ulimit -v`)."""
+"""The initial size of the map, which doubles whenever it is full. Too small: a short pause each time. Too large: no
+start where address space is limited (`ulimit -v`)."""
 
 NEARLY_FULL_BYTES: Final = 1 << 25
 """With less free space than this, a write that was cut short means a full disk."""
 
 RETRY_S: Final = 1.0
-"""The pause before a commit that found no room is made again."""
+"""The pause before a commit that found no free space is retried."""
 
 META_PAGES: Final = 2
 """The pages of the file that belong to no tree."""
 
 SCAN_RECORDS: Final = 1024
+"""A scan ends its read transaction, and begins another, once it has read more than this many records."""
 SCAN_BYTES: Final = 1 << 20
-"""One read transaction of a scan gives this much, and then a record more."""
+"""A scan also ends its read transaction once it has read more than this many bytes of values."""
 
 
 class Table:
-    """The records in the LMDB environment of one directory. Made by `open`."""
+    """The records in the LMDB environment of one directory. `open` creates the object."""
 
     def __init__(
         self, env: lmdb.Environment, *, map_bytes: int, on_lost_writes: Callable[[], None], wake: Callable[[], None]
@@ -71,28 +75,30 @@ class Table:
         self._on_lost_writes = on_lost_writes
         self.max_bytes = map_bytes
         self._mapped_bytes = env.info()["map_size"]
-        # Held by whoever reads, and while the map is replaced: LMDB wants no transaction open then.
+        # Held during a read, and while the map is resized: LMDB allows no open transaction then.
         self._mapping = threading.Lock()
         # Written by the owner, read by the committer. None asks it to end.
         self._queue: queue.SimpleQueue[Mapping[bytes, bytes | None] | None] = queue.SimpleQueue()
         self._newest = 0
         self._closed = False
         self.gives_up = threading.Event()
-        """While it is set, as at first, the store fails when there is no room. Otherwise it waits for some."""
+        """While this is set, as it is at first, a commit without free space fails the table. Otherwise it waits."""
         self.gives_up.set()
         # Written by the committer, read by the owner.
         self.durable = 0
         """The number of commits since the table was opened."""
         self.failure: StorageError | None = None
+        """The error that has stopped the committer, or None."""
         self.used_bytes = self._reach()
-        """How far the records reach in the map, including free pages: those are used again."""
+        """The size of the map up to its last used page. It includes free pages, which LMDB reuses."""
         self._free_bytes = self._free()
         self.room = self._measure()
+        """The free space as of the last commit or `look_for_room`."""
         with contextlib.ExitStack() as held:
             held.callback(env.close)
             self._watch = SyncWatch(Path(self._path) / DATA_FILE)
             held.callback(self._watch.close)
-            # A daemon, so that a program that dies without `close` does end: nobody was told of what is lost with it.
+            # A daemon thread lets a program end without `close`. A commit lost that way was never reported durable.
             self._committer = threading.Thread(target=self._run, name=f"committer {self._path}", daemon=True)
             self._committer.start()
             self._held = held.pop_all()
@@ -110,9 +116,9 @@ class Table:
     ) -> Self:
         """Open the table in directory `path`, creating it if needed; `map_bytes` is the most it may hold.
 
-        It takes over what a `WalStore` left in its log. With `readonly` nothing is created or changed, and no other
-        process may have it open. The committer's thread calls `on_lost_writes` when the kernel has lost writes.
-        It calls `wake` after each commit and at a failure. Raises StorageError when the directory cannot be used.
+        It first recovers the records that a `WalStore` left in its WAL. With `readonly` nothing is created or changed,
+        and no other process may have the table open. The committer's thread calls `on_lost_writes` when the kernel has
+        lost writes, and `wake` after each commit and at a failure. Raises StorageError if the directory cannot be used.
         """
         map_bytes = _whole_pages(map_bytes)
         try:
@@ -153,15 +159,15 @@ class Table:
             raise self._unreadable(error) from error
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `Store.scan`. Not one snapshot: a long scan sees what is committed meanwhile, as far as it lies ahead.
+        """As `Store.scan`, but not from one snapshot: a long scan sees later commits to the keys that lie ahead of it.
 
-        (A snapshot held open by a slow reader would keep LMDB from using any page again, and the map from growing.)
+        A snapshot held open by a slow reader would keep LMDB from reusing pages, and the map from growing.
         """
         self._check_open()
         return ((key, unframe(key, framed)) for key, framed in self.framed(first, last))
 
     def framed(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `scan`, with the values as they are stored: for tools that go on behind a damaged one."""
+        """As `scan`, but yield the values with their checksums, unchecked. Tools use it to read past a damaged one."""
         more = True
         while more:
             records, more = self._read(first, last)
@@ -172,7 +178,7 @@ class Table:
     def close(self) -> None:
         """As `Store.close`; takes as long as the disk does.
 
-        When what was queued could not be written, `failure` says so afterwards.
+        If the queued commits could not be written, `failure` says so afterwards.
         """
         if self._closed:
             return
@@ -188,7 +194,7 @@ class Table:
 
     def look_for_room(self) -> None:
         """As `LiveStore.look_for_room`."""
-        with contextlib.suppress(OSError):  # a write will tell what is wrong
+        with contextlib.suppress(OSError):  # the next write reports the error
             self.room = self._measure()
 
     def _measure(self) -> FreeSpace:
@@ -201,14 +207,14 @@ class Table:
 
     @property
     def reached(self) -> int:
-        """The number of transactions in all incarnations."""
+        """The number of LMDB transactions in all incarnations."""
         with self._mapping:
             return int(self._env.info()["last_txnid"])
 
     # -- reading
 
     def _read(self, first: bytes, last: bytes) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """The next records of a scan, as they are stored, in one read transaction; and whether to ask again."""
+        """Return the next stored records of a scan, from one read transaction, and whether more may follow."""
         self._check_open()
         records: list[tuple[bytes, bytes]] = []
         size_bytes = 0
@@ -256,7 +262,7 @@ class Table:
             raise
 
     def _commit(self, records: Mapping[bytes, bytes | None]) -> None:
-        """Make the records durable, then say so."""
+        """Commit the records durably, then advance `durable` and wake the owner."""
         while not self._transact(records):
             pass
         self.used_bytes = self._reach()
@@ -266,7 +272,7 @@ class Table:
         self._wake()
 
     def _transact(self, records: Mapping[bytes, bytes | None]) -> bool:
-        """One durable transaction. False if there was no room for it, and may be now: then nothing was written."""
+        """Try one durable transaction. Return False if it lacked space, wrote nothing, and should be retried."""
         try:
             commit(self._env, records)
         except lmdb.Error as error:
@@ -278,17 +284,20 @@ class Table:
         return True
 
     def _is_full(self, error: lmdb.Error) -> bool:
-        """True if a commit failed for lack of room. Then there is none, whatever deleted records have left: LMDB needs
-        pages that adjoin for a large value."""
+        """True if a commit failed for lack of space.
+
+        The free pages of deleted records then no longer count as free space: LMDB needs adjacent pages for a large
+        value.
+        """
         self._free_bytes = 0
         self.look_for_room()
-        if error.code == errno.EIO:  # it says this of a write that was cut short, too
+        if error.code == errno.EIO:  # LMDB also reports a short write as EIO
             return self.room.disk_bytes < NEARLY_FULL_BYTES and not self._watch.has_lost()
         return isinstance(error, lmdb.MapFullError) or error.code in (errno.ENOSPC, errno.EDQUOT)
 
     def _grow(self) -> None:
         """Double the map. No transaction of this process is open: `_mapping` keeps the owner's away."""
-        self._env.reader_check()  # a tool that died while it looked may be all that keeps pages from being used again
+        self._env.reader_check()  # a reader that died may be all that keeps pages from being reused
         grown_bytes = min(2 * self._mapped_bytes, self.max_bytes)
         with self._mapping:
             self._env.set_mapsize(grown_bytes)
@@ -298,7 +307,7 @@ class Table:
         return int((self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"])
 
     def _free(self) -> int:
-        """What deleted records have left in the file, to be used again."""
+        """Return the size in bytes of the file's free pages, which LMDB can reuse."""
         tree = self._env.stat()
         pages = META_PAGES + tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]
         return max(0, self._reach() - pages * tree["psize"])
@@ -313,9 +322,9 @@ def _whole_pages(size_bytes: int) -> int:
 
 
 def _settle(path: Path, env: lmdb.Environment) -> None:
-    """Make durable what an earlier process left. Closes the environment when that fails."""
+    """Sync, check and recover the records that an earlier process left. Close the environment if that fails."""
     try:
-        # What a killed process had written and not yet synced can be read, and is not durable before this.
+        # A killed process may have left writes that can be read, but are not durable before this sync.
         env.sync(True)
         _check_count(env)
         recover(path, env)
@@ -343,7 +352,7 @@ def _check_count(env: lmdb.Environment) -> None:
 
 
 def advice(error: lmdb.Error | OSError) -> str:
-    """What to do about it."""
+    """Return the advice for the operator that fits an error of LMDB or the system."""
     if isinstance(error, lmdb.MapFullError):
         return "The records have reached the largest size allowed: raise limits.map_bytes, then start again"
     if isinstance(error, lmdb.CorruptedError | lmdb.PageNotFoundError | lmdb.InvalidError):
@@ -356,7 +365,7 @@ def advice(error: lmdb.Error | OSError) -> str:
     if code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return "The disk, the quota or the file size limit is exhausted: free some space, then restart"
     if code == errno.EIO:
-        # LMDB says this of a write that was cut short, too, and that is how most disks fill up.
+        # LMDB also reports a short write as EIO, and that is how most disks fill up.
         return (
             f"If the disk is full, free some space, then restart; if the kernel's log says that it is failing, {LOST}"
         )

@@ -1,12 +1,12 @@
-"""A disk in memory that forgets what was not synced: the simulator's, and the tests'.
+"""A store in memory that loses its unsynced writes in a crash. The simulator and the tests use it as their disk.
 
-It runs the two stages of a real one (`stages.py`): a table, and a log of bytes that is small enough to be written over
-again and again. Nothing becomes durable before `sync` says so, and reads show durable records only. A power cut keeps
-any prefix of the groups that were waiting, chosen by the caller; of the others it leaves pieces in the log. It may hit
-a commit of the table before or after it counts. No randomness is drawn and no time is known, so a seed that chooses
-`sync`s and `crash`es replays.
+It runs the two stages of the real store (`stages.py`): a table, and a WAL that is small enough to wrap around often.
+Nothing becomes durable before the caller calls `sync`, and reads show only durable records. A power cut (`crash`) keeps
+a prefix of the waiting write batches, which the caller chooses, and leaves torn pieces of the others in the WAL. It may
+hit a commit of the table before or after that takes effect. This module draws no random number and reads no clock, so a
+seed that chooses the syncs and crashes replays exactly.
 
-The table gives back what it was given, so it keeps no checksum: a record fails it when `damage` has said so.
+The table stores no checksums. A record fails its check only after a call of `damage`.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ LOG_BYTES: Final = 1 << 14
 PAGE_BYTES: Final = 1 << 8
 
 _DAMAGED: Final = b"damaged"
-"""This very object stands in the place of a value that fails its checksum."""
+"""The marker that replaces a damaged value. It is recognized by identity, so an equal value is not damaged."""
 
 _TORN_BYTES: Final = 4
-"""The checksum. A group without it, or with no more than it, is not whole."""
+"""The size of a write batch's checksum. A torn write leaves either only these bytes, or all others."""
 
 
 class MemoryDisk(Store):
-    """An empty disk. `crash` gives the disk of the next life; `copy` one that goes its own way from here."""
+    """A simulated disk, at first empty. `crash` returns the disk of the next incarnation, and `copy` a clone."""
 
     def __init__(self) -> None:
         self._table: dict[bytes, bytes] = {}
@@ -41,22 +41,23 @@ class MemoryDisk(Store):
         """The keys of the table, in order."""
         self._log = bytearray(LOG_BYTES)
         self._life = 0
+        """The WAL's id for this incarnation (`Wal.life`). Here it is a counter rather than a random number."""
         self._failure: StorageError | None = None
         self._closed = False
         self._begin(0)
 
     def _begin(self, applied: int) -> None:
-        """Begin a life on a table that has everything up to sequence `applied`."""
+        """Begin an incarnation on a table that has all write batches up to the sequence number `applied`."""
         self._life += 1
         self._stages = Stages(Wal(self._life, LOG_BYTES, page_bytes=PAGE_BYTES), applied)
         self._queue: deque[Placed] = deque()
-        """What is to be written to the log."""
+        """The write batches that have a place in the WAL, and are not written yet."""
         self._committing: Records | None = None
         """The commit of the table that is under way."""
         self._unsynced: deque[int] = deque()
-        """The marks of the groups that are not durable."""
+        """The `mark` of each write batch that is not durable, oldest first."""
         self.newest = 0
-        """The mark of the newest group."""
+        """The `mark` of the newest write batch, or 0 before the first of this incarnation."""
         self._durable = 0
         self._write_log(self._stages.open())
         self._put({POSITION: self._stages.position.encode()})
@@ -96,34 +97,34 @@ class MemoryDisk(Store):
         return self._stages.scan(table, first, last)
 
     def close(self) -> None:
-        """As `Store.close`. What was made durable lives on in `crash(0)`, which is how this disk is opened again."""
+        """As `Store.close`. To open the disk again with its durable records, call `crash(0)`."""
         if not self._closed:
             self.sync()
             self._closed = True
 
-    # -- what the world does to it
+    # -- syncs and faults, which the caller controls
 
     @property
     def reached(self) -> int:
-        """The groups that are durable on this disk, counted over all its lives."""
+        """The number of write batches that are durable on this disk, counted over all its incarnations."""
         return self._stages.durable
 
     @property
     def used_bytes(self) -> int:
-        """What the durable records take: keys, values and their checksums."""
+        """The size of the durable records: keys, values and their checksums."""
         return sum(len(key) + CHECKSUM_BYTES + len(value) for key, value in self.scan(b"", END_OF_KEYS))
 
     @property
     def unsynced(self) -> tuple[int, ...]:
-        """The marks of the groups that a power cut could take, oldest first."""
+        """The `mark` of each write batch that a power cut could lose, oldest first."""
         return tuple(self._unsynced)
 
     def fit_log(self, *, has_room: bool) -> None:
-        """Say whether the disk has room for a log that grows beyond what its largest group needs."""
+        """Set whether the disk has space for a WAL that grows beyond what its largest write batch needs."""
         self._stages.log.has_room = has_room
 
     def sync(self, upto: int | None = None) -> int:
-        """Make the groups up to and including mark `upto` durable, or all of them; returns `durable`.
+        """Make the write batches up to and including the `mark` `upto` durable, or all of them. Return `durable`.
 
         Does nothing once the disk has failed. Raises StorageError when it is closed.
         """
@@ -140,11 +141,11 @@ class MemoryDisk(Store):
         return self._durable
 
     def crash(self, keep: int = 0) -> MemoryDisk:
-        """Cut the power: the first `keep` unsynced groups had reached the disk, the others never will.
+        """Simulate a power cut in which only the first `keep` unsynced write batches have reached the disk.
 
-        Returns the disk as the next life finds it, sound again even if this one had failed. This one is closed
-        without a sync, so that a part of the old life that still writes is found out. Raises ValueError when there
-        are not that many unsynced groups.
+        Return the disk as the next incarnation finds it, working again even if this one had failed. This object is
+        closed without a sync, so that a late write of the old incarnation raises an error. Raises ValueError if there
+        are fewer than `keep` unsynced batches.
         """
         if not 0 <= keep <= len(self._unsynced):
             raise ValueError(f"cannot keep {keep} of {len(self._unsynced)} unsynced groups")
@@ -152,7 +153,7 @@ class MemoryDisk(Store):
             self._failure = None
             self.sync(self._unsynced[keep - 1])
         if self._committing is not None and self.newest % 2:
-            self._put(self._committing)  # it counted, and the power went before that was known
+            self._put(self._committing)  # the commit took effect, and the power failed before it was reported
         for number, placed in enumerate(self._queue):
             self._tear(placed, number)
         next_life = MemoryDisk.__new__(MemoryDisk)
@@ -166,13 +167,16 @@ class MemoryDisk(Store):
         return next_life
 
     def _recover(self) -> None:
-        """Begin a life on what the log and the table hold."""
+        """Apply the WAL to the table, and begin a new incarnation."""
         missing, newest = unapplied("the log", self._log, Position.decode(self._table[POSITION]), PAGE_BYTES)
         self._put(missing)
         self._begin(newest)
 
     def _tear(self, placed: Placed, number: int) -> None:
-        """Leave something of the lost group `number` in the log: nothing, its begin, its end, or all behind a gap."""
+        """Write a part of a lost write batch to the WAL: nothing, its beginning, its end, or all of it.
+
+        `number` is its position among the lost batches. The first is never whole, so a whole one always follows a gap.
+        """
         begin, data = placed.offset, placed.data
         kind = (placed.sequence + number) % (4 if number else 3)
         if kind == 1:
@@ -183,7 +187,7 @@ class MemoryDisk(Store):
             self._log[begin : begin + len(data)] = data
 
     def copy(self) -> MemoryDisk:
-        """The same disk in the same state; neither sees what happens to the other from here. Values are shared."""
+        """Return an independent disk in the same state. The two share only their immutable values."""
         twin = MemoryDisk.__new__(MemoryDisk)
         twin.__dict__.update(self.__dict__)
         twin._table, twin._keys, twin._log = self._table.copy(), self._keys.copy(), self._log.copy()
@@ -191,24 +195,24 @@ class MemoryDisk(Store):
         return twin
 
     def fail(self, why: str) -> None:
-        """From now on nothing can be written, for this reason: a full disk, a broken one."""
+        """Make all later writes fail with the reason `why`, as on a full or broken disk."""
         if self._failure is None:
             self._failure = StorageError(why)
 
     def damage(self, key: bytes) -> None:
-        """From now on the durable record of `key` is another than was written. Raises KeyError when there is none."""
+        """Make the durable record of `key` fail its checksum from now on. Raises KeyError if there is none."""
         if self.get(key) is None:
             raise KeyError(key)
         self._replace(key, _DAMAGED)
 
     def remove(self, key: bytes) -> None:
-        """From now on there is no durable record of `key`, as if its page were gone."""
+        """Remove the durable record of `key`, as if its page were lost."""
         self._replace(key, None)
 
     # -- inside
 
     def _replace(self, key: bytes, value: bytes | None) -> None:
-        """Change a record in the table, behind the back of the log."""
+        """Change a record directly in the table, after moving the WAL's durable records there."""
         self._commit(at_once=True)
         self._commit(at_once=True)
         self._put({key: value})
@@ -228,7 +232,7 @@ class MemoryDisk(Store):
         self._queue.extend(self._stages.place())
 
     def _put(self, records: Records) -> None:
-        """One commit of the table."""
+        """Apply one commit to the table. A value of None deletes its key."""
         for key, value in records.items():
             there = key in self._table
             if value is not None:

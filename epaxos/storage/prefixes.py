@@ -1,4 +1,7 @@
-"""The first letters of the record keys of engine and storage. A protocol lists its own in its `ProtocolSpec`."""
+"""The first letters of the record keys of the engine and the storage, with the labels that `epaxos inspect` shows.
+
+A protocol lists its own prefixes in its `ProtocolSpec`.
+"""
 
 from typing import Final
 

@@ -1,7 +1,7 @@
-"""What every store does to a record: bounds on its key, and a checksum around its value.
+"""The rules for single records that the stores share: the bounds on a key, and the checksum on a value.
 
-A stored value is `u32 crc | value`, little-endian; the CRC-32 covers key and value, so a record that turns up under
-another key is as wrong as one with a flipped bit. Disks do both.
+LMDB stores a value as `u32 crc | value`, little-endian. The CRC-32 covers key and value, so it detects a record that
+turns up under another key as well as a flipped bit. Disks cause both faults.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from epaxos.storage.identity import LOST
 from epaxos.storage.interface import WriteBatch
 
 KEY_BYTES_MAX: Final = 511
-"""The longest key that LMDB takes, so the longest that any store takes. An empty key is none."""
+"""The length of the longest key that LMDB takes, and so that any store takes. A key must not be empty."""
 
 END_OF_KEYS: Final = b"\xff" * (KEY_BYTES_MAX + 1)
-"""Sorts behind every key: `scan(b"", END_OF_KEYS)` is everything."""
+"""A bound that sorts after every key, so that `scan(b"", END_OF_KEYS)` yields all records."""
 
 CHECKSUM_BYTES: Final = 4
 
 
 def check_key(key: bytes) -> None:
-    """Raises ValueError when no store can hold `key`."""
+    """Raise ValueError if `key` is empty or longer than `KEY_BYTES_MAX`."""
     if not 0 < len(key) <= KEY_BYTES_MAX:
         raise ValueError(f"a key of {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
 
 
 def check_group(group: WriteBatch, newest_mark: int) -> int:
-    """The size of `group` in bytes, keys and values.
+    """Validate a write batch, and return the size of its keys and values in bytes.
 
-    Raises ValueError when its mark is not above `newest_mark`, or a key is out of bounds: found here, at the caller
-    who did it, rather than later in a thread that could only stop the replica.
+    Raises ValueError if its `mark` is not above `newest_mark`, or a key is out of bounds. So the faulty caller gets the
+    error, rather than a background thread that could only stop the replica.
     """
     if group.mark <= newest_mark:
         raise ValueError(f"mark {group.mark} after mark {newest_mark}: marks grow from group to group")
@@ -44,7 +44,10 @@ def check_group(group: WriteBatch, newest_mark: int) -> int:
 
 
 def py_group_bytes(group: WriteBatch) -> int:
-    """Return the size of the keys and values of `group`. Raises ValueError for a key that is out of bounds."""
+    """Return the size in bytes of a write batch's keys and values.
+
+    Raises ValueError for a key that is out of bounds.
+    """
     size_bytes = 0
     for key, value in group.puts:
         check_key(key)
@@ -59,12 +62,12 @@ group_bytes = choose("records", "group_bytes", py_group_bytes)
 
 
 def frame(key: bytes, value: bytes) -> bytes:
-    """`value` as it is stored under `key`."""
+    """Return `value` in the form in which it is stored under `key`: preceded by its checksum."""
     return crc32(value, crc32(key)).to_bytes(CHECKSUM_BYTES, "little") + value
 
 
 def unframe(key: bytes, framed: bytes | memoryview) -> bytes:
-    """The value inside `framed`. Raises StorageError when this is not what was once stored under `key`."""
+    """Return the value of a stored record without its checksum. Raises StorageError if the checksum is wrong."""
     value = bytes(framed[CHECKSUM_BYTES:])
     if len(framed) < CHECKSUM_BYTES or crc32(value, crc32(key)) != int.from_bytes(framed[:CHECKSUM_BYTES], "little"):
         raise spoiled(key)
@@ -81,7 +84,7 @@ def commit(env: lmdb.Environment, records: Mapping[bytes, bytes | None]) -> None
 
 
 def spoiled(key: bytes) -> StorageError:
-    """What there is to say when the record of `key` fails its checksum."""
+    """Return the error for a record that fails its checksum."""
     return StorageError(
         f"the record {key!r} fails its checksum: the disk gave back something else than was written. Nothing in "
         f"this data directory can be relied on any more, so {LOST}. Do not copy another replica's directory over it"

@@ -1,4 +1,8 @@
-"""What a start does with a log that a crashed process left beside its table."""
+"""Crash recovery: moves the write batches that only the WAL holds into the LMDB table.
+
+`incarnations.py`, `correction.py` and `lmdb.py` call `recover` before they write to the table. The recovered records
+and the new WAL position are committed in one transaction, so a crash during recovery only repeats it.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,14 @@ from epaxos.storage.stages import POSITION
 from epaxos.storage.wal import Position, Records, unapplied
 
 LOG_FILE: Final = "log"
-"""Beside the files of LMDB."""
+"""The name of the WAL's file, in the same directory as the files of LMDB."""
 
 
 def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, int]:
-    """Return what only the log in `path` has, and the sequence of the newest group.
+    """Return the records that only the WAL in `path` has, and the sequence number of the newest write batch.
 
-    `framed` is the position as the table stores it. A table without one has no log: its sequence begins at `counted`,
-    the transactions of LMDB. Raises StorageError as `unapplied`.
+    `framed` is the record `POSITION` as the table stores it. A table without that record has no WAL, and its sequence
+    numbers begin at `counted`, the number of LMDB transactions. Raises StorageError as `unapplied` does.
     """
     position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
     if not position.life:
@@ -29,9 +33,9 @@ def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, in
 
 
 def recover(path: Path, env: lmdb.Environment) -> int:
-    """Give the table in `path` what only the log has, durably; return the sequence of the newest group.
+    """Durably commit the records that only the WAL has, and return the sequence number of the newest write batch.
 
-    Afterwards the table needs no log. Raises StorageError as `unapplied`, and lmdb.Error.
+    Afterwards the table in `path` needs no WAL. Raises StorageError as `unapplied` does, and lmdb.Error.
     """
     with env.begin() as transaction:
         framed = transaction.get(POSITION)

@@ -1,14 +1,16 @@
-"""The two stages of a disk: groups go to the log at once, and to the table later, many together. It does no I/O.
+"""The two stages of a store: a write batch goes to the WAL at once, and later to the table, together with others.
 
-    write   -> waits for room in the log
-    place   -> has its place there
-    logged  -> durable, and read from memory
-    take    -> in the next commit of the table, which takes only the last word on each key
-    taken   -> the place in the log is free again
+This module does the bookkeeping, and no I/O. A write batch passes through these methods of `Stages`:
 
-A full log slows the disk down to the pace of its table.
+    write   -> it waits for space in the WAL
+    place   -> it has an offset there, and is being written
+    logged  -> it is durable, and reads find its records in a memtable
+    take    -> it is in the table's next commit, which holds only the last value of each key
+    taken   -> the table has it, and its space in the WAL may be reused
 
-The real store (`wal_store.py`) and the disk of the simulator (`memory.py`) do the writing and tell this object of it.
+The WAL never overwrites a write batch that the table lacks. So a full WAL slows writes down to the pace of the table.
+
+The real store (`wal_store.py`) and the simulator's disk (`memory.py`) do the writing, and report it to `Stages`.
 """
 
 from __future__ import annotations
@@ -24,18 +26,22 @@ from epaxos.storage.interface import WriteBatch
 from epaxos.storage.wal import Placed, Position, Records, Wal
 
 POSITION: Final = b"disk/log"
-"""The key of the table's record that says what it has of the log. No reader sees it."""
+"""The key of the table's record that says how much of the WAL it has applied (`Position`). Scans do not show it."""
 
 TAKE_SHARE: Final = 0.5
-"""The table takes what gathered when the log is this full. Too small: many commits. Too large: no room while one
-lasts."""
+"""A commit of the table begins when this share of the WAL is in use. Too small: many commits. Too large: the WAL fills
+up during a commit."""
 
 FEW_KEYS: Final = 100
-"""So many new keys are put in order one by one. A log that is followed is scanned again and again."""
+"""Up to this many new keys are inserted into a memtable's sorted list one by one, instead of sorting it again. A
+consumer that follows the log scans often, and finds few new keys each time."""
 
 
 class Memtable:
-    """Records that lie over those of a table: in their places, or between them. They may grow, and never shrink."""
+    """Records in memory that override or add to those of a table. A value of None marks a deletion.
+
+    Keys may be added but never removed: `over` finds the new keys at the end of the dictionary.
+    """
 
     def __init__(self, records: Records | None = None) -> None:
         self.records = {} if records is None else records
@@ -43,7 +49,7 @@ class Memtable:
         """The keys of the records as of the last scan, in order."""
 
     def over(self, below: Iterator[tuple[bytes, bytes]], first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield what such a scan gives `below`, with the records of this layer."""
+        """Merge this memtable's records with first <= key < last into `below`, a scan of the same range."""
         fresh = list(islice(reversed(self.records), len(self.records) - len(self._keys)))
         if len(fresh) > FEW_KEYS:
             self._keys += fresh
@@ -74,52 +80,59 @@ class Memtable:
 
 
 HIDDEN: Final = Memtable({POSITION: None})
-"""What no reader sees."""
+"""A memtable that hides the record `POSITION` from scans."""
 
 
 class Stages:
-    """The groups of one life that the table does not have yet."""
+    """Tracks the write batches of one incarnation that the table does not have yet."""
 
     def __init__(self, log: Wal, applied: int) -> None:
-        """The log is empty, and the table has everything up to sequence `applied`."""
+        """Begin with an empty WAL, and a table that has all write batches up to the sequence number `applied`."""
         self.log = log
         self.newest = applied
-        """The sequence of the newest group."""
+        """The sequence number of the newest write batch. Unlike `WriteBatch.mark`, it continues across incarnations."""
         self.durable = applied
-        """The sequence of the newest durable one."""
+        """The sequence number of the newest durable write batch."""
         self._applied = applied
+        """The sequence number of the newest write batch that the table has."""
         self._held: deque[tuple[int, WriteBatch]] = deque()
-        """(sequence, group) of those that have no place in the log yet, the oldest first."""
+        """The write batches that have no place in the WAL yet, each after its sequence number, oldest first."""
         self._placed: deque[tuple[int, WriteBatch]] = deque()
-        """Those that have one and are not durable."""
+        """The write batches that have a place in the WAL but are not durable yet, in the same form."""
         self._recent = Memtable()
+        """The durable records that have not been handed to the table yet."""
         self._taking = Memtable()
+        """The records of the table's commit in progress."""
         self._taking_upto: int | None = None
+        """The sequence number up to which that commit reaches, or None if no commit is in progress."""
 
     def open(self) -> Placed:
-        """Return the first group of the life, an empty one. It has to be durable before `position` is in the table."""
+        """Place and return the incarnation's first write batch, which is empty.
+
+        It must be durable before `position` is stored in the table. Otherwise recovery would not recognize the WAL.
+        """
         placed = self.log.place(WriteBatch((), (), 0), self._applied, self._applied)
         assert placed is not None, "the log has no page"
         return placed
 
     @property
     def position(self) -> Position:
-        """What the table says of the log when it has everything that is durable."""
+        """The position that the table stores when it has all durable write batches."""
         return Position(self.log.life, self.durable)
 
     @property
     def sealed(self) -> Position:
-        """What the table says when it has everything, and needs no log any more."""
+        """The position that the table stores at a clean close, when it has all write batches and needs no WAL."""
         assert self._applied == self.newest, "the log has what the table lacks"
         return Position(0, self._applied)
 
     def write(self, group: WriteBatch) -> None:
-        """Take a group."""
+        """Queue a write batch under the next sequence number."""
         self.newest += 1
         self._held.append((self.newest, group))
 
     def place(self) -> Iterator[Placed]:
-        """Yield the groups that are to be written to the log now, in order."""
+        """Yield the queued write batches that fit into the WAL now, in order. The caller must write them."""
         while self._held:
             sequence, group = self._held[0]
             placed = self.log.place(group, sequence, self.durable)
@@ -129,7 +142,7 @@ class Stages:
             yield placed
 
     def logged(self, sequence: int) -> None:
-        """The log holds everything up to this sequence, durably."""
+        """Record that the WAL durably holds all write batches up to this sequence number, and show them to reads."""
         while self._placed and self._placed[0][0] <= sequence:
             self.durable, group = self._placed.popleft()
             self._recent.records.update(group.puts)
@@ -137,9 +150,9 @@ class Stages:
                 self._recent.records.update(dict.fromkeys(group.drops))
 
     def take(self, *, at_once: bool = False) -> Records | None:
-        """Return the next commit of the table; None while one is under way, or when there is no need for one yet.
+        """Return the records for the table's next commit, or None if a commit is in progress or none is needed yet.
 
-        With `at_once` there is a need when the table lacks anything that is durable.
+        With `at_once`, a commit is needed as soon as the table lacks any durable write batch.
         """
         if self.is_taking or self.durable == self._applied or not (at_once or self.is_waiting):
             return None
@@ -149,7 +162,7 @@ class Stages:
         return self._taking.records
 
     def taken(self) -> None:
-        """The commit that `take` returned is durable."""
+        """Record that the commit which `take` returned is durable, and free its space in the WAL."""
         assert self._taking_upto is not None
         self._applied, self._taking_upto = self._taking_upto, None
         self._taking = Memtable()
@@ -157,7 +170,7 @@ class Stages:
 
     @property
     def is_waiting(self) -> bool:
-        """True if a group waits for its place, or the log for the table."""
+        """True if a write batch waits for its place in the WAL, or the WAL is full enough for a commit of the table."""
         return bool(self._held) or self.log.used_bytes >= TAKE_SHARE * self.log.size_bytes
 
     @property
@@ -166,7 +179,7 @@ class Stages:
         return self._taking_upto is not None
 
     def copy(self) -> Stages:
-        """Return the same stages in the same state; neither changes the other."""
+        """Return an independent copy in the same state."""
         twin = copy.copy(self)
         twin.log = self.log.copy()
         twin._held, twin._placed = self._held.copy(), self._placed.copy()
@@ -176,14 +189,14 @@ class Stages:
     # -- reading
 
     def get(self, key: bytes) -> tuple[bytes | None] | None:
-        """Return (value,) of a durable record that the table may lack, or (None,) for a deletion; None: ask it."""
+        """Look up a key in the memtables. Return (value,), or (None,) for a deletion, or None if the table decides."""
         for memtable in (self._recent, self._taking):
             if key in memtable.records:
                 return (memtable.records[key],)
         return None
 
     def scan(self, table: Iterator[tuple[bytes, bytes]], first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield what such a scan of the table gives, with what it may lack."""
+        """Merge the memtables into `table`, a scan of the table over the same range of keys."""
         for memtable in (self._taking, self._recent, HIDDEN):
             table = memtable.over(table, first, last)
         return table

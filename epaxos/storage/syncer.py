@@ -1,7 +1,9 @@
-"""A thread that writes to one file and syncs it. Everything that gathered while it synced is in the next sync.
+"""A thread that writes to one file and syncs it. One sync covers all writes queued during the last (group commit).
 
-The compiled twin (`ext/syncer.pyx`) runs without the interpreter lock: a sync ends when the disk is done, not when the
-interpreter is free. Both are driven by `Syncer`. The owner never syncs in its own thread: a hung disk would freeze it.
+`wal_file.py` owns the `Syncer`, which runs either `PureWorker` or the compiled worker (`ext/syncer.pyx`). The compiled
+one runs without the interpreter lock, so a sync ends when the disk is done, not when the interpreter is free. Writes
+become durable in the order in which they were queued. The owner never syncs in its own thread: a hung disk would freeze
+it.
 """
 
 from __future__ import annotations
@@ -16,24 +18,25 @@ from typing import Final, NamedTuple, Protocol as Interface
 from epaxos import accel
 
 WRITE_BYTES: Final = 1 << 16
-"""The most for one system call. Linux caches a file in units as large as its first writes, and each later sync of one
-page walks through its whole unit."""
+"""The most bytes for one system call. Linux caches a file in units as large as its first writes, and each later sync of
+one page walks through its whole unit."""
 
 
 class Progress(NamedTuple):
-    """How far the thread has got."""
+    """The counters of a worker since it was created."""
 
     synced: int
     """The number of writes that are on the disk."""
     syncs: int
+    """The number of completed syncs."""
     max_sync_us: int
-    """The longest, writing included."""
+    """The duration of the longest sync, including the writes that it covered."""
     error: int
     """The error number that stopped the thread; 0 while it works."""
 
 
 class Worker(Interface):
-    """What runs in the thread."""
+    """The interface of the worker. The thread calls `run`, and the owner calls the other methods."""
 
     def write(self, offset: int, parts: tuple[bytes, ...]) -> None:
         """Queue a write of one or more parts. They must live until they are on the disk."""
@@ -45,11 +48,11 @@ class Worker(Interface):
         """Write and sync, until `end` or the first error. Add one to the eventfd after each sync."""
 
     def progress(self) -> Progress | tuple[int, int, int, int]:
-        """Return how far it has got."""
+        """Return the worker's counters, in the order of the fields of `Progress`."""
 
 
 class PureWorker:
-    """The worker in Python."""
+    """The pure-Python fallback of the compiled worker."""
 
     def __init__(self, fd: int, wake_fd: int) -> None:
         self._fd = fd
@@ -110,7 +113,7 @@ _WORKER: Final = accel.choose("syncer", "Worker", PureWorker)
 
 
 class Syncer:
-    """The thread, for its owner. Not thread-safe."""
+    """The owner's handle on the thread. It is not thread-safe."""
 
     def __init__(
         self, fd: int, wake_fd: int, *, on_error: Callable[[OSError], None], worker: type[Worker] = _WORKER
@@ -122,8 +125,9 @@ class Syncer:
         self._worker: Worker = worker(fd, wake_fd)  # type: ignore[call-arg]  # a protocol says nothing of __init__
         self._on_error = on_error
         self._released = 0
+        """The number of writes that have been removed from `_held`."""
         self._held: deque[tuple[bytes, ...]] = deque()
-        """What the worker may still read from."""
+        """References that keep the buffers of unsynced writes alive while the worker may read them."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
 
@@ -133,11 +137,11 @@ class Syncer:
         self._worker.write(offset, parts)
 
     def progress(self) -> Progress:
-        """Return how far it has got."""
+        """Return the worker's counters."""
         return Progress(*self._worker.progress())
 
     def synced(self) -> int:
-        """Return the number of writes that are on the disk."""
+        """Return the number of writes that are durable, and release their buffers."""
         synced = self._worker.progress()[0]
         while self._released < synced:
             self._held.popleft()

@@ -1,8 +1,8 @@
-"""Syncs of directories, and syncs that failed.
+"""Syncs directories, and detects writes that the kernel has lost.
 
-Linux reports a failed write-back once to each open file, and then takes the pages for written. So a later process reads
-from memory what the disk never got, and its own sync succeeds. `SyncWatch` finds such a failure; `DataDirectory` keeps
-a note of it, which refuses later starts.
+Linux reports a failed write-back once to each open file, and then treats the pages as written. So a later process reads
+from memory data that the disk never got, and its own sync succeeds. The WAL and the table use a `SyncWatch` to detect
+such a failure. `directory.mark_unusable` then records it, so that later starts are refused.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
 
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-"""Errors that are over once there is room."""
+"""The error numbers that mean a lack of space rather than lost writes."""
 
 
 LOST_WRITES: Final = (
@@ -25,15 +25,15 @@ LOST_WRITES: Final = (
     "delete the file 'unusable' in the data directory; see that `epaxos inspect --verify` finds no damage; then start "
     f"again. Otherwise {LOST}"
 )
-"""What to say, and to do, after `SyncFailed`."""
+"""The explanation and advice for the operator after `SyncFailed`."""
 
 
 class SyncFailed(StorageError):
-    """The kernel has lost writes: no later start may trust what it shows."""
+    """The kernel has lost writes, so no later start may trust the contents of the files."""
 
 
 class SyncWatch:
-    """Tells lost writes from a full disk: LMDB reports a write that was cut short as an input/output error, too."""
+    """Tells lost writes from a full disk, through a descriptor of its own. LMDB also reports a short write as EIO."""
 
     def __init__(self, file: Path) -> None:
         """Watch `file` from now on; an earlier failure that was reported to no other open file counts as well."""
@@ -41,7 +41,7 @@ class SyncWatch:
         self._lost = False
 
     def has_lost(self) -> bool:
-        """True if the kernel has failed to write the file back since the watch began. Asks it by a sync."""
+        """True if the kernel has failed to write the file back since the watch began. The call syncs the file."""
         try:
             os.fsync(self._fd)
         except OSError as error:

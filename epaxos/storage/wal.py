@@ -1,17 +1,25 @@
-"""The group log: groups of records on a ring of pages, and what a power cut leaves of them. It does no I/O.
+"""The format of the write-ahead log (WAL), a ring of pages, and the rules for reading it after a crash.
 
-Every group begins on a page of its own, so a write never touches a page that holds a durable group. A group is::
+`stages.py` places write batches with `Wal`. `recovery.py` and the simulator's disk read them back with `unapplied`.
+This module does no I/O. Its identifiers and error messages call a write batch a *group*.
+
+Every batch begins on a page of its own, so a write never touches a page of another batch that is still needed. A batch
+is::
 
     u32 crc | u32 pages | u64 life | u64 sequence | u64 synced
     u16 key bytes | u32 value bytes, or DELETED | key | value             for each record, in order
     zeros up to the next page
 
-All integers are little-endian. The checksum covers everything behind it. No key is empty, so zeros end the records.
+All integers are little-endian. The checksum covers everything after it. No key is empty, so zeros end the records.
 
-**What is behind the tail.** The ring is written over, so old groups stand behind the newest one. `life` is drawn at
-random at every start, and `sequence` grows by one from group to group: an old group has another life or a lower
-sequence, and is never taken for a new one. `synced` is the newest sequence that was durable when the group was written.
-So a group that was durable and is now missing or damaged is found, as long as any later one is left.
+**Old batches.** The ring is overwritten, so old batches follow the newest one. `life` identifies the incarnation, and
+is drawn at random at every start. `sequence` grows by one from batch to batch. An old batch has another `life` or a
+lower `sequence`, so it is never mistaken for a new one.
+
+**Torn or damaged.** `synced` is the newest sequence number that was durable when the batch was written. A gap above
+every `synced` is treated as a write that the crash interrupted, and recovery ends there. A gap at or below one is a
+durable batch that was damaged, and recovery fails. So damage is detected if a batch survives that was written after the
+damaged one had become durable.
 """
 
 from __future__ import annotations
@@ -30,21 +38,22 @@ from epaxos.storage.interface import WriteBatch
 from epaxos.storage.records import group_bytes
 
 PAGE_BYTES: Final = 4096
-"""What a disk writes at once. A smaller page would be read before it is written."""
+"""The unit in which a disk writes. With a smaller page, a write would need a read first."""
 
 GROUPS_MIN: Final = 4
-"""The ring grows to this many times the largest group that it keeps. So there is room for the next group, whichever one
-is kept last."""
+"""The ring grows to at least this multiple of the largest write batch that it holds. So the next batch fits, whichever
+one `Wal.free` has kept."""
 GROUPS_USUAL: Final = 16
-"""The same if the disk has room. Otherwise the table would commit, with two syncs, after every other large group."""
+"""The multiple that applies instead if the disk has enough free space. With less, the table would commit, with two
+syncs, after every other large write batch."""
 GROWTH_MAX: Final = 8
-"""`GROUPS_USUAL` grows the ring to at most this multiple of its least size."""
+"""`GROUPS_USUAL` grows the ring to at most this multiple of its initial size."""
 
 LARGE_BYTES: Final = 1 << 15
 """From this size on, copying a value costs more than a system call for it."""
 
 Records = dict[bytes, bytes | None]
-"""Key -> value; None deletes."""
+"""A map from keys to their new values. None deletes the key."""
 
 _HEAD: Final = struct.Struct("<IIQQQ")
 _ENTRY: Final = struct.Struct("<HI")
@@ -53,12 +62,12 @@ _DELETED: Final = (1 << 32) - 1
 
 
 class Position(NamedTuple):
-    """What the table says of the log beside it: a record of the table, changed in one transaction with the others."""
+    """The part of the WAL that the table has applied. The table stores it in the same transaction as those records."""
 
     life: int
-    """The life whose groups the table may lack; 0 when it lacks none."""
+    """The `Wal.life` of the incarnation whose write batches the table may lack, or 0 if it lacks none."""
     applied: int
-    """The newest sequence that the table has. The log of that life holds this group, or a newer one."""
+    """The newest sequence number that the table has. That incarnation's WAL holds this write batch, or a newer one."""
 
     def encode(self) -> bytes:
         """Return the value of the record."""
@@ -75,22 +84,23 @@ _POSITION: Final = struct.Struct("<QQ")
 
 @quick
 class Placed(NamedTuple):
-    """A group as it is to be written."""
+    """An encoded write batch, with its place in the WAL."""
 
     offset: int
+    """The offset in the file, in bytes. It is a multiple of the page size."""
     parts: Sequence[bytes]
-    """Its bytes, one part after the other. A large value is a part of its own, and is not copied."""
+    """The bytes to write, in consecutive parts. A large value is a part of its own, and is not copied."""
     sequence: int
 
     @property
     def data(self) -> bytes:
-        """Its bytes in one piece."""
+        """The parts, joined into one piece."""
         return b"".join(self.parts)
 
 
 @quick
 class _Kept(NamedTuple):
-    """The place of a group."""
+    """The place of a write batch that must not be overwritten yet."""
 
     sequence: int
     offset: int
@@ -98,23 +108,26 @@ class _Kept(NamedTuple):
 
 
 class Wal:
-    """Where the groups of one life go. A group keeps its place until `free`."""
+    """Allocates places in the ring for the write batches of one incarnation. A batch keeps its place until `free`."""
 
     def __init__(self, life: int, size_bytes: int, *, page_bytes: int = PAGE_BYTES) -> None:
         self.life = life
+        """The id of this incarnation in the WAL, never 0. It is independent of the token of the rollback check."""
         self.size_bytes = size_bytes
+        """The current size of the ring. It grows for large write batches, and shrinks again in `free`."""
         self.used_bytes = 0
-        """What the groups take that may not be written over."""
+        """The total size of the write batches that must not be overwritten."""
         self.has_room = True
         """False if the disk is short of space. The ring then grows only as far as it must."""
         self._least_bytes = size_bytes
         self._page_bytes = page_bytes
         self._at = 0
+        """The offset just after the newest write batch, in bytes."""
         self._kept: deque[_Kept] = deque()
-        """The groups that may not be written over, the oldest first."""
+        """The write batches that must not be overwritten, oldest first."""
 
     def place(self, group: WriteBatch, sequence: int, synced: int) -> Placed | None:
-        """Return the group with its place; None while there is no room."""
+        """Allocate a place for a write batch, and return it encoded. Return None while the ring has no space for it."""
         used_bytes = _HEAD.size + _ENTRY.size * (len(group.puts) + len(group.drops)) + group_bytes(group)
         pages = -(-used_bytes // self._page_bytes)
         size_bytes = pages * self._page_bytes
@@ -129,23 +142,28 @@ class Wal:
         return Placed(offset, encode_group(group, size_bytes, pages, self.life, sequence, synced), sequence)
 
     def free(self, upto: int) -> None:
-        """Let groups up to sequence `upto` be written over, but for the newest of them, which proves how far it got."""
+        """Allow the write batches up to the sequence number `upto` to be overwritten, except for the newest of them.
+
+        That batch proves to recovery that this WAL belongs to the table, and is not an older copy.
+        """
         kept = self._kept
         while len(kept) > 1 and kept[1].sequence <= upto:
             self.used_bytes -= kept.popleft().size_bytes
         self.size_bytes = self._ring_bytes(max([group.size_bytes for group in kept], default=0))
 
     def copy(self) -> Wal:
-        """Return a log with the same groups in their places."""
+        """Return an independent copy with the same write batches in the same places."""
         twin = copy.copy(self)
         twin._kept = self._kept.copy()
         return twin
 
     def _ring_bytes(self, largest_bytes: int) -> int:
+        """Return the size that the ring should have if its largest write batch takes `largest_bytes`."""
         usual_bytes = min(largest_bytes * GROUPS_USUAL, self._least_bytes * GROWTH_MAX) if self.has_room else 0
         return max(self._least_bytes, usual_bytes, largest_bytes * GROUPS_MIN)
 
     def _room(self, size_bytes: int) -> int | None:
+        """Return the offset of the next free, contiguous `size_bytes`, or None. A batch never wraps around."""
         begin = self._kept[0].offset if self._kept else self.size_bytes
         if self._kept and begin >= self._at:
             return self._at if self._at + size_bytes <= begin else None
@@ -157,7 +175,7 @@ class Wal:
 def py_encode_group(
     group: WriteBatch, size_bytes: int, pages: int, life: int, sequence: int, synced: int
 ) -> list[bytes]:
-    """Return `Placed.parts` of a group that takes `size_bytes` in the log."""
+    """Encode a write batch as `Placed.parts`, padded with zeros to `size_bytes`."""
     parts = [_HEAD.pack(0, pages, life, sequence, synced)[_CRC_BYTES:]]
     for key, value in group.puts:
         parts += (_ENTRY.pack(len(key), len(value)), key, value)
@@ -185,7 +203,7 @@ encode_group = choose("records", "encode_group", py_encode_group)
 
 
 class Found(NamedTuple):
-    """A whole group in a log."""
+    """A write batch that was read from the WAL with a valid checksum."""
 
     sequence: int
     synced: int
@@ -195,9 +213,10 @@ class Found(NamedTuple):
 def unapplied(
     path: object, data: bytes | bytearray, position: Position, page_bytes: int = PAGE_BYTES
 ) -> tuple[Records, int]:
-    """Return what the log `data` has and the table beside it lacks, and the sequence of the newest group.
+    """Return the records that the WAL `data` has and the table lacks, and the newest recovered sequence number.
 
-    Raises StorageError when this is not the log that belongs to the table, or a group that was durable is not in it.
+    Raises StorageError if this WAL does not belong to the table, or lacks a write batch that was durable. `path` only
+    names the WAL in that error.
     """
     found = {group.sequence: group for group in groups(data, position.life, page_bytes)}
     if max(found, default=-1) < position.applied:
@@ -219,7 +238,7 @@ def unapplied(
 
 
 def groups(data: bytes | bytearray, life: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:
-    """Yield the whole groups of one life in a log, in any order."""
+    """Yield the intact write batches of the incarnation `life`, in the order of the file, not of their sequence."""
     view = memoryview(data)
     at = 0
     while at + _HEAD.size <= len(view):

@@ -1,4 +1,6 @@
-"""The file of the write-ahead log: it grows ahead of its writes, and waits while the disk is full.
+"""The file of the write-ahead log. It grows ahead of its writes, and keeps them for a retry while the disk is full.
+
+`WalStore` writes each write batch here, at the offset that `wal.py` has chosen.
 
 Any write may find the disk full: a copy-on-write file system needs space even to overwrite. After a failed sync the
 kernel may have dropped the pages. So `retry` repeats every write that is not durable, not only the sync.
@@ -20,25 +22,29 @@ from epaxos.storage.syncer import Syncer
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch
 
 AHEAD_BYTES: Final = 1 << 20
-"""The file grows by this much, filled with zeros: writing over what is there syncs twice as fast as appending."""
+"""The file grows in steps of this size, filled with zeros: an overwrite syncs twice as fast as an append."""
 
 
 class WalFile:
-    """The file, and the thread that syncs it."""
+    """The open WAL file, with the thread that writes and syncs it."""
 
     def __init__(self, file: Path, size_bytes: int, wake_fd: int, on_lost_writes: Callable[[], None]) -> None:
-        """Cut the file to `size_bytes`. The eventfd `wake_fd` tells of each sync and failure. Raises OSError."""
+        """Open the file, and truncate it to at most `size_bytes`. Raises OSError.
+
+        The eventfd `wake_fd` is signalled after each sync and at a failure.
+        """
         self.failure: StorageError | None = None
-        """Why the writes do not become durable."""
+        """The error that keeps the writes from becoming durable, or None."""
         self.is_full = False
-        """True if that is a full disk, so that `retry` may help."""
+        """True if `failure` is a full disk, so that `retry` may help."""
         self._directory = file.parent
         self._wake_fd = wake_fd
         self._on_lost_writes = on_lost_writes
         self._unsynced: deque[tuple[int, Sequence[bytes]]] = deque()
+        """The offset and the parts of each write that is not known to be durable, for `retry`."""
         self._synced = 0
         self._earlier_synced = self._earlier_syncs = self._earlier_max_us = 0
-        """The progress of the threads that found the disk full."""
+        """The counters of earlier syncer threads, which ended because the disk was full."""
         with contextlib.ExitStack() as held:
             self._fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             held.callback(os.close, self._fd)
@@ -67,7 +73,7 @@ class WalFile:
         return synced
 
     def syncs(self) -> tuple[int, int]:
-        """Return the number of syncs, and the microseconds of the longest."""
+        """Return the number of syncs, and the duration of the longest in microseconds."""
         progress = self._syncer.progress()
         return self._earlier_syncs + progress.syncs, max(self._earlier_max_us, progress.max_sync_us)
 
@@ -89,7 +95,7 @@ class WalFile:
         self._held.close()
 
     def _failed(self, error: OSError) -> None:
-        """Take the error that ends the thread. The owner reads `failure` first, so it is written last."""
+        """Record the error that ends the syncer's thread. The owner reads `failure` first, so it is written last."""
         if self._watch.has_lost():
             self._on_lost_writes()
             self.failure = SyncFailed(f"{self._directory}: cannot write the log: {error}: {LOST_WRITES}")

@@ -1,14 +1,16 @@
-"""The store of a replica: a group log in front of an LMDB table.
+"""The store of a real replica: a write-ahead log (WAL) in front of an LMDB table. `volume.py` opens it.
 
-    owner's thread:  write -> place in the log -> syncer;  get, scan -> memory, then the table
+A write batch is durable after one sync of the WAL. It reaches the table later, in one commit with many others.
+
+    owner's thread:  write -> place in the WAL -> syncer;  get, scan -> memtables, then the table
     syncer:          write, sync -> wake the owner                              (`wal_file.py`, no interpreter lock)
-    table's thread:  what gathered in half a log -> one transaction -> wake the owner                  (`lmdb.py`)
+    table's thread:  the records of half a WAL -> one transaction -> wake the owner                    (`lmdb.py`)
 
-What goes where is decided in `stages.py`, and how a crashed log is read in `wal.py`; the simulator runs both. This
+`stages.py` decides when a batch moves on, and `wal.py` how the WAL is read after a crash. The simulator runs both. This
 module adds the threads and the errors.
 
-**Failure is for good**, as in `lmdb.py`: at the first error of either stage `durable` stands and `failure` says why.
-An open store does not fail for lack of room. What needs some waits, and is not durable until then.
+**Failure is permanent**, as in `lmdb.py`: at the first error of either stage `durable` stops, and `failure` says why.
+An open store does not fail for lack of free space. A write that needs space waits, and is not durable until then.
 """
 
 from __future__ import annotations
@@ -37,22 +39,24 @@ from epaxos.storage.wal import Position, Records, Wal
 from epaxos.storage.wal_file import WalFile
 
 LOG_BYTES: Final = 1 << 21
-"""The size of the log. Too small: LMDB commits often. Too large: one of its commits keeps the disk from the log, and
-clients from their replies, for 0.1 s."""
+"""The initial size of the WAL. Too small: LMDB commits often. Too large: one LMDB commit occupies the disk, and so
+delays the WAL and the clients' replies, for 0.1 s."""
 
 ROOMY_BYTES: Final = 1 << 28
-"""With less free space the log stays small. `room` omits its records, whose flush could use up the disk's reserve."""
+"""With less free space than this, the WAL stays small. `WalStore.room` does not count the records in the WAL, so moving
+many of them to the table could use up the disk's reserve."""
 
 BACKLOG_BYTES_MAX: Final = 1 << 28
-"""What may wait for the disk. Too small: a pause of the disk stops the replica. Too large: memory runs out."""
+"""The most bytes that may wait for the disk. Too small: a pause of the disk stops the replica. Too large: memory runs
+out."""
 
 GROUP_BYTES: Final = 256
-"""What a waiting group is reckoned to cost beyond its keys and values, so that the bounds hold for empty ones too."""
+"""The overhead that is counted for each waiting write batch, so that the backlog also bounds empty ones."""
 
 
 @quick
 class _Waiting(NamedTuple):
-    """A group that is not durable."""
+    """The accounting entry of a write batch that is not durable yet."""
 
     sequence: int
     mark: int
@@ -61,11 +65,11 @@ class _Waiting(NamedTuple):
 
 
 class WalStore(LiveStore):
-    """A store in one directory. Made by `open`.
+    """A `LiveStore` in one directory. `open` creates the object.
 
-    **Backpressure.** `write` takes what it is given, and `backlog_bytes` says how much is not durable yet: the owner
-    stops reading from clients and peers long before `backlog_bytes_max`. At that bound the store fails, for a group
-    that was refused would be a hole in what the owner believes to be saved.
+    **Backpressure.** `write` never blocks, and `backlog_bytes` says how much is not durable yet. The owner stops
+    reading from clients and peers long before `backlog_bytes_max`. At that bound the store fails, because a refused
+    write batch would leave a hole in the records that the owner believes to be saved.
     """
 
     def __init__(
@@ -79,11 +83,11 @@ class WalStore(LiveStore):
         backlog_bytes_max: int,
         on_lost_writes: Callable[[], None],
     ) -> None:
-        """`held` is given what `close` has to release, or the caller when this fails."""
+        """`held` collects the resources that `close` releases. If this constructor fails, the caller releases them."""
         self._path = path
         self._held = held
         self._out_of_memory = StorageError(OUT_OF_MEMORY)
-        """Made while there is memory for it."""
+        """The error for exhausted memory. It is allocated in advance, while that is still possible."""
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         held.callback(os.close, self._wake_fd)
         self._moves = select.poll()  # `select` takes no descriptor above 1023
@@ -101,16 +105,17 @@ class WalStore(LiveStore):
         self._backlog_bytes_max = backlog_bytes_max
         position = table.get(POSITION)
         self._applied = table.reached if position is None else Position.decode(position).applied
-        """The newest sequence of earlier lives."""
+        """The sequence number of the newest write batch of earlier incarnations."""
         self._ring = Wal(1 + secrets.randbelow((1 << 64) - 1), log_bytes)
         self._stages = Stages(self._ring, self._applied)
         self._fit_ring()
         self._waiting: deque[_Waiting] = deque()
         self._backlog_bytes = 0
         self._newest = 0
+        """The `mark` of the newest write batch that was passed to `write`."""
         self._durable = 0
         self._handed = 0
-        """The mark of the newest commit that the table was given."""
+        """The number of the newest commit that `_pass_on` has handed to the table."""
         self._records = 0
         self._stored_bytes = 0
         self._failure: StorageError | None = None
@@ -130,9 +135,9 @@ class WalStore(LiveStore):
     ) -> Self:
         """Open the store in directory `path`, creating it if needed; `map_bytes` is the most that its table may hold.
 
-        A thread calls `on_lost_writes` when the kernel has lost writes of either stage. `before_use` is called while
-        the table has everything, as the last step before it needs its log. Raises StorageError when the
-        directory cannot be used, or its log is not the one that belongs to the table.
+        A background thread calls `on_lost_writes` when the kernel has lost writes of either stage. `before_use` is
+        called while the table still has all records, just before it begins to depend on the WAL. Raises StorageError if
+        the directory cannot be used, or its WAL does not belong to the table.
         """
         try:
             with contextlib.ExitStack() as held:
@@ -152,7 +157,7 @@ class WalStore(LiveStore):
         return store
 
     def _begin(self, before_use: Callable[[], None]) -> None:
-        """Begin a life: an empty group in the log, then its position in the table."""
+        """Begin an incarnation: sync an empty write batch to the WAL, then commit its position to the table."""
         offset, parts, _ = self._stages.open()
         self._wal.write(offset, parts)
         while not self._wal.synced():
@@ -165,7 +170,7 @@ class WalStore(LiveStore):
     # -- the store
 
     def write(self, group: WriteBatch) -> None:
-        """As `Store.write`. Raises ValueError when the mark does not grow or a key is out of bounds."""
+        """As `Store.write`. Raises ValueError if the batch's `mark` does not grow, or a key is out of bounds."""
         self._check_open()
         if self._failure is not None:
             raise StorageError(str(self._failure)) from self._failure
@@ -178,7 +183,7 @@ class WalStore(LiveStore):
         self._backlog_bytes += size_bytes
         try:
             self._stages.write(group)
-        except BaseException as error:  # no part of a group may reach the table
+        except BaseException as error:  # no part of a write batch may reach the table
             self._fail_by(error)
             raise
         self._waiting.append(_Waiting(self._stages.newest, group.mark, len(group.puts) + len(group.drops), size_bytes))
@@ -199,12 +204,12 @@ class WalStore(LiveStore):
         return self._table.get(key) if found is None else found[0]
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `Store.scan`. Not one snapshot: see `Table.scan`."""
+        """As `Store.scan`, but not from one snapshot: see `Table.scan`."""
         self._check_open()
         return self._stages.scan(self._table.scan(first, last), first, last)
 
     def close(self) -> None:
-        """As `Store.close`; takes as long as the disk does. The table has everything afterwards and needs no log."""
+        """As `Store.close`; blocks for as long as the disk needs. After a clean close the table needs no WAL."""
         if self._closed:
             return
         with contextlib.suppress(StorageError):  # it is in `failure` as well
@@ -213,7 +218,7 @@ class WalStore(LiveStore):
         self._held.close()
 
     def _end(self) -> None:
-        """Hand everything to the table, and have it say so."""
+        """Move all write batches to the table, and then store there that it needs no WAL."""
         if self._failure is not None:
             return
         self._table.gives_up.set()
@@ -254,7 +259,7 @@ class WalStore(LiveStore):
 
     @property
     def used_bytes(self) -> int:
-        """As `Table.used_bytes`; what only the log holds is not counted."""
+        """As `Table.used_bytes`. Records that only the WAL holds are not counted."""
         return self._table.used_bytes
 
     @property
@@ -274,12 +279,12 @@ class WalStore(LiveStore):
 
     @property
     def reached(self) -> int:
-        """As `LiveStore.reached`: the sequence of the newest durable group."""
+        """As `LiveStore.reached`: the sequence number of the newest durable write batch."""
         return self._stages.durable
 
     @property
     def counters(self) -> SyncCounters:
-        """Syncs are those of both stages; records and bytes are counted once."""
+        """As `LiveStore.counters`. `syncs` counts both stages, and the other fields only the WAL."""
         syncs, max_sync_us = self._wal.syncs()
         return SyncCounters(
             syncs=syncs + self._table.durable,
@@ -294,18 +299,18 @@ class WalStore(LiveStore):
         self._ring.has_room = self._table.room.free_bytes >= ROOMY_BYTES
 
     def _note(self) -> None:
-        """Take the news of either stage."""
+        """Clear the eventfd, and process the progress of both stages if it was signalled."""
         try:
             os.eventfd_read(self._wake_fd)
-        except BlockingIOError:  # each stage rings after its news, so there is none
+        except BlockingIOError:  # each stage signals after its progress, so there is none
             return
         self._advance()
 
     def _advance(self) -> None:
-        """Look at how far both stages have got, and hand on what that makes room for."""
+        """Collect the progress and the failures of both stages, and start the writes that are now possible."""
         if self._failure is not None:
             return
-        # Each group is one write, and the first group of a life repeats the newest sequence of earlier ones.
+        # Each batch is one write. An incarnation's first batch repeats the newest sequence number of earlier ones.
         self._stages.logged(self._applied + self._wal.synced() - 1)
         while self._waiting and self._waiting[0].sequence <= self._stages.durable:
             _, self._durable, records, size_bytes = self._waiting.popleft()
@@ -321,7 +326,7 @@ class WalStore(LiveStore):
         self._pass_on()
 
     def _pass_on(self, *, at_once: bool = False) -> None:
-        """Hand the log and the table what it is time for."""
+        """Write the batches that fit to the WAL, and hand the table its next commit if one is due."""
         if self._failure is not None:
             return
         if not (self._stages.is_waiting or at_once):
@@ -337,18 +342,19 @@ class WalStore(LiveStore):
             raise
 
     def _fail_by(self, error: BaseException) -> None:
+        """Stop the store because an exception has interrupted its bookkeeping."""
         self._failure = self._out_of_memory
         if not isinstance(error, MemoryError):
             self._failure = StorageError(f"{self._path}: a write was interrupted by {error!r}. Restart the replica")
 
     def _commit(self, records: Records) -> None:
-        """Return when the table has the records. Raises StorageError when it fails."""
+        """Commit records to the table, and block until they are durable. Raises StorageError if that fails."""
         mark = self._table.take(records)
         while self._table.durable < mark:
             self._wait()
 
     def _wait(self) -> None:
-        """Wait until either stage has moved, as a thread does. Raises StorageError when one has failed."""
+        """Block the thread until either stage has made progress. Raises StorageError if one has failed."""
         if self._failure is None:
             self._moves.poll()
             self._note()
@@ -361,7 +367,7 @@ class WalStore(LiveStore):
 
 
 def _overrun(path: object, backlog_bytes: int, backlog_bytes_max: int) -> StorageError:
-    """Return the failure of a store for which more waits than is allowed."""
+    """Return the error for a store whose backlog would exceed its bound."""
     return StorageError(
         f"{path}: {backlog_bytes} bytes wait for the disk and {backlog_bytes_max} are allowed: the disk hangs, or it "
         "is too slow for the load. Find out what blocks it, then start the replica again; nothing acknowledged "
@@ -370,7 +376,10 @@ def _overrun(path: object, backlog_bytes: int, backlog_bytes_max: int) -> Storag
 
 
 class StoredRecords:
-    """What a start would find in a directory, to be read; nothing is changed."""
+    """A read-only view of a stopped replica's records, as a start would find them: the table with the WAL applied.
+
+    `epaxos inspect`, `epaxos reset-state` and `epaxos recover` read through it.
+    """
 
     def __init__(self, path: Path) -> None:
         self._table = Table.open(path, readonly=True)
