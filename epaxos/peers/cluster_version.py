@@ -1,21 +1,24 @@
-"""The cluster version: which features all members know, and none can forget.
+"""The cluster version: the feature level that all members support, and below which none can be downgraded.
+
+`RollbackCheck` owns the `ClusterVersion`, and feeds it the peers' hellos and announcements. The driver passes
+`ClusterVersion.number` to the engine.
 
 A release may bring operations, messages or records that earlier ones cannot take. They belong to a cluster version,
 which is also the lowest schema of the data from then on. It rises in three steps:
 
 1. `finish_upgrade` is called at one replica, once every member runs a release that knows the version. The replica
-   agrees: it writes the version down, and no earlier release can start on its data again.
-2. Its peers hear of that, and agree as well.
-3. A replica that has heard that all members have agreed writes that down, and uses the features. So no member can meet
-   them with a release that does not know them, and no crash makes a replica forget that it may use them. A peer
-   that uses a version is proof enough: the last member to agree may have been down ever since.
+   *agrees*: it stores the version durably, and no earlier release can start on its data again.
+2. Its peers learn of that, and agree as well.
+3. A replica that has learned that all members have agreed stores that durably, and *uses* the features. So no member
+   can meet them with a release that does not know them, and no crash makes a replica forget that it may use them. A
+   peer that uses a version is proof enough: the last member to agree may have been down ever since.
 
 Before step 1 each replica can go back to the earlier release. New data directories agree to the newest version, so a
 new cluster has it from the start.
 
-An operator may leave out a minority that is down. To the others an earlier release of such a member is as if crashed:
-a replica disconnects and refuses it once it uses the version, or hears that a peer does. Agreeing is too early for
-that, since another member may just have been downgraded. Until its refusal is durable, a replica takes no message.
+An operator may leave out a minority that is down. The others treat an earlier release of such a member as crashed: a
+replica disconnects and refuses it once it uses the version, or learns that a peer does. Agreeing is too early for that,
+since another member may just have been downgraded. Until its refusal is durable, a replica takes no message.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from epaxos.storage.identity import FIRST_VERSION, PeerRecords
 
 
 class ClusterVersion:
-    """The cluster version as one replica knows it. Its witness writes down what changes."""
+    """The cluster version as one replica knows it. `RollbackCheck` calls `write_down` to make changes durable."""
 
     def __init__(self, peers: Mapping[str, str], newest: int, peer_records: PeerRecords) -> None:
         """`peers` are as for `follow`. `newest` is the highest version that this release knows."""
@@ -36,28 +39,35 @@ class ClusterVersion:
         self._peers = peers
         self._peer_records = peer_records
         self._known_there: dict[str, int] = {}
-        """The highest version that the release of a peer knows, for those that were met in this life."""
+        """The highest version that each peer's release knows, by `Hello.key`, for peers met in this incarnation."""
         self._wanted = FIRST_VERSION
+        """The version that `finish_upgrade` has asked for at this replica."""
         self._without: Collection[str] = ()
-        """The peers whose agreement is not waited for."""
+        """The names of the peers that the operator has left out. Their agreement is not awaited."""
         self.changed: Callable[[], None] = lambda: None
         """Called when `number` or `refusal_reason` has changed, before anything else runs."""
         self.is_rising = False
-        """True while a message may need a version that this replica could pass on to an earlier release."""
+        """True while a message may need a version that this replica could pass on to an earlier release.
+
+        Inbound connections drop all messages during that time.
+        """
         self._announced = peer_records.in_use
         """The highest version that some member is known to use."""
         self.news = Signal()
-        """Set when there is something to write down."""
+        """Set when `write_down` has something to store."""
         self.number = self._lowest()
         """The highest version that all members have agreed to: its features may be used."""
 
     def follow(self, peers: Mapping[str, str]) -> None:
-        """Take the other voters: name -> `Hello.key`. The agreement of a learner neither spreads nor is needed."""
+        """Set the other voters, as a map from name to `Hello.key`.
+
+        A learner's agreement neither spreads nor is needed.
+        """
         self._peers = peers
         self.heard()
 
     def met(self, peer: str, newest: int) -> None:
-        """Take note of a hello, by its key. The peer is written down already."""
+        """Record the newest version that a peer's release knows. `peer` is its `Hello.key`, which is already stored."""
         self._known_there[peer] = newest
         self.heard()
 
@@ -68,21 +78,21 @@ class ClusterVersion:
         return f"the cluster uses version {self._announced}, which the release of {peer} does not know: upgrade {peer}"
 
     def adopt(self, version: int) -> None:
-        """Take note that a peer uses this version."""
+        """Record that some member uses `version`. From now on, releases that do not know it are refused."""
         if version > self._announced:
             self._announced = version
             self.changed()
         self.heard()
 
     def heard(self) -> None:
-        """Look again at what the members have agreed to."""
+        """Recompute `is_rising` from the members' agreements, and set `news` if there is something to store."""
         everywhere = min([self._peer_records.agreed, *map(self._agreed, self._peers)])
         self.is_rising = self._announced > max(self.number, everywhere)
         if self._proposed > self._peer_records.agreed or self._lowest() > self.number:
             self.news.set()
 
     async def write_down(self) -> None:
-        """Agree to what is proposed, and rise to what all have agreed to. Raises StorageError."""
+        """Durably agree to the proposed version, and use the one that all have agreed to. Raises StorageError."""
         if self._proposed > self._peer_records.agreed:
             await self._peer_records.agree(self._proposed)
         lowest = self._lowest()
@@ -94,11 +104,11 @@ class ClusterVersion:
 
     @property
     def _proposed(self) -> int:
-        """The version that this replica has to agree to, unless it has."""
+        """The highest version that this release knows and that an operator or a peer has proposed."""
         return min(self.newest, max(self._wanted, self._announced, *map(self._agreed, self._peers), FIRST_VERSION))
 
     def finish_upgrade(self, without: Collection[str] = ()) -> str:
-        """Have the cluster rise to the newest version. Return what must be done before; empty if it will rise."""
+        """Start raising the cluster to the newest version. Return an empty text, or what the operator must do first."""
         if strangers := sorted(set(without) - set(self._peers)):
             return f"{' '.join(strangers)} cannot be left out: the other members are {' '.join(self._peers) or 'none'}"
         needed = [peer for peer in self._peers if peer not in without]
@@ -117,6 +127,10 @@ class ClusterVersion:
         return ""
 
     def _lowest(self) -> int:
+        """Return the highest version that may be used.
+
+        This replica has agreed to it, and either all needed peers have too, or some member already uses it.
+        """
         theirs = min((self._agreed(peer) for peer in self._peers if peer not in self._without), default=self.newest)
         return min(self._peer_records.agreed, max(theirs, self._announced), self.newest)
 

@@ -1,4 +1,9 @@
-"""The two connections between a pair of replicas, after the handshake: frames in and out, and pings."""
+"""The two connections between a pair of replicas after the handshake, and the heartbeat that detects a dead peer.
+
+`links.py` creates an `Outbound` for each connection that this replica dials, and an `Inbound` for each that it accepts.
+Protocol messages travel only from the dialing end to the accepting end, and only pongs come back. Both classes are
+endpoints (`net/endpoint.py`): they handle bytes, and do no I/O.
+"""
 
 from __future__ import annotations
 
@@ -37,18 +42,21 @@ from epaxos.runtime.signal import Signal
 PING_EVERY_US: Final = 500_000
 """The pause between a pong and the next ping. Never shorten it: peers bound the age of a clock reading by it."""
 SILENCE_US: Final = 15_000_000
-"""A link on which the other end owes something for so long is taken for broken."""
+"""A connection counts as broken if an expected pong, or any inbound data, is missing for this long."""
 QUIET_MIN_US: Final = 2_000_000
+"""The shortest timeout for a peer that sends nothing at all."""
 QUIET_ROUND_TRIPS: Final = 8
-"""A peer that sends nothing at all gets only `PING_EVERY_US` and this many round trips, or `QUIET_MIN_US`."""
+"""A peer that sends nothing at all times out after `PING_EVERY_US` plus this many round trips, but no sooner than
+`QUIET_MIN_US`."""
 RTTS_KEPT: Final = 8
-"""The longest of the last so many measurements counts."""
+"""The number of round-trip times that are remembered. The timeout uses the longest of them."""
 STEP_US: Final = 250_000
-"""Silence is counted in steps. One that took longer counts as one: then this process has stood still, not the other."""
+"""The step in which an outbound connection counts silence. A step that took longer counts as one, because then this
+process was paused, not the peer."""
 LISTEN_STEP_US: Final = 1_000_000
-"""The same for a link that a peer made."""
+"""The step in which an inbound connection counts silence, as with `STEP_US`."""
 CHUNK_BYTES: Final = 1 << 18
-"""About the most that is joined into one write."""
+"""The most bytes of frames that are joined into one write. A single frame may be larger."""
 _CONTROL_BYTES: Final = 64
 _PONG_QUEUE_BYTES: Final = 1024
 _HALF_TICK_US: Final = 500
@@ -56,7 +64,7 @@ _HALF_TICK_US: Final = 500
 
 
 class Outbound(Endpoint):
-    """The link that this replica made: messages go out, answers to pings come back."""
+    """The connection that this replica dialed. It sends the peer's outbox, and receives pongs."""
 
     def __init__(self, inbox: Inbox, peer: Peer, heartbeat: Heartbeat) -> None:
         self._inbox = inbox
@@ -65,11 +73,13 @@ class Outbound(Endpoint):
         self._heartbeat = heartbeat
         self._reader = FrameReader(_CONTROL_BYTES, checksums=peer.checksums)
         self._unsent_bytes = 0
+        """The part of the last result of `outgoing` that the kernel has not taken yet."""
         self._sent_frames = 0
+        """The value of `Outbox.taken` when all taken frames had last been sent in full."""
         self._outbox.open(lambda: self.carrier.wake())
 
     def received(self, data: bytes) -> None:
-        """Take answers to pings."""
+        """Process pongs, and give the engine each measured round-trip time. Raises ProtocolError for other frames."""
         for frame in self._reader.feed(data):
             if frame.header:
                 raise ProtocolError("a message came back on the link that was called")
@@ -87,12 +97,12 @@ class Outbound(Endpoint):
 
     @property
     def due_us(self) -> int | None:
-        """When the next frame leaves; links of other lengths are emulated by holding frames back."""
+        """The monotonic time at which the next frame is due. Frames are held back only to emulate a longer link."""
         due_us = self._outbox.due_us
         return None if due_us is None else due_us - _HALF_TICK_US
 
     def sent(self, size_bytes: int) -> None:
-        """Tell the pulse: a link that takes bytes is alive."""
+        """Report the progress to the heartbeat: a connection that accepts bytes is alive."""
         self._unsent_bytes -= size_bytes
         if not self._unsent_bytes:
             self._sent_frames = self._outbox.taken
@@ -100,7 +110,7 @@ class Outbound(Endpoint):
 
 
 class Inbound(Endpoint):
-    """The link that a peer made: messages come in, answers to pings go back."""
+    """The connection that a peer dialed. It receives messages and control frames, and sends pongs."""
 
     def __init__(
         self,
@@ -115,7 +125,7 @@ class Inbound(Endpoint):
         delay_us: int,
         checksums: bool,
     ) -> None:
-        """`tell` is given what the peer says of itself."""
+        """`tell` is called with the peer's reports and control frames, except for clock readings."""
         self._inbox = inbox
         self._peer = peer
         self._tell = tell
@@ -130,11 +140,12 @@ class Inbound(Endpoint):
         self._pongs = Outbox(max_bytes=_PONG_QUEUE_BYTES, delay_us=delay_us)
         self._pongs.open(lambda: self.carrier.wake())
         self._listening = True
+        """False while reading is paused because the inbox is full, and after `close`."""
         self._closed = False
         peer.listening += 1
 
     def received(self, data: bytes) -> None:
-        """Hand messages to the engine; read no more while it has no room for them."""
+        """Put the received messages into the engine's inbox. Pause reading while the inbox is full."""
         self._peer.words += 1
         for frame in self._reader.feed(data):
             self._take(frame)
@@ -146,6 +157,7 @@ class Inbound(Endpoint):
             self._inbox.call_with_room(self._go_on)
 
     def _take(self, frame: Frame) -> None:
+        """Dispatch one frame: a protocol message, a report or a control frame. Raises ProtocolError."""
         header, raw = frame
         if header:
             roster = self._roster
@@ -173,33 +185,33 @@ class Inbound(Endpoint):
             self._tell(found)
 
     def _go_on(self) -> None:
-        if not self._closed:  # it may have ended while it waited for room
+        if not self._closed:  # the connection may have ended while the inbox was full
             self._listen(True)
             self.carrier.resume()
 
     def _listen(self, listening: bool) -> None:
-        """Silence of the peer counts only while this replica listens."""
+        """Record whether this replica reads the connection. The peer's silence counts only while it does."""
         if listening != self._listening:
             self._listening = listening
             self._peer.listening += 1 if listening else -1
 
     def outgoing(self) -> bytes:
-        """Return the answers to pings that are due."""
+        """Return the pongs that are due."""
         return b"" if self._pongs.due_us is None else self._pongs.take(now_us() + _HALF_TICK_US, CHUNK_BYTES)
 
     @property
     def due_us(self) -> int | None:
-        """When the next answer leaves."""
+        """The monotonic time at which the next pong is due, or None if none is queued."""
         due_us = self._pongs.due_us
         return None if due_us is None else due_us - _HALF_TICK_US
 
     @property
     def unfinished(self) -> bool:
-        """True if the link ended inside a frame."""
+        """True if the bytes received so far end inside a frame."""
         return self._reader.unfinished
 
     async def until_silent(self) -> str:
-        """Return when nothing has come for `SILENCE_US` while this replica listened."""
+        """Wait until no data has arrived for `SILENCE_US` of reading, and return the reason to close the connection."""
         silent_us, words = 0, self._peer.words
         while silent_us < SILENCE_US:
             await trio.sleep(LISTEN_STEP_US / 1e6)
@@ -208,39 +220,39 @@ class Inbound(Endpoint):
         return "no answer in time"
 
     def close(self) -> None:
-        """The link is over."""
+        """Mark the connection as ended, so that reading is never resumed."""
         self._closed = True
         self._listen(False)
 
 
 class Heartbeat:
-    """The pings of one link: one at a time, each answered before the next is sent.
+    """Pings a peer on the outbound connection, and detects that it is gone. At most one ping is unanswered.
 
-    A ping may wait behind all that is queued, and longer than a link may be silent: the silence begins when it has
-    been sent, and before that each time that something else has. The other end may take its time to answer, as long as
-    it says anything on its own link.
+    A ping may wait behind queued frames for longer than the timeout. So until the ping has been sent, each successful
+    write restarts the timeout. The peer may take up to `SILENCE_US` to answer as long as data arrives on its own
+    connection. If nothing arrives there either, the shorter timeout of `QUIET_ROUND_TRIPS` applies.
     """
 
     def __init__(self, peer: Peer, news: Callable[[], Iterable[Control | Report]]) -> None:
-        """`news` is told with each ping: what the replica says of itself."""
+        """`news` returns the control frames and the report that are sent ahead of each ping."""
         self._peer = peer
         self._outbox = peer.outbox
         self._news = news
         self._rtts_us = deque[int](maxlen=RTTS_KEPT)
         self._asked: int | None = None
-        """The token of the ping that waits for its pong: when it was queued."""
+        """The token of the unanswered ping, or None. The token is the monotonic time at which it was queued."""
         self._queued = 0
-        """The frames that had been queued when it was, itself included."""
+        """The value of `Outbox.queued` just after the last ping was queued."""
         self._sent = 0
-        """The frames of the outbox that have been sent in whole."""
+        """The number of the outbox's frames that have been sent in full."""
         self._silent_us = 0
-        """For how long it has not been answered."""
+        """The time for which the current ping has gone unanswered."""
         self._quiet_us = 0
-        """For how long nothing else has come either."""
+        """The time for which the inbound connection has been read, and has brought no data either."""
         self._answered = Signal()
 
     async def beat(self) -> str:
-        """Ping until no answer comes."""
+        """Ping the peer until a ping times out, and return the reason to close the connection."""
         while True:
             self._asked = now = now_us()
             for each in (*self._news(), Control(PING, now)):
@@ -256,25 +268,32 @@ class Heartbeat:
             await trio.sleep(PING_EVERY_US / 1e6)
 
     def _is_over(self, words: int) -> bool:
-        """One more step has passed without an answer, and before it there had been so many words. Is that too long?"""
+        """Count one more step without a pong, and return True if the ping has timed out.
+
+        `words` is the value of `Peer.words` before that step.
+        """
         self._silent_us += STEP_US
         is_quiet = self._peer.listening and self._peer.words == words
         self._quiet_us = self._quiet_us + STEP_US if is_quiet else 0
         return self._silent_us >= SILENCE_US or self._quiet_us >= self._patience_us()
 
     def _patience_us(self) -> int:
+        """Return the timeout for a peer that sends nothing at all, from the recent round-trip times."""
         if not self._rtts_us:
             return SILENCE_US
         return min(max(QUIET_MIN_US, PING_EVERY_US + QUIET_ROUND_TRIPS * max(self._rtts_us)), SILENCE_US)
 
     def sent(self, frames: int) -> None:
-        """The link took more bytes, and with them all but the latest of the outbox's frames up to this count."""
+        """Record that the connection took more bytes, and that `frames` frames of the outbox are now sent in full."""
         if self._sent < self._queued:
             self._silent_us = self._quiet_us = 0
         self._sent = frames
 
     def pong(self, kind: int, token: int) -> int:
-        """Take an answer; the round trip in microseconds. Raises ProtocolError for one that nobody asked for."""
+        """Process a pong, and return the round-trip time in microseconds.
+
+        Raises ProtocolError if it matches no ping.
+        """
         if kind != PONG or token != self._asked:
             raise ProtocolError("a pong without a ping")
         self._asked = None

@@ -1,4 +1,8 @@
-"""The handshake, carried out on a stream; `hello.py` holds its bytes and its rules."""
+"""Performs the handshake between two replicas on a stream. `hello.py` defines its format and its rules.
+
+`links.py` calls `greet` on every new connection. No frame may be sent before both ends have accepted. Under TLS, a
+hello is considered only if the peer's certificate bears the name that the hello claims.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +18,16 @@ from epaxos.peers.hello import Hello
 
 
 class Refused(ProtocolError):
-    """One end does not talk to the other; the message says which, and why."""
+    """One end has refused the handshake. The message says which end, and why."""
 
 
 class Greeting(NamedTuple):
-    """A handshake that both ends accepted."""
+    """The result of a handshake that both ends accepted."""
 
     theirs: Hello
+    """The peer's hello."""
     rest: bytes
-    """What was received behind it: the first bytes of the frames."""
+    """The bytes that were received after the handshake: the beginning of the first frames."""
 
 
 async def greet(
@@ -32,14 +37,14 @@ async def greet(
     *,
     look: Callable[[Hello], Awaitable[None]] | None = None,
 ) -> Greeting:
-    """Exchange hellos and verdicts; `judge` says why not to talk to a hello, or nothing.
+    """Exchange hellos and verdicts. `judge` returns the reason to refuse a hello, or an empty text to accept it.
 
-    With `look`, which is for the end that called, the other hello is read before the own one is sent, and the other
-    verdict before `judge` is asked: `look` may raise, and then the other end has learned nothing of this one. At most
-    one of the two ends may have it.
+    The dialing end passes `look`. It then reads the peer's hello before it sends its own, and the peer's verdict before
+    it calls `judge`. If `look` raises, the peer has learned nothing of this replica. At most one of the two ends may
+    pass `look`, or each would wait for the other.
 
-    Raises Refused when either end refuses, after both know why; ProtocolError for anything else than a handshake, and
-    whatever `look` and the stream raise. Sets no time limit of its own.
+    Raises Refused if either end refuses, after both know why, and ProtocolError if the bytes are not a handshake.
+    Errors of `look` and of the stream pass through. The caller must set a timeout.
     """
     bytes_ = _Bytes(stream)
     refusal = ""
@@ -75,13 +80,13 @@ async def greet(
 
 
 async def _verdict(bytes_: _Bytes) -> str:
-    """Why the other end refuses this one; empty when it does not."""
+    """Read the peer's verdict. Return its reason for refusing this replica, or an empty text if it accepts."""
     length = hello.verdict_length(await bytes_.take(hello.VERDICT.size))
     return hello.decode_verdict(await bytes_.take(length))
 
 
 class _Bytes:
-    """Takes exact numbers of bytes from a stream."""
+    """Reads exact numbers of bytes from a stream, and keeps the surplus in `rest`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream

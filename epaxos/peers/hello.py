@@ -1,18 +1,20 @@
-"""The first bytes of a link between replicas: who is there, and may these two talk? Pure: bytes in, bytes out.
+"""The format of the handshake between replicas, and the rules for accepting a peer. This module does no I/O.
 
-Both ends send a hello at once, read the other's, and answer it with a verdict; only when both verdicts are good do
-frames follow. Hello and verdict have the same form in every version, so that two releases that share no version can
-still tell each other so::
+`handshake.py` exchanges these bytes, and `rollback_check.py` applies the rules.
+
+Each end sends a hello, reads the other's, and answers it with a verdict. Frames follow only if both verdicts accept.
+Hello and verdict have the same form in every version, so that two releases that share no version can still tell each
+other so::
 
     hello   = 8 bytes magic | u16 lowest version | u16 highest version | u16 body length | body    (little-endian)
     verdict = u16 text length | text                        (no text: accepted; otherwise UTF-8, why not)
 
-The body is a CBOR map from names to values; names that a release does not know are ignored by it. If it has the
-name `checksum`, that is the last one, and its value is the CRC-32 of all bytes of the hello before it.
+The body is a CBOR map from names to values. A release ignores the names that it does not know. If the map has the name
+`checksum`, that is the last one, and its value is the CRC-32 of all bytes of the hello before it.
 
-Each end also says how it has seen the disks of all members. So a replica learns from any peer that its own data is an
-older copy (`outdated`). It says which cluster versions it knows, too (`cluster_version.py`). 0.1.0 says neither, and
-leaves out the names in `_LATER`.
+A hello also carries the sender's records of the members' disks. So a replica learns from any peer that its own data is
+an older copy (`outdated`). The hello names the cluster versions that the sender knows, too (`cluster_version.py`).
+Release 0.1.0 sends neither, and leaves out the names in `_LATER`.
 
 The names in `_MEMBERSHIP` are sent once cluster version 3 is in use: earlier releases take a body of 1024 bytes at
 most. `replica`, `n` and `protocol` always describe epoch 0. A disk that joined later has the protocol `JOINED`, which
@@ -49,8 +51,9 @@ PREFIX: Final = struct.Struct("<8sHHH")
 VERDICT: Final = struct.Struct("<H")
 LOWEST_VERSION: Final = WIRE_VERSION
 CONFLICT_VERSION: Final = 1
-"""Of the function that says which commands conflict (`command.py`): all members of a cluster compute the same one."""
+"""The version of the function that decides which commands conflict (`command.py`). All members must have the same."""
 JOINED: Final = "(joined)"
+"""The value of `Hello.protocol` for a replica that is not a founder."""
 MAX_BODY_BYTES: Final = CONFIGURATION_BYTES + 8192
 MAX_ADDRESS_CHARS: Final = 300
 MAX_TEXT_BYTES: Final = 512
@@ -63,68 +66,79 @@ _MET: Final = struct.Struct("<16sIQQ")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """What a replica says of itself."""
+    """The first message on a connection: the sender's identity, its versions, and its records of the members' disks."""
 
     lowest: int = LOWEST_VERSION
+    """The lowest wire version that the sender speaks."""
     highest: int = WIRE_VERSION
+    """The highest wire version that the sender speaks."""
     cluster: str
+    """The name of the cluster."""
     replica: ReplicaId
+    """The sender's lane in epoch 0, or 0 if it is not a founder."""
     name: str
+    """The sender's name in `cluster.toml`."""
     disk: str
-    """The id of its disk: one that comes with another has not the memory of the votes that were cast under its name."""
+    """The id of the sender's disk. A replica with another disk lacks the votes that were cast under its name."""
     incarnation: int
+    """The number of the sender's current incarnation, from 1."""
     n: int
     """The number of founders."""
     protocol: str
+    """The protocol of epoch 0, or `JOINED`."""
     conflict: int = CONFLICT_VERSION
+    """The sender's `CONFLICT_VERSION`."""
     secret: bytes
-    """A fingerprint of the secret that keys the hash of keys: equal secrets, equal fingerprints."""
+    """A fingerprint of the secret with which keys are hashed. Equal secrets have equal fingerprints."""
     life: int = 0
-    """The token of its incarnation (`PeerRecord.life`); 0 when it does not say, and then it takes no `REACHED`."""
+    """The random token of the sender's incarnation (`PeerRecord.life`).
+
+    It is 0 if the sender's release sends none. Such a peer must not be sent `REACHED`.
+    """
     reached: int = 0
-    """`PeerRecord.reached`."""
+    """The number of write batches that are durable on the sender's disk (`PeerRecord.reached`)."""
     seen: bytes = b""
-    """How it has seen the disks of the members: see `encode_seen`."""
+    """The sender's records of the founders' disks, in the format of `encode_seen`."""
     newest: int = FIRST_VERSION
-    """The highest cluster version that its release knows."""
+    """The highest cluster version that the sender's release knows."""
     agreed: int = FIRST_VERSION
-    """`PeerRecord.agreed`."""
+    """The cluster version that the sender has agreed to (`PeerRecord.agreed`)."""
     checksums: bool = False
     """True if the hello has a checksum, and so offers checksums for frames."""
     cluster_id: str = ""
-    """`Owner.cluster_id`."""
+    """The id of the cluster that the sender has joined (`Owner.cluster_id`)."""
     machine: str = ""
-    """`Owner.machine`."""
+    """The name of the sender's state machine (`Owner.machine`)."""
     address: str = ""
-    """Its address for replicas, by its own file."""
+    """The sender's peer address, according to its own `cluster.toml`."""
     configuration: Configuration | None = None
-    """That of the last epoch that it has entered."""
+    """The configuration of the last epoch that the sender has entered, or None if it sends none."""
     met: bytes = b""
-    """How it has seen the disks that `seen` lacks: see `encode_met`."""
+    """The sender's records of the disks that `seen` does not cover, in the format of `encode_met`."""
 
     @property
     def is_founder(self) -> bool:
-        """True if its disk was a voter of epoch 0, or wants to be one."""
+        """True if the sender's disk was a voter of epoch 0, or wants to be one."""
         return self.protocol != JOINED
 
     @property
     def home(self) -> str:
-        """`Owner.home`."""
+        """The id of the sender's cluster, or an empty text if it has not found one yet (`Owner.home`)."""
         return self.cluster if self.is_founder else self.cluster_id
 
     @property
     def epoch(self) -> int:
-        """The last epoch that it has entered."""
+        """The last epoch that the sender has entered, or 0 if the hello has no configuration."""
         return 0 if self.configuration is None else self.configuration.epoch
 
     @property
     def key(self) -> str:
-        """Its name among the `PeerRecords`."""
+        """The key under which `PeerRecords` stores the sender: a founder's name, or otherwise `joined_key`."""
         return self.name if self.is_founder else joined_key(self.name, self.disk)
 
     @property
     def disk_seen(self) -> PeerRecord:
-        """How its own disk is to be remembered."""
+        """The record of the sender's disk that its peers store for the rollback check."""
         return PeerRecord(self.disk, self.incarnation, self.life, self.reached, self.agreed)
 
 
@@ -142,7 +156,7 @@ def disks_of(configuration: Configuration | None) -> dict[int, str]:
 
 
 def fingerprint(secret: bytes) -> bytes:
-    """8 bytes that tell whether two replicas hold the same secret, without showing it."""
+    """Return 8 bytes that show whether two replicas hold the same secret, without revealing it."""
     return hashlib.blake2b(secret, digest_size=FINGERPRINT_BYTES, person=b"epaxos handshake").digest()
 
 
@@ -150,7 +164,7 @@ def fingerprint(secret: bytes) -> bytes:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """The first bytes of a link."""
+    """Return the bytes of a hello, with its prefix."""
     later = _LATER if hello.life else ()
     table = {name: getattr(hello, name) for name in (*_CHECKS, *later)}
     table |= {name: value for name in _MEMBERSHIP if (value := getattr(hello, name))}
@@ -162,7 +176,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def body_length(prefix: bytes) -> int:
-    """How many bytes of body stand behind the `PREFIX.size` bytes of `prefix`. Raises ProtocolError."""
+    """Return the length in bytes of the body that follows a hello's prefix. Raises ProtocolError."""
     magic, _, _, length = PREFIX.unpack(prefix)
     if magic != MAGIC:
         shown = magic[:4] if magic.upper().startswith(b"AUTH") else magic  # a password follows
@@ -173,7 +187,7 @@ def body_length(prefix: bytes) -> int:
 
 
 def decode_hello(prefix: bytes, body: bytes) -> Hello:
-    """The hello in `prefix`, which `body_length` has seen, and `body`. Raises ProtocolError naming what is wrong."""
+    """Decode a hello whose prefix has passed `body_length`. Raises ProtocolError, which names the invalid field."""
     _, lowest, highest, _ = PREFIX.unpack(prefix)
     if not lowest <= highest:
         raise ProtocolError(f"hello: versions {lowest} to {highest} are none")
@@ -195,7 +209,10 @@ def decode_hello(prefix: bytes, body: bytes) -> Hello:
 
 
 def encode_seen(seen: Iterable[PeerRecord | None]) -> bytes:
-    """How the disks of the members were seen, by id: 24 bytes each, of which 4 are the first of the disk's own id."""
+    """Encode the records of the founders' disks, by lane, for `Hello.seen`.
+
+    A record takes 24 bytes, and holds only the first 4 bytes of the disk id. A founder that was never met is zeros.
+    """
     return b"".join(
         bytes(_SEEN.size)
         if each is None
@@ -205,12 +222,15 @@ def encode_seen(seen: Iterable[PeerRecord | None]) -> bytes:
 
 
 def encode_met(met: Iterable[PeerRecord]) -> bytes:
-    """How these disks were seen: 36 bytes each, of which 16 are the disk's id."""
+    """Encode records of disks for `Hello.met`. A record takes 36 bytes, of which 16 are the disk id."""
     return b"".join(_MET.pack(bytes.fromhex(each.disk), each.life, each.incarnation, each.reached) for each in met)
 
 
 def _seen_of(theirs: Hello, past: DiskHistory, me: ReplicaId | None) -> PeerRecord | None:
-    """How `theirs` has seen replica `me`; None when it never did. A disk other than `past.disk` has a short id."""
+    """Return the peer's record of this replica, whose lane as a founder is `me`, or None if the peer has none.
+
+    If the record names another disk than `past.disk`, it holds only the first 4 bytes of that id.
+    """
     for disk, life, incarnation, reached in _MET.iter_unpack(theirs.met):
         if disk.hex() == past.disk:
             return PeerRecord(past.disk, incarnation, life, reached)
@@ -223,13 +243,13 @@ def _seen_of(theirs: Hello, past: DiskHistory, me: ReplicaId | None) -> PeerReco
 
 
 def encode_verdict(why_not: str = "") -> bytes:
-    """The answer to a hello; no text accepts it."""
+    """Return the bytes of a verdict. An empty `why_not` accepts the hello."""
     text = why_not.encode()[:MAX_TEXT_BYTES]
     return VERDICT.pack(len(text)) + text
 
 
 def verdict_length(prefix: bytes) -> int:
-    """How many bytes of text stand behind the `VERDICT.size` bytes of `prefix`. Raises ProtocolError."""
+    """Return the length in bytes of the text that follows a verdict's prefix. Raises ProtocolError."""
     (length,) = VERDICT.unpack(prefix)
     if length > MAX_TEXT_BYTES:
         raise ProtocolError(f"a verdict of {length} bytes; at most {MAX_TEXT_BYTES} are allowed")
@@ -237,7 +257,7 @@ def verdict_length(prefix: bytes) -> int:
 
 
 def decode_verdict(text: bytes) -> str:
-    """Why the other end refuses us; empty when it does not. Made fit to be shown."""
+    """Return the peer's reason for a refusal, with unprintable characters replaced. An empty text means acceptance."""
     shown = text.decode(errors="replace")
     return "".join(char if char.isprintable() else "?" for char in shown)
 
@@ -261,7 +281,7 @@ _CHECKS: Final[Mapping[str, Callable[[Any], bool]]] = {
     "conflict": _integer(0, MAX_U64),
     "secret": lambda value: isinstance(value, bytes) and len(value) == FINGERPRINT_BYTES,
 }
-"""The names in the body, in order, and what their values may be."""
+"""The required names of a hello's body, in the order of encoding, each with the check of its value."""
 
 _LATER: Final[Mapping[str, Callable[[Any], bool]]] = {
     "life": _integer(1, (1 << 32) - 1),
@@ -270,7 +290,7 @@ _LATER: Final[Mapping[str, Callable[[Any], bool]]] = {
     "newest": _integer(FIRST_VERSION, MAX_U64),
     "agreed": _integer(FIRST_VERSION, MAX_U64),
 }
-"""The same for names that a hello may lack."""
+"""The names that release 0.1.0 does not send, each with the check of its value."""
 
 _MEMBERSHIP: Final[Mapping[str, Callable[[Any], bool]]] = {
     "cluster_id": _name,
@@ -279,7 +299,7 @@ _MEMBERSHIP: Final[Mapping[str, Callable[[Any], bool]]] = {
     "configuration": lambda value: isinstance(value, bytes),
     "met": lambda value: isinstance(value, bytes) and len(value) % _MET.size == 0,
 }
-"""The same for names that are left out while they are empty."""
+"""The names that are left out while their values are empty, each with the check of its value."""
 
 
 # ------------------------------------------------------------------------------------------------------ the checks
@@ -288,10 +308,10 @@ _MEMBERSHIP: Final[Mapping[str, Callable[[Any], bool]]] = {
 def refusal_reason(
     mine: Hello, theirs: Hello, *, names: tuple[str, ...], expected: str | None, known: PeerRecord | None
 ) -> str:
-    """Why `mine` does not talk to `theirs`; empty when it does.
+    """Return why the replica with the hello `mine` refuses `theirs`, or an empty text if it accepts.
 
-    `names` are those of the founders by lane, `expected` is whom I called (None: I was called), and `known` how the
-    replica of that name was met before (None: it was not, and is taken at its word).
+    `names` are the founders' names by lane. `expected` is the name of the replica that was dialed, or None on an
+    inbound connection. `known` is the stored record of the peer. A peer without a record is taken at its word.
     """
     if why_not := foreign(mine, theirs):
         return why_not
@@ -324,7 +344,7 @@ def refusal_reason(
 
 
 def foreign(mine: Hello, theirs: Hello) -> str:
-    """Why the two cannot be of one cluster, whatever its members are; empty when they can."""
+    """Return why two replicas cannot be in one cluster, whatever its members are, or an empty text if they can."""
     if max(mine.lowest, theirs.lowest) > min(mine.highest, theirs.highest):
         return _differ("wire versions", f"{mine.lowest}-{mine.highest}", f"{theirs.lowest}-{theirs.highest}")
     for name, what in _EQUAL.items():
@@ -334,6 +354,7 @@ def foreign(mine: Hello, theirs: Hello) -> str:
 
 
 def _between_founders(mine: Hello, theirs: Hello, names: tuple[str, ...]) -> str:
+    """Return why two founders cannot link, or an empty text. They must agree on the configuration of epoch 0."""
     if mine.n != theirs.n:
         return f"{_differ('number of replicas', mine.n, theirs.n)}. To add a replica, start it with --join"
     if mine.protocol != theirs.protocol:
@@ -345,6 +366,7 @@ def _between_founders(mine: Hello, theirs: Hello, names: tuple[str, ...]) -> str
 
 
 def _with_joined(mine: Hello, theirs: Hello) -> str:
+    """Return why two replicas cannot link, of which at least one is not a founder, or an empty text."""
     if mine.disk == theirs.disk:
         return f"both ends are {mine.name}"
     for one, other in ((mine, theirs), (theirs, mine)):
@@ -373,7 +395,7 @@ def is_founded(mine: Hello, theirs: Hello, past: DiskHistory, names: tuple[str, 
 
 
 def other_disk(peer: str, disk: str) -> str:
-    """Why a founder must stop that has voted, although a peer knows it by another disk."""
+    """Return the error message for a founder that has voted, although `peer` knows it by another disk."""
     return (
         f"{peer} knows this replica by another disk ({disk[:8]}...): this directory is new, and lacks "
         f"acknowledged writes. Mount or put back the directory that the replica had; without it, {LOST}. To create "
@@ -382,11 +404,11 @@ def other_disk(peer: str, disk: str) -> str:
 
 
 def outdated(past: DiskHistory, reached: int, theirs: Hello, me: ReplicaId | None) -> str:
-    """Why this replica must stop, although nothing is wrong with `theirs`; empty when it may go on.
+    """Return why this replica must stop because the peer's hello proves a rollback, or an empty text.
 
-    `past` and `reached` are those of its own disk. A peer that has seen more of this disk proves that votes were cast
-    which this copy of the data does not remember. So does a peer that knows the replica by another disk. `me` is
-    its lane, if it is a founder.
+    `past` and `reached` describe this replica's own disk, and `me` is its lane if it is a founder. A peer that has seen
+    more of this disk proves that votes were cast which this copy of the data does not hold. So does a peer that knows
+    the replica by another disk.
     """
     seen = _seen_of(theirs, past, me)
     if seen is None or past.holds(seen, reached):
@@ -411,5 +433,5 @@ def _differ(what: str, here: object, there: object) -> str:
 
 
 def version(mine: Hello, theirs: Hello) -> int:
-    """The version a link between the two speaks: the highest that both do."""
+    """Return the wire version of a link: the highest that both ends speak."""
     return min(mine.highest, theirs.highest)

@@ -1,9 +1,15 @@
-"""Links between replicas: each replica calls every peer and sends on the connection it made, so that a pair of
-replicas has two connections, one a direction, and nobody has to break a tie.
+"""Keeps the links between this replica and its peers: dials, accepts, reconnects, and queues messages.
 
-A link that breaks is made again, with growing, jittered pauses. What is queued when it breaks, or does not fit its
-queue, is lost and counted: protocols send again what matters. Pings ride between the messages; a pong tells the round
-trip, and its absence that the other end has gone.
+The driver runs `Links.run`, passes accepted connections to `Links.accept`, and calls `Links.send` for each message of a
+turn. Received messages and changes of a link's state go to the engine's inbox.
+
+Each replica dials every peer, and sends only on the connection that it dialed. So a pair of replicas has two
+connections, one for each direction, and no tie has to be broken. No message passes before the handshake and the
+rollback check have accepted the peer.
+
+A broken connection is dialed again, with exponential backoff and jitter. Messages that are queued when it breaks, or
+that do not fit its queue, are dropped and counted: the protocols retransmit. Pings travel between the messages. A pong
+measures the round trip, and a missing pong shows that the peer is gone.
 """
 
 from __future__ import annotations
@@ -46,32 +52,36 @@ from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 
 FIRST_PAUSE_US: Final = 20_000
-"""Before the first attempt to make a broken link again; pauses double up to `LinkLimits.reconnect_max_us`."""
+"""The first pause before a broken connection is dialed again. Pauses double up to `LinkLimits.reconnect_max_us`."""
 MAX_STRANGERS: Final = 64
-"""Connections that have not sent their hello; further ones are closed."""
+"""The most inbound connections that may be in their handshake at once. Further ones are closed."""
 COMPLAIN_EVERY_US: Final = 60_000_000
-"""How often the same complaint about the same end is logged."""
+"""The shortest interval at which the same connection error is logged for the same host."""
 MAX_COMPLAINTS: Final = 256
+"""The most logged errors that are remembered for that rate limit. At this number all are discarded."""
 
 LINK_ERRORS: Final = (*BROKEN, trio.TooSlowError)
-"""How a link ends. Anything else is an error of this program."""
+"""The exceptions with which a connection normally ends. Any other is a bug in this program."""
 
 Dial = Callable[[ReplicaId | Address], Awaitable[trio.abc.Stream]]
-"""See `tcp.Network.dial`."""
+"""A function that opens a connection to a peer. See `tcp.Network.dial`."""
 
 
 class LinkLimits(NamedTuple):
     """The bounds of every link."""
 
     frame_bytes: int
+    """The size of the largest frame that is accepted."""
     handshake_us: int
+    """The timeout for connecting, and again for the handshake."""
     reconnect_max_us: int
+    """The longest pause between two attempts to dial a peer."""
     lookup_us: int = 0
-    """What `Dial` may take beyond `handshake_us`, to look up a name."""
+    """The time that `Dial` may take beyond `handshake_us`, to look up a name."""
 
 
 class PeerStatus(TypedDict):
-    """What people are shown of a peer."""
+    """The state of the link to one peer, as the field `peers` of the status shows it."""
 
     up: bool
     outbound: bool
@@ -83,7 +93,7 @@ class PeerStatus(TypedDict):
 
 
 class Links:
-    """Every link of one replica: `run` makes those that go out, `accept` serves those that come in."""
+    """Manages all links of one replica. `run` dials the outbound connections, and `accept` serves the inbound ones."""
 
     def __init__(
         self,
@@ -107,22 +117,27 @@ class Links:
         self._carry = carry
         self._peers = roster.peers
         self._called: set[Peer] = set()
-        """The peers that a task keeps calling."""
+        """The peers for which a task runs `_keep_calling`."""
         self._changed = Signal()
-        """Set when there may be more peers to call."""
+        """Set when there may be more peers to dial."""
         self.report: Callable[[], Report] = lambda: roster.me.report
         """Returns this replica's report."""
         self.reported: Callable[[], None] = lambda: None
         """Called when the report of a peer has changed."""
         self.pinged: Callable[[Peer], None] = lambda peer: None
-        """Called at each ping of a peer, which follows its news and its report."""
+        """Called at each ping from a peer. The control frames and the report that precede the ping are processed."""
         self._strangers = 0
+        """The number of inbound connections that are in their handshake."""
         self._is_memory_full = False
         self._complaints: dict[tuple[str, str], tuple[str, int]] = {}
+        """For each event and host: the last logged reason, and its monotonic time in microseconds."""
         rollback_check.version.changed = self._tell_version
 
     def send(self, peers: Iterable[ReplicaId], message: Message) -> None:
-        """Queue one message for some peers. Never waits; it may be lost."""
+        """Queue one message for the given peers, without waiting.
+
+        It is dropped if a link is down or its queue is full.
+        """
         now = now_us() if self._delays_us else 0
         checked = encode_frame(message, True)
         for id_ in peers:
@@ -137,7 +152,7 @@ class Links:
                 peer.tell(Control(MEMORY_FULL, is_full))
 
     def enter(self, configuration: Configuration) -> None:
-        """Announce an epoch that the engine has entered, before any of its messages. Call its voters."""
+        """Announce an epoch that the engine has entered, before any of its messages is sent. Dial its voters."""
         self._roster.enter(configuration)
         self._rollback_check.follow()
         self._changed.set()
@@ -150,7 +165,7 @@ class Links:
             peer.tell(Control(EPOCH, self._roster.epoch))
 
     def _news(self, peer: Peer, theirs: Hello) -> Sequence[Control | Report]:
-        """Return what a peer is told with a ping."""
+        """Return the frames to send ahead of a ping: those of the rollback check, and the report if it has changed."""
         news = self._rollback_check.news(theirs)
         if not news or peer.newest < LATER_SINCE or (report := self.report()) == peer.told:
             return news
@@ -167,7 +182,7 @@ class Links:
                 peer.tell(Control(IN_USE, self._rollback_check.version.number))
 
     def status(self) -> dict[str, PeerStatus]:
-        """By the name of the voter."""
+        """Return the state of the link to each other voter, by its name."""
         return {
             peer.name: PeerStatus(
                 up=peer.is_linked,
@@ -182,7 +197,7 @@ class Links:
         }
 
     async def run(self) -> None:
-        """Keep a link to every peer, until cancelled."""
+        """Keep an outbound connection to every peer in `Roster.wanted`, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 for peer in self._roster.wanted():
@@ -194,6 +209,7 @@ class Links:
     # -------------------------------------------------------------------------------------------------- going out
 
     async def _keep_calling(self, peer: Peer) -> None:
+        """Dial a peer again and again, with backoff, for as long as the roster wants a link to it."""
         pause_us = FIRST_PAUSE_US
         while peer in self._roster.wanted():
             lasted_us = None
@@ -205,15 +221,18 @@ class Links:
                 pause_us = FIRST_PAUSE_US
             with trio.move_on_after(pause_us * self._jitter.uniform(0.5, 1) / 1e6) as pause:
                 if lasted_us is not None:
-                    # It does answer calls. Two that call each other back would make a link that never lasts anew
-                    # without a rest.
+                    # The peer does answer, so wait out the whole pause. Otherwise two replicas whose link breaks at
+                    # once would wake each other, and dial without a rest.
                     await trio.sleep_forever()
                 await peer.seen.wait()
             pause_us = min(2 * pause_us, self._limits.reconnect_max_us) if pause.cancelled_caught else FIRST_PAUSE_US
         self._called.remove(peer)
 
     async def _call(self, peer: Peer, address: Address) -> int | None:
-        """One connection, from the attempt to its end; how long it was in use, if it came to that."""
+        """Dial a peer at one address, and use the connection until it ends.
+
+        Return how long it was in use, in microseconds, or None if dialing or the handshake failed.
+        """
         file = self._roster.file
         is_listed = peer.name in file.names and file.replica(peer.name).peer == address
         try:
@@ -234,6 +253,7 @@ class Links:
         return now_us() - began_us
 
     async def _talk(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
+        """Send on an outbound connection until it ends. The engine gets `PeerUp` before, and `PeerDown` after."""
         peer.checksums = greeting.theirs.checksums
         heartbeat = Heartbeat(peer, partial(self._news, peer, greeting.theirs))
         link = Outbound(self._inbox, peer, heartbeat)
@@ -261,7 +281,7 @@ class Links:
     # -------------------------------------------------------------------------------------------------- coming in
 
     async def accept(self, stream: trio.abc.Stream) -> None:
-        """Serve a connection that somebody made to us, until it ends."""
+        """Perform the handshake on an inbound connection, and serve it until it ends."""
         async with stream:
             if self._strangers >= MAX_STRANGERS:
                 self._complain("peer_refused", "strangers", f"{MAX_STRANGERS} connections have not sent their hello")
@@ -276,9 +296,10 @@ class Links:
                 await self._hear(self._roster.of_hello(greeting.theirs), stream, greeting, accepted_us)
 
     async def _hear(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting, accepted_us: int) -> None:
+        """Receive on an accepted connection until it ends. It replaces any earlier one from the same peer."""
         await self._rollback_check.introduced()
         if peer.inbound is not None:
-            peer.inbound.cancel()  # the peer calls again because its earlier link is broken, whatever we think of it
+            peer.inbound.cancel()  # the peer dials again only if its earlier connection is broken
         peer.seen.set()
         link = Inbound(
             self._inbox,
@@ -308,6 +329,7 @@ class Links:
                 self._complain("peer_error", peer.name, why)
 
     def _heard(self, peer: Peer, news: Control | Report) -> None:
+        """Handle a report or a control frame from a peer."""
         if isinstance(news, Report):
             peer.report = news
             self.reported()
@@ -327,6 +349,7 @@ class Links:
             self._inbox.put(PeerEpoch(peer.id, peer.epoch))
 
     def _pass_on_memory(self, peer: Peer) -> None:
+        """Tell the engine when a peer's memory limit begins or ceases to block writes. Only voters can block them."""
         blocks_writes = peer.is_memory_full and peer in self._roster.others()
         if blocks_writes != peer.blocks_writes:
             peer.blocks_writes = blocks_writes
@@ -336,7 +359,7 @@ class Links:
     # ------------------------------------------------------------------------------------------------------- both
 
     async def _greet(self, stream: trio.abc.Stream, who: str, expected: Peer | None) -> Greeting | None:
-        """The handshake, in bounded time; None, and a line in the log, when nothing comes of it."""
+        """Perform the handshake under a timeout. If it fails, log the reason and return None."""
         try:
             with trio.fail_after(self._limits.handshake_us / 1e6):
                 look = None if expected is None else partial(self._look, expected)
@@ -358,9 +381,10 @@ class Links:
         await self._rollback_check.look(peer.id, theirs)
 
     async def _judge(self, called: Peer | None, theirs: Hello) -> str:
-        """Return why not to talk to `theirs`. A learner at a voter's address is refused only now, after the hello.
+        """Return why the peer is refused, or an empty text. `called` is the dialed peer, or None if the peer dialed.
 
-        The hello tells it the voters, of which its file may list none.
+        A learner at a voter's address is refused only here, after it has received this replica's hello. That hello
+        tells it the voters, of which its file may list none.
         """
         is_learner = not theirs.is_founder and theirs.home in ("", self._rollback_check.me.home)
         if called is not None and is_learner and called.disk not in ("", theirs.disk):
@@ -370,9 +394,9 @@ class Links:
         return why_not
 
     def _complain(self, event: str, who: str, why: str, address: Address | None = None) -> None:
-        """Log trouble with somebody, unless the same was said a moment ago."""
+        """Log a connection error, unless the same one was logged for this host within `COMPLAIN_EVERY_US`."""
         now = now_us()
-        host = str(address or "") or who.rpartition(":")[0] or who  # a stranger calls from another port each time
+        host = str(address or "") or who.rpartition(":")[0] or who  # a client's port differs each time
         if len(self._complaints) >= MAX_COMPLAINTS:
             self._complaints.clear()
         said, at_us = self._complaints.get((event, host), ("", 0))
@@ -382,7 +406,7 @@ class Links:
 
 
 async def _first_to_end(*tasks: Callable[[], Awaitable[str]]) -> str:
-    """Run the tasks of a link until one of them ends or fails; why it did."""
+    """Run the tasks of a connection until the first one ends or fails, cancel the others, and return its reason."""
     reasons: list[str] = []
 
     async def run(task: Callable[[], Awaitable[str]]) -> None:

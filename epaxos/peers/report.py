@@ -1,4 +1,8 @@
-"""What a replica reports of itself to its peers, for changes of the members. A link frame carries it as a CBOR map."""
+"""The report that a replica sends to its peers about itself, mainly for changes of the members.
+
+`membership/role.py` builds and reads reports, and a control frame carries each as a CBOR map. A release ignores the
+fields that it does not know, so a new field needs a default but no cluster version.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +13,30 @@ from epaxos.errors import ProtocolError
 
 
 class Report(NamedTuple):
-    """Sent with a ping whenever it has changed. Safety depends on none of it."""
+    """A replica's addresses, condition and settings. It is sent with a ping if it has changed.
+
+    The safety of consensus depends on none of the fields.
+    """
 
     peer: str = ""
-    """Its address for replicas, by its own file."""
+    """The sender's peer address, according to its own `cluster.toml`."""
     client: str = ""
-    """Its address for clients, likewise."""
+    """The sender's client address, according to its own `cluster.toml`."""
     listen: tuple[str, ...] = ()
-    """`key=address` for each listen address of its table, with an empty address for a key that the table lacks."""
+    """`key=address` for each listen address in the sender's table of `cluster.toml`. An unset address is empty."""
     links: tuple[str, ...] = ()
-    """The disks to which it has a link."""
+    """The disk ids of the peers to which the sender has a link in both directions."""
     draining: tuple[str, ...] = ()
-    """The disks that it is about to remove. They drain their clients for as long as it says so."""
+    """The disk ids of the voters that the sender is about to remove. They drain their clients while they are listed."""
     is_drained: bool = False
+    """True if the sender was asked to drain its clients, and no longer serves any."""
     is_read_replica: bool = False
+    """True if the sender was started as a read replica."""
     executed: int | None = None
-    """This field and the next eight are those of `engine.epochs.fitness.Fitness`."""
+    """The number of commands that the sender has executed.
+
+    This field and the next eight are copied from `engine.epochs.fitness.Fitness`, which explains them.
+    """
     lacks_state: bool = False
     oversized_bytes: int = 0
     is_disk_stalled: bool = False
@@ -38,11 +50,12 @@ class Report(NamedTuple):
     settings: tuple[str, ...] = ()
     """`name=value` for each setting that replicas must share (`membership/settings.py`). No value is a secret."""
     challenge: bytes = b""
+    """The sender's challenge in the comparison of passwords (`security/equality.py`). Empty if it has none."""
     responses: tuple[str, ...] = ()
-    """With `challenge`, the replica's part in the comparison of passwords (`security/equality.py`)."""
+    """The sender's responses to the challenges of its peers."""
 
     def encode(self) -> bytes:
-        """Return the fields that differ from their defaults."""
+        """Return the fields that differ from their defaults, as a CBOR map."""
         return cbor.dumps({key: value for key, value in self._asdict().items() if value != self._field_defaults[key]})
 
     @classmethod

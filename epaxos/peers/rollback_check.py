@@ -1,19 +1,23 @@
-"""What a replica and its peers know of each other's disks and releases, and the check of each hello against it.
+"""The rollback check, which stops a replica that runs on an older copy of its data directory.
 
-A replica that starts on an older copy of its data learns so from any peer that has seen more of its disk. The order of
-a start is therefore:
+Such a replica has forgotten votes, and must not vote again. So replicas record how far each other's disks have got, and
+exchange these records in their hellos. `links.py` calls `RollbackCheck` at each handshake, and the driver waits for
+`RollbackCheck.introduced` before it serves. `storage/identity.py` has the rule that compares a record with a disk.
 
-1. Hear the hello of every peer that is up, before any of them is told of this new life.
-2. Say hello. Each peer writes the new life down before it accepts.
-3. Take part.
+A replica learns of a rollback from any peer that has seen more of its disk. The order of a start is therefore:
 
-A peer that does not answer is waited for at most `INTRODUCE_US`. It is checked as soon as there is a link to it.
+1. Read the hello of every peer that is up, before any of them learns of the new incarnation.
+2. Send the own hello. Each peer stores the new incarnation durably before it accepts.
+3. Take part in the protocol.
+
+Each of the first two steps waits at most `INTRODUCE_US` for a peer that does not answer. The check with that peer is
+made as soon as there is a link to it.
 
 A replica that has met no peer may have lost its disk. A majority of such replicas would found an empty cluster. So it
 waits longer in step 1, and becomes a learner if any peer shows that the cluster exists without this disk.
 
-A sole founder has no peer to call, and is a majority by itself. Its cluster may have grown, and then keeps calling it.
-So on a disk without records it first listens for those calls (`await_callers`).
+A sole founder has no peer to dial, and is a majority by itself. Its cluster may have grown, and then keeps dialing it.
+So on a disk without records it first listens for those connections (`await_callers`).
 """
 
 from __future__ import annotations
@@ -45,25 +49,27 @@ from epaxos.runtime.clock import wall_us
 from epaxos.storage.identity import JOINING_VERSION, DiskHistory, PeerRecord, PeerRecords
 
 INTRODUCE_US: Final = 1_000_000
-"""How long a start waits for peers. Too short: a distant peer learns of the life after votes were cast in it. Too long:
-a replica whose peer is down serves late."""
+"""How long a start waits for peers. Too short: a distant peer learns of the incarnation after votes were cast in it.
+Too long: a replica whose peer is down serves late."""
 FOUNDING_US: Final = 45_000_000
-"""The same for a replica that has met no peer. It covers a whole call, whose own timeouts usually end the wait."""
+"""How long a replica that has met no peer waits for hellos. It covers a whole connection attempt, whose own timeouts
+usually end the wait."""
 CALL_US: Final = 500_000
-"""The time that a sole founder allows for a call to bring its hello, beyond the pause between two calls."""
+"""The time that a sole founder allows for a peer to connect and send its hello, beyond the pause between attempts."""
 NOTE_EVERY_US: Final = 10_000_000
-"""How often it is written down how far the disks have got. Too short: syncs for nothing. Too long: an old copy that is
-younger than this is noticed only by peers that have run since."""
+"""The interval at which the progress of all disks is stored. Too short: needless syncs. Too long: a copy that is
+younger than this is detected only by peers that have run since."""
 KNOWN_MAX: Final = 3 * LEARNERS_MAX
-"""The most disks that are remembered. Beyond it the earliest that neither vote nor are linked are dropped."""
+"""The most peer records that are stored. To make space, the oldest record of a joined disk that neither votes nor is
+linked is dropped."""
 
 
 class Joined(StateFetched):
-    """An empty directory has become a learner. As after a fetch, a new incarnation has to begin."""
+    """An empty directory has become a learner. As after fetching a snapshot, a new incarnation has to begin."""
 
 
 class RollbackCheck:
-    """The hellos of one replica, sent and judged. Links call it at each handshake."""
+    """Builds this replica's hellos, judges those of its peers, and stores the records of the peers' disks."""
 
     def __init__(
         self,
@@ -76,8 +82,13 @@ class RollbackCheck:
         peer_records: PeerRecords,
         has_records: bool = True,
     ) -> None:
-        """`names` are the founders' by lane, if this is one. `past`, `reached` and `has_records` are its disk's."""
+        """`names` are the founders' names by lane, or empty if this replica is not a founder.
+
+        `past`, `reached` and `has_records` describe its own disk: the incarnations, the number of durable write
+        batches, and whether it holds any record of the engine.
+        """
         self.me = hello
+        """The lasting fields of this replica's hello. `hello` adds the others at each handshake."""
         self.roster = roster
         self.version = ClusterVersion(roster.voter_keys(), hello.newest, peer_records)
         self._reached = reached
@@ -85,18 +96,20 @@ class RollbackCheck:
         self._past = past
         self._peer_records = peer_records
         self._judging = trio.Lock()
-        """A peer is written down before the next hello is judged."""
+        """Serializes writes to the peer records, so that a peer is stored before the next hello is judged."""
         self.awaits_callers = len(names) == 1 and not has_records and bool(roster.file.replica(hello.name).peer.port)
         """True for a sole founder without records, until `await_callers` returns. Its engine must not start before."""
         self._may_found = trio.Event()
+        """Set when `await_callers` has ended without a sign of an existing cluster."""
         peers = [peer.id for peer in roster.wanted()]
         self._heard = _Muster(peers, FOUNDING_US if self._is_empty else INTRODUCE_US)
-        """The peers that said hello when they were called, or cannot be reached."""
+        """Step 1 of a start: waits until each dialed peer has sent its hello, or has proved unreachable."""
         self._introduced = _Muster(peers, INTRODUCE_US)
-        """The peers that have answered this replica's hello, or cannot be reached."""
+        """Step 2 of a start: waits until each peer has answered this replica's hello, or has proved unreachable."""
         self._outdated = ""
+        """The reason why this incarnation must end, or an empty text."""
         self._ended = trio.Event()
-        """Set when `_outdated` is."""
+        """Set together with `_outdated`. It wakes `run`, which ends the incarnation."""
         self._joins = ""
         """The id of the cluster that this directory has to join, in place of founding one."""
         self.follow()
@@ -104,7 +117,11 @@ class RollbackCheck:
     # ---------------------------------------------------------------------------------------------------- the replica
 
     async def run(self) -> None:
-        """Take notes of how far the disks have got. Raises StorageError once a peer proves that the data is old."""
+        """Store the progress of the disks periodically, until a hello proves that this incarnation must end.
+
+        Raises Joined if an empty directory has found an existing cluster. After a rollback it marks the directory as
+        unusable, and raises StorageError.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_notes)
             await self._ended.wait()
@@ -116,13 +133,16 @@ class RollbackCheck:
         raise StorageError(self._outdated)
 
     def follow(self) -> None:
-        """Take note that the voters may have changed."""
+        """Pass the current voters to the cluster version. Call it whenever they may have changed."""
         self.version.follow(self.roster.voter_keys())
         if self.roster.epoch:
             self.version.adopt(JOINING_VERSION)
 
     async def await_callers(self) -> None:
-        """Return when the voters of an existing cluster would have called, and none has."""
+        """Wait as long as the voters of an existing cluster would need to dial this replica.
+
+        Return only if none has.
+        """
         pause_us = 1_000 * self.roster.file.limits.reconnect_max_ms
         await trio.sleep(min(pause_us + CALL_US, FOUNDING_US) / 1e6)
         if self._outdated:
@@ -131,7 +151,7 @@ class RollbackCheck:
         self._may_found.set()
 
     async def introduced(self) -> None:
-        """Return when the replica may take part: all peers that are up know of its new life."""
+        """Return when the replica may take part: all peers that are up know of its new incarnation."""
         if self.awaits_callers:
             await self._may_found.wait()
         await self._heard.complete()
@@ -144,7 +164,7 @@ class RollbackCheck:
     # -------------------------------------------------------------------------------------------------------- its links
 
     def hello(self) -> Hello:
-        """Return the hello to send now: it says how far all disks have got."""
+        """Return the hello to send now, with the current progress of this disk and of the peers' disks."""
         own = self._past.seen(self._reached())
         hello = dataclasses.replace(
             self.me,
@@ -164,7 +184,10 @@ class RollbackCheck:
         )
 
     async def look(self, peer: ReplicaId, theirs: Hello) -> None:
-        """Take the hello of a peer that was called, before it gets one. Raises Refused when the own data is old."""
+        """Check the hello of a dialed peer before this replica sends its own, and wait until step 1 is complete.
+
+        Raises Refused if any hello has proved that this incarnation must end.
+        """
         if not self._refusal_reason(None, theirs) and self.me.home:
             self._hear_of(theirs)
         self._heard.arrive(peer)
@@ -173,7 +196,7 @@ class RollbackCheck:
             raise Refused(self._outdated)
 
     async def judge(self, expected: str | None, theirs: Hello) -> str:
-        """Return why not to talk to `theirs`. When it is empty, the peer is written down, durably."""
+        """Return why the peer is refused, or an empty text. An accepted peer is stored durably before the return."""
         await self._heard.complete()
         async with self._judging:
             if why_not := self._refusal_reason(expected, theirs) or self.version.refusal_reason(
@@ -192,18 +215,21 @@ class RollbackCheck:
             return self._outdated
 
     def called(self, peer: ReplicaId) -> None:
-        """Take note that a call of the peer has ended in a link or in none."""
+        """Record that an attempt to dial the peer has succeeded or failed, so that the start no longer waits for it."""
         self._heard.arrive(peer)
         self._introduced.arrive(peer)
 
     def news(self, theirs: Hello) -> tuple[Control, ...]:
-        """Return what a linked peer is told with each ping: the input of its `heard`."""
+        """Return the control frames to send with each ping: disk progress, agreed cluster version and wall clock.
+
+        A peer whose hello has no incarnation token runs a release that does not know them, and gets none.
+        """
         if not theirs.life:
             return ()
         return Control(REACHED, self._reached()), Control(AGREED, self._peer_records.agreed), Control(CLOCK, wall_us())
 
     def heard(self, key: str, news: Control) -> None:
-        """Take note of what a linked peer says of itself."""
+        """Handle `REACHED`, `IN_USE` or `AGREED` from the linked peer whose `Hello.key` is `key`."""
         if news.kind == REACHED:
             self._peer_records.saw(key, reached=news.token)
         elif news.kind == IN_USE:
@@ -220,7 +246,10 @@ class RollbackCheck:
         return self.awaits_callers or (len(self._names) > 1 and not self._peer_records.met)
 
     def _refusal_reason(self, expected: str | None, theirs: Hello) -> str:
-        """Return why not to talk to `theirs`. End this incarnation if the hello proves that it must not vote."""
+        """Return why the peer is refused, or an empty text.
+
+        End this incarnation if the hello proves it must not vote.
+        """
         mine, known = self.hello(), self._peer_records.known(theirs.key)
         if not self._outdated and self._is_empty and is_founded(mine, theirs, self._past, self._names):
             self._joins = theirs.home
@@ -254,10 +283,11 @@ class RollbackCheck:
             await self._peer_records.remember({theirs.key: seen})
 
     def _known(self) -> list[PeerRecord | None]:
-        """Return how the disks of the founders were seen last, by lane."""
+        """Return the stored record of each founder's disk, by lane, or None where there is none."""
         return [self._peer_records.known(name) for name in self._names]
 
     async def _keep_notes(self) -> None:
+        """Store changes of the cluster version at once, and the progress of the disks every `NOTE_EVERY_US`."""
         noted = (self._reached(), dict(self._peer_records.met))
         while True:
             with trio.move_on_after(NOTE_EVERY_US / 1e6):
@@ -270,7 +300,7 @@ class RollbackCheck:
                         await self._peer_records.remember({})
                         noted = found
                 except StorageError:
-                    continue  # a disk that takes no more stops the store, which says so
+                    continue  # a failed disk also stops the store, which reports it
 
 
 class _Muster:
@@ -283,13 +313,13 @@ class _Muster:
         self._deadline_s = math.inf
 
     def arrive(self, peer: ReplicaId) -> None:
-        """One has arrived."""
+        """Stop waiting for this peer."""
         self.missing.discard(peer)
         if not self.missing:
             self._complete.set()
 
     async def complete(self) -> None:
-        """Return when the wait is over."""
+        """Return when all peers have arrived or the deadline has passed. The first call sets the deadline."""
         self._deadline_s = min(self._deadline_s, trio.current_time() + self._patience_us / 1e6)
         if self.missing:
             with trio.move_on_at(self._deadline_s):

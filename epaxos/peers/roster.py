@@ -1,7 +1,10 @@
 """The peers of one replica: which disks exist, which of them vote, and where they may be reached.
 
-A peer is a disk. Names and addresses may pass from one disk to another, so they are hints, and the handshake tells who
-has answered. Only a founder that was never met has no disk yet: its member id stands for it.
+The driver creates the `Roster`. The links keep their state in its `Peer` objects, and `membership/` reads that state.
+The engine knows a peer only by `Peer.id`, which stays the same for the whole incarnation.
+
+A peer is identified by its disk id. Names and addresses may pass from one disk to another, so they are hints, and the
+handshake shows which disk has answered. A founder that was never met has no disk id yet: its member id stands for it.
 """
 
 from __future__ import annotations
@@ -32,46 +35,52 @@ NOBODY: Final = NO_MEMBER
 
 
 class Peer:
-    """What is known of one peer, and the queue of what goes there."""
+    """The state of one peer: its identity, its connections, its last report, and the queue of frames for it."""
 
     def __init__(self, id_: ReplicaId, name: str, outbox: Outbox) -> None:
         self.id = id_
+        """The id by which the engine knows the peer. It is local to this incarnation."""
         self.name = name
         self.outbox = outbox
         self.disk = ""
+        """The peer's disk id, or an empty text while that is unknown."""
         self.key = ""
-        """`Hello.key`, once it was met."""
+        """The peer's key in `PeerRecords` (`Hello.key`), or an empty text before the first handshake."""
         self.address = ""
-        """`Hello.address`."""
+        """The peer address that its last hello named (`Hello.address`)."""
         self.reached_at: Address | None = None
-        """The address of the last link to it."""
+        """The address of the last successful outbound connection. It is tried first."""
         self.epoch = 0
-        """The highest that it has announced."""
+        """The highest epoch that the peer has announced."""
         self.report = Report()
+        """The last report received from the peer."""
         self.told: Report | None = None
-        """The last report on the link to it."""
+        """The last report of this replica that was sent on the current outbound connection."""
         self.up = False
-        """True while the connection to it stands. Its answers need the one from it too: see `is_linked`."""
+        """True while the outbound connection is up. The peer's answers need the inbound one too: see `is_linked`."""
         self.checksums = False
-        """True if frames on the link to it have checksums."""
+        """True if frames on the outbound connection have checksums."""
         self.newest = 0
-        """The highest cluster version that its release knows."""
+        """The highest cluster version that the peer's release knows, or 0 before the first outbound connection."""
         self.is_memory_full = False
+        """True while the peer announces that it is at its memory limit."""
         self.blocks_writes = False
-        """True if the engine was told of that. Only the memory of voters counts."""
+        """True if the engine was told that the peer's memory limit blocks writes. Only the memory of voters counts."""
         self.listening = 0
-        """Connections from it on which its next word is waited for: none while this replica has no time for it."""
+        """The number of inbound connections from the peer that are being read. One paused by a full inbox does not
+        count."""
         self.words = 0
-        """How often something came on them."""
+        """The number of reads that have brought data from the peer. The timeouts watch it for changes."""
         self.rtt_us: int | None = None
+        """The last measured round-trip time, or None if the current outbound connection has measured none."""
         self.incarnation = 0
-        """The highest that was met in this life: links to an earlier one lead nowhere."""
+        """The peer's highest incarnation met since this replica started. Connections to an earlier one are dead."""
         self.seen = Signal()
-        """It called us just now: calling it is worth while."""
+        """Set when the peer has connected to this replica. That ends the backoff, since dialing should now succeed."""
         self.outbound: trio.CancelScope | None = None
-        """Of the link to it that is in use."""
+        """The cancel scope of the current outbound connection, or None. Cancelling it closes the connection."""
         self.inbound: trio.CancelScope | None = None
-        """Of the link from it that is in use."""
+        """The cancel scope of the current inbound connection, or None. Cancelling it closes the connection."""
 
     @property
     def is_linked(self) -> bool:
@@ -79,25 +88,28 @@ class Peer:
         return self.up and self.inbound is not None
 
     def tell(self, news: Control | Report) -> None:
-        """Queue a frame of the link's own, however full the queue is."""
+        """Queue a control frame or a report for the peer. The size limit of the outbox does not apply to it."""
         frame = encode_report(news.encode()) if isinstance(news, Report) else encode_control(*news)
         self.outbox.put(now_us(), with_checksum(frame) if self.checksums else frame, always=True)
 
     def meet(self, incarnation: int) -> None:
-        """It was met in this incarnation: links to an earlier one are given up."""
+        """Record the incarnation in the peer's hello.
+
+        If it is a newer one, close the connections to the earlier one.
+        """
         if incarnation > self.incarnation:
             self.incarnation = incarnation
             self.disconnect()
 
     def disconnect(self) -> None:
-        """End both links."""
+        """Close both connections to the peer."""
         for scope in (self.outbound, self.inbound):
             if scope is not None:
                 scope.cancel()
 
 
 class Roster:
-    """Gives each disk one `Peer` for the life of the engine, which knows it by `Peer.id`."""
+    """Maps each disk to one `Peer` for as long as the engine runs, and says which peers to dial, and where."""
 
     def __init__(
         self,
@@ -108,29 +120,34 @@ class Roster:
         queue_bytes: int,
         delays_us: Mapping[str, int],
     ) -> None:
-        """`delays_us` holds back what goes to the peers of a name, to emulate a longer link."""
+        """`delays_us` maps a peer's name to a delay for the frames sent to it, which emulates a longer link."""
         self.file = file
+        """The contents of this replica's `cluster.toml`. Its list of replicas may be out of date."""
         self.delays_us = delays_us
         self._peer_records = peer_records
         self._queue_bytes = queue_bytes
         self.peers: dict[ReplicaId, Peer] = {}
-        """By id, this replica included."""
+        """All known peers by id, this replica included."""
         self.names: dict[ReplicaId, str] = {}
-        """For the event log. It outlives the engine, whose state a `Peer` would keep in memory."""
+        """The peers' names by id, for the event log. The log outlives the engine, which a `Peer` would keep in
+        memory."""
         self._by_disk: dict[str, Peer] = {}
         self._by_member: dict[int, Peer] = {}
         self._ids = itertools.count(NOBODY + 1)
         self.me = self.of_hello(hello)
+        """The entry of this replica itself."""
         own = file.replica(hello.name)
         listen = (f"{key}={getattr(own, key) or ''}" for key in ("peer_listen", "client_listen", "http"))
         self.me.report = Report(str(own.peer), str(own.client), tuple(listen))
         self._seeds = [self._new(name, None) for name in file.names if name != hello.name]
+        """A placeholder for each other replica of the file. They are dialed only while there is no quorum."""
         self.configuration: Configuration | None = None
-        """That of the last epoch that this replica has entered."""
+        """The configuration of the last epoch that this replica has entered, or None if it has entered none."""
         self.epoch = self.n = 0
-        """The same."""
+        """The epoch and the number of voters of `configuration`, or 0 without one."""
         self.newest: Configuration | None = None
-        """The newest that a peer has shown, or `configuration`. It says whom to call, never who may vote."""
+        """The newest configuration that this replica or a peer has entered. It decides which peers are dialed, and
+        never which may vote."""
 
     def of_member(self, member: Member) -> Peer:
         """Return the peer of a voter of any epoch."""
@@ -138,12 +155,13 @@ class Roster:
         return self._find(member.name, member.disk if founder is None else founder.disk, member.id)
 
     def of_hello(self, hello: Hello) -> Peer:
-        """Return the peer that has sent a hello, which was accepted."""
+        """Return the peer that sent an accepted hello, and record its key and address."""
         peer = self._find(hello.name, hello.disk, hello.replica if hello.is_founder else None)
         peer.key, peer.address = hello.key, hello.address
         return peer
 
     def _find(self, name: str, disk: str, member: int | None) -> Peer:
+        """Return the peer with this disk id or member id. Create one if there is none, or if it has another disk."""
         peer = self._by_disk.get(disk) or (None if member is None else self._by_member.get(member))
         if peer is None or (disk and peer.disk not in ("", disk)):
             peer = self._new(name, member)
@@ -176,13 +194,13 @@ class Roster:
     # ------------------------------------------------------------------------------------------------- configurations
 
     def enter(self, configuration: Configuration | None) -> None:
-        """Take the configuration that the engine has entered."""
+        """Record the configuration that the engine has entered."""
         if configuration is not None:
             self.configuration, self.epoch, self.n = configuration, configuration.epoch, configuration.n
             self.hear_of(configuration)
 
     def hear_of(self, configuration: Configuration | None) -> None:
-        """Take a configuration that some replica of this cluster has entered."""
+        """Record a configuration that some replica of this cluster has entered, if it is the newest so far."""
         if configuration is not None and (self.newest is None or configuration.epoch > self.newest.epoch):
             self.newest = configuration
 
@@ -191,16 +209,16 @@ class Roster:
         return [] if configuration is None else [self.of_member(each) for each in configuration.voters]
 
     def others(self) -> list[Peer]:
-        """Return the newest voters but this replica."""
+        """Return the voters of the newest configuration, without this replica."""
         return [peer for peer in self.voters(self.newest) if peer is not self.me]
 
     def learners(self) -> list[Peer]:
-        """Return the peers that have called, and are none of the newest voters."""
+        """Return the peers that have an inbound connection, and are not voters of the newest configuration."""
         voters = self.voters(self.newest)
         return [peer for peer in self.peers.values() if peer.inbound is not None and peer not in voters]
 
     def voter_keys(self) -> dict[str, str]:
-        """Return name -> `Hello.key` for `others`."""
+        """Return a map from name to `Hello.key` for the voters that `others` returns."""
         found = {}
         for peer in self.others():
             founder = self._peer_records.known(peer.name)
@@ -214,7 +232,7 @@ class Roster:
         return self.has_quorum_without(())
 
     def has_quorum_without(self, names: Container[str]) -> bool:
-        """True if it has them without the peers of these names."""
+        """True if this replica is linked to a majority of the newest voters even without the peers of these names."""
         voters = self.voters(self.newest)
         linked = sum((peer.is_linked and peer.name not in names) or peer is self.me for peer in voters)
         return bool(voters) and linked >= quorums(len(voters)).majority
@@ -243,16 +261,16 @@ class Roster:
     # -------------------------------------------------------------------------------------------------------- calling
 
     def wanted(self) -> list[Peer]:
-        """Return the peers to call: the voters, those that have called, and without a quorum the rest of the file."""
+        """Return the peers to dial: the voters, the connected learners, and without a quorum the rest of the file."""
         found = dict.fromkeys((*self.voters(self.configuration), *self.others(), *self.learners()))
         names = {peer.name for peer in found}
         seeds = [] if self.has_quorum else [seed for seed in self._seeds if seed.name not in names]
         return [peer for peer in (*found, *seeds) if peer is not self.me]
 
     def addresses(self, peer: Peer) -> list[Address]:
-        """Return where a peer may be, without the addresses at which another disk is.
+        """Return the addresses at which to dial a peer, without those at which another disk is known to be.
 
-        The file comes first: it may name a tunnel.
+        The address in `cluster.toml` comes first, because it may name a tunnel.
         """
         taken = {each.reached_at for each in self.peers.values() if each.up and each is not peer}
         taken.add(self.file.replica(self.me.name).peer)
