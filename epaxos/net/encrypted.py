@@ -1,6 +1,10 @@
-"""TLS on one connection: a stream for handshakes and clients, and a wrapper of endpoints for the loop.
+"""TLS on one connection: a trio stream for handshakes and clients, and a wrapper of endpoints for the loop.
 
-Both share one `SSLObject` on memory buffers. So an encrypted socket stays in the loop's epoll and needs no task.
+`security/` sets up the TLS handshake and decides which certificates to trust. This module encrypts and decrypts.
+
+The stream and the wrapper share one `SSLObject` on memory buffers. So an encrypted socket stays in the loop's epoll,
+and needs no task of its own. Epoll cannot see bytes in those buffers, so every complete record must be decrypted at
+once.
 """
 
 from __future__ import annotations
@@ -16,9 +20,9 @@ from epaxos.errors import ProtocolError
 from epaxos.net.endpoint import BROKEN, PIECE_BYTES, READ_BYTES, Carry, Endpoint
 
 RECORD_BYTES: Final = 1 << 14
-"""The most plain text in a TLS record."""
+"""The most plaintext bytes in one TLS record."""
 _FAREWELL_S: Final = 0.05
-"""How long a closing connection waits for room to send its last record."""
+"""How long a closing connection waits for buffer space to send its last record."""
 _CAUSES: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
     "KEY_VALUES_MISMATCH": "the key does not match the certificate",
@@ -57,10 +61,10 @@ def members_in(certificate: Certificate, cluster: str) -> list[str]:
 
 
 class Cipher:
-    """The state of TLS at one end: bytes in, bytes out. Its methods raise SSLError."""
+    """The TLS state at one end of a connection. It does no I/O, and its methods raise SSLError."""
 
     def __init__(self, context: ssl.SSLContext, host: str | None = None) -> None:
-        """A caller sends `host` as the server name, by which proxies route."""
+        """A client passes `host`, which is sent as the server name (SNI). Proxies route by it."""
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self.incoming, self.outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER, host)
         self.has_ended = False
@@ -98,7 +102,10 @@ class Cipher:
         return self._tls._sslobj  # type: ignore[attr-defined]  # chains are public only from Python 3.13 on
 
     def decrypt(self, data: bytes) -> bytes:
-        """Return the text of all complete records. None stays in the buffer, where epoll would not see it."""
+        """Return the plaintext of all complete records.
+
+        No such record stays in the buffer, where epoll cannot see it.
+        """
         if self.has_ended:
             return b""
         incoming, parts = self.incoming, []
@@ -114,7 +121,7 @@ class Cipher:
         return b"".join(parts)
 
     def encrypt(self, data: bytes | memoryview) -> bytes:
-        """Return the records for a text."""
+        """Encrypt plaintext, and return the TLS records to send."""
         self._tls.write(data)
         return self.outgoing.read()
 
@@ -133,14 +140,16 @@ class TlsStream(trio.abc.Stream):
 
     def __init__(self, under: trio.abc.Stream, opening: Callable[[TlsStream], Awaitable[None]] | None = None) -> None:
         self.under = under
+        """The underlying stream, which carries the encrypted bytes."""
         self.cipher: Cipher | None = None
         self.members: list[str] = []
-        """The replicas that the certificate of the other end names."""
+        """The names of the replicas that the other end's certificate identifies."""
         self.unread = b""
-        """Plain text for the next read."""
+        """Plaintext that was received and not read yet."""
         self._opening = opening
         self._endpoint: Endpoint | None = None
         self._broken = ""
+        """The reason why the stream can no longer be used, or an empty text."""
 
     async def open(self) -> None:
         """Do the handshake, unless it is done. Raises BrokenResourceError."""
@@ -215,18 +224,19 @@ class TlsStream(trio.abc.Stream):
 
 
 class _Encrypted(Endpoint):
-    """Stands between an endpoint and its carrier. The endpoint sees only plain text, and its sizes."""
+    """Wraps an endpoint in TLS. The carrier sees only records, and the inner endpoint only plaintext and its sizes."""
 
     def __init__(self, cipher: Cipher, inner: Endpoint, rest: bytes) -> None:
         self._cipher = cipher
         self._inner = inner
         self._rest: bytes | None = rest
-        """What arrived before the connection was carried; None once it is handed on."""
+        """Plaintext that arrived before the connection was carried. None once the inner endpoint has it."""
         self._waiting: bytes | memoryview = b""
-        """Text that is not encrypted yet. Buffers never shrink, so a long reply goes in pieces."""
+        """Plaintext that is not encrypted yet. The TLS buffers never shrink, so a long reply goes in pieces."""
         self._plain_bytes = 0
+        """The plaintext bytes of the current piece that the inner endpoint has not been told are sent."""
         self._record_bytes = 0
-        """What is left to send of the current piece, in both forms."""
+        """The encrypted bytes of the current piece that are left to send."""
         self._has_ended = False
 
     def received(self, data: bytes) -> None:
@@ -254,7 +264,7 @@ class _Encrypted(Endpoint):
             self._inner.input_ended()
 
     def _drain(self) -> bool:
-        """Hand on the records that came with the handshake. Return False if they end the connection."""
+        """Deliver the records that arrived with the handshake. Return False if they end the connection."""
         try:
             self.received(b"")
         except ProtocolError as error:
@@ -291,7 +301,7 @@ class _Encrypted(Endpoint):
 
 
 def transport(stream: trio.abc.Stream) -> trio.abc.Stream:
-    """Return the stream under TLS, or a plain one itself."""
+    """Return the stream underneath a `TlsStream`. Any other stream is returned as it is."""
     return stream.under if isinstance(stream, TlsStream) else stream
 
 

@@ -1,8 +1,9 @@
-"""Connections without input and output: an `Endpoint` takes bytes and gives bytes, and a carrier moves them.
+"""Separates a connection's logic from its I/O: an `Endpoint` takes and gives bytes, and a `Carrier` moves them.
 
-The rules of a connection (parsing, order of replies, bounds) stand in its endpoint, which never waits. `carry` moves
-the bytes of any trio stream, with one task for each direction. `net/loop.py` moves those of all sockets of a replica at
-once, which is what a real replica does.
+The rules of a connection (parsing, order of replies, bounds) are in its endpoint, which never waits.
+`peers/connections.py` and `kv/server/connection.py` define endpoints. There are two carriers. `carry` moves the bytes
+of any trio stream, with one task for each direction. `net/loop.py` moves those of all sockets of a replica at once, and
+a real replica uses that one.
 """
 
 from __future__ import annotations
@@ -17,38 +18,38 @@ from epaxos.errors import ProtocolError
 from epaxos.runtime.signal import Signal
 
 READ_BYTES: Final = 1 << 16
-"""The most that is read from a connection at once."""
+"""The default for the most bytes that one read takes from a connection."""
 PIECE_BYTES: Final = 1 << 16
-"""The most that is written at once. A peer that takes one piece within its time limit is alive."""
+"""The most bytes that one write passes to a trio stream. A peer that takes one piece within its time limit is alive."""
 CLOSED: Final = "closed by the other end"
-"""Why a connection ended that the other end has closed in order."""
+"""The reason that is reported when the other end has closed the connection cleanly."""
 
 BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, ProtocolError)
-"""How a connection ends by itself. Anything else is an error of this program."""
+"""The exceptions with which a connection normally ends. Any other is a bug in this program."""
 
 
 class Carrier(abc.ABC):
-    """What an endpoint may ask of the connection under it."""
+    """The interface through which an endpoint controls the connection that moves its bytes."""
 
     @abc.abstractmethod
     def wake(self, *, urgent: bool = True) -> None:
-        """Ask the endpoint soon what it has to send. If it is not urgent, other connections may go first."""
+        """Have `Endpoint.outgoing` called soon. If it is not urgent, other connections may go first."""
 
     @abc.abstractmethod
     def hold(self) -> None:
-        """Read no more before `resume`: the system stops the other end when its buffers are full."""
+        """Stop reading until `resume`. TCP's flow control stops the other end when the kernel's buffers are full."""
 
     @abc.abstractmethod
     def resume(self) -> None:
-        """Read again."""
+        """Continue reading after `hold`."""
 
     @abc.abstractmethod
     def end(self, why: str = "") -> None:
-        """Close the connection. What has not been sent is lost."""
+        """Close the connection, with `why` as the reason. Unsent bytes are lost."""
 
 
 class _Unconnected(Carrier):
-    """Of an endpoint that is not carried yet."""
+    """The carrier of an endpoint that has no connection yet. Its methods do nothing."""
 
     def wake(self, *, urgent: bool = True) -> None:
         """As `Carrier.wake`."""
@@ -67,35 +68,35 @@ class Endpoint(abc.ABC):
     """One end of a connection. Its methods are called by one task and never wait."""
 
     carrier: Carrier = _Unconnected()
-    """Set when the connection is carried, which begins with `outgoing`."""
+    """The endpoint's carrier. `carry` sets it, and then calls `outgoing` without waiting for a `Carrier.wake`."""
     read_bytes = READ_BYTES
-    """How much the next read may bring. An endpoint raises it in the middle of a large frame."""
+    """The most bytes that the next read may bring. An endpoint raises it in the middle of a large frame."""
     has_more = True
-    """False if `outgoing` has given all that there is. It is then not asked again before the next `Carrier.wake`."""
+    """False if `outgoing` has returned all that there is. The loop then need not ask again before `Carrier.wake`."""
 
     @abc.abstractmethod
     def received(self, data: bytes) -> None:
-        """Take bytes, in order. Raises ProtocolError when the connection must end."""
+        """Process the next received bytes. Raises ProtocolError if the connection must end."""
 
     @abc.abstractmethod
     def outgoing(self) -> bytes:
-        """Return what can be sent now; empty when there is nothing. It is sent before this is called again."""
+        """Return the bytes to send now, or none. The carrier sends all of them before it calls this method again."""
 
     def input_ended(self) -> None:
         """Handle the end of the input. The other end may still read; by default the connection ends."""
         self.carrier.end(CLOSED)
 
     def sent(self, size_bytes: int) -> None:  # noqa: B027
-        """The system took so many further bytes of what `outgoing` gave."""
+        """Record that the kernel has taken `size_bytes` more of the bytes that `outgoing` returned."""
 
     @property
     def due_us(self) -> int | None:
-        """When `outgoing` will have more although nothing happens; None: never."""
+        """The monotonic time at which `outgoing` will have more without a `Carrier.wake`, or None if it will not."""
         return None
 
 
 def reason(error: Exception) -> str:
-    """Why a connection ended, in a few words."""
+    """Return in a few words why a connection ended with this error."""
     if isinstance(error, trio.TooSlowError):
         return "no answer in time"
     cause = error.__cause__ if isinstance(error, trio.BrokenResourceError) else error
@@ -105,7 +106,7 @@ def reason(error: Exception) -> str:
 
 
 class Carry(Interface):
-    """What moves the bytes of an endpoint: `carry`, or `Loop.carry`."""
+    """The signature of a function that moves the bytes of an endpoint: `carry`, or `Loop.carry`."""
 
     async def __call__(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str: ...
 
@@ -113,7 +114,7 @@ class Carry(Interface):
 async def carry(stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
     """Move the bytes of `endpoint` over `stream` until the connection ends; return why it did.
 
-    `rest` was received before. The stream stays open: it is the caller's.
+    `rest` holds bytes that were already read from the stream. The caller must close the stream afterwards.
     """
     carrier = endpoint.carrier = _Tasks()
     with carrier.scope:
@@ -124,7 +125,7 @@ async def carry(stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") 
 
 
 class _Tasks(Carrier):
-    """A task that reads and one that writes."""
+    """The carrier for any trio stream. It uses one task that reads and one that writes."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
@@ -153,7 +154,7 @@ class _Tasks(Carrier):
             self.scope.cancel()
 
     async def read(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes) -> None:
-        """Hand on what arrives."""
+        """Pass the received bytes to the endpoint, until the input ends or the connection breaks."""
         try:
             data: bytes | bytearray = rest or await stream.receive_some(READ_BYTES)
             while data:
@@ -165,7 +166,7 @@ class _Tasks(Carrier):
             self.end(reason(error))
 
     async def write(self, stream: trio.abc.Stream, endpoint: Endpoint) -> None:
-        """Send what there is to send, as it becomes due."""
+        """Send the endpoint's bytes as they become due, until the connection ends."""
         try:
             while True:
                 data = memoryview(endpoint.outgoing())

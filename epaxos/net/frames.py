@@ -1,21 +1,27 @@
-"""Frames: how messages stand one behind the other on a link. Pure: bytes in, frames out.
+"""The framing of messages on a connection between replicas. `peers/` uses it, and it does no I/O.
 
 ::
 
-    u32 length | u16 header length | header | raw          (little-endian; `length` counts what is behind it)
+    u32 length | u16 header length | header | raw          (little-endian; `length` counts the bytes after it)
 
-The header is the CBOR array of a message and `raw` the batch it carries (`messages.py`). A frame without a header is
-the link's own: `raw` is then `u8 kind | u64 token`. By `PING` and `PONG` a link measures its round trip, and notices
-that the other end has gone. `REACHED` says how far the sender's disk has got, `AGREED` which cluster version it has
-agreed to (`PeerRecord`), and `CLOCK` what its wall clock shows, in microseconds since 1970. Only a peer whose hello
-says the first two of itself is sent them. Frames begin behind the handshake (`peers/hello.py`).
+Frames begin after the handshake (`peers/hello.py`). The header is the CBOR array of a message, and `raw` is the batch
+that it carries (`messages.py`). A frame without a header is a *control frame*, whose `raw` is `u8 kind | u64 token`:
 
-A peer that knows cluster version 3 is also sent `IN_USE`, the cluster version that the sender uses, and
-`MEMORY_FULL`, which is 1 while the sender is at its memory limit. `EPOCH` says that the sender has entered an epoch:
-all later messages on the link belong to it. `REPORT` is followed by a CBOR map in place of a token (`peers/report.py`).
+- `PING` and `PONG` measure the round trip, and detect that the other end is gone.
+- `REACHED` carries the number of durable write batches on the sender's disk (`PeerRecord.reached`).
+- `AGREED` carries the cluster version that the sender has agreed to (`PeerRecord.agreed`).
+- `CLOCK` carries the sender's wall clock, in microseconds since 1970.
 
-If both hellos have a checksum, each frame is followed by its CRC-32 (u32). TCP's own sum has 16 bits, and a proxy
-computes it anew. A flipped bit that it misses would be stored with a sound checksum, and served.
+The last three are sent only to a peer whose hello has an incarnation token (`Hello.life`). A peer that knows cluster
+version 3 is also sent these:
+
+- `IN_USE` carries the cluster version that the sender uses.
+- `MEMORY_FULL` carries 1 while the sender is at its memory limit, and otherwise 0.
+- `EPOCH` carries the epoch that the sender has entered. All later messages on the connection belong to it.
+- `REPORT` is followed by a CBOR map in place of a token (`peers/report.py`).
+
+If both hellos have a checksum, each frame is followed by its CRC-32 (u32). TCP's own checksum has 16 bits, and a proxy
+computes it anew. A flipped bit that it misses would be stored with a valid checksum, and served.
 """
 
 from __future__ import annotations
@@ -46,25 +52,25 @@ MEMORY_FULL: Final = 7
 EPOCH: Final = 8
 REPORT: Final = b"\x09"
 LATER_SINCE: Final = 3
-"""A release whose newest cluster version is lower breaks the link at a kind above `CLOCK`."""
+"""The cluster version that added the kinds above `CLOCK`. An earlier release closes the connection on receiving one."""
 
 
 class Frame(NamedTuple):
-    """One frame, taken apart. An empty header means that `raw` is the link's own (`control`)."""
+    """A received frame, split into its header and its payload. An empty header marks a control frame."""
 
     header: bytes
     raw: bytes
 
 
 class Control(NamedTuple):
-    """A frame of the link's own. A `PONG` repeats the token of the `PING` it answers."""
+    """A decoded control frame. A `PONG` repeats the token of the `PING` that it answers."""
 
     kind: int
     token: int
 
 
 def py_encode_frame(message: Message, checksum: bool = False) -> bytes:
-    """The frame of `message`, the same for every peer. Raises ValueError when its header is longer than the format."""
+    """Return the frame of `message`, which is the same for every peer. Raises ValueError if its header is too long."""
     header, raw = encode(message)
     if len(header) > MAX_HEADER_BYTES:
         raise ValueError(f"{type(message).__name__} needs a header of {len(header)} bytes; {MAX_HEADER_BYTES} fit")
@@ -73,12 +79,12 @@ def py_encode_frame(message: Message, checksum: bool = False) -> bytes:
 
 
 def encode_control(kind: int, token: int) -> bytes:
-    """A frame of the link's own."""
+    """Return the bytes of a control frame, without a checksum."""
     return PREFIX.pack(PREFIX.size - LENGTH_BYTES + _CONTROL.size, 0) + _CONTROL.pack(kind, token)
 
 
 def encode_report(report: bytes) -> bytes:
-    """The frame of an encoded report."""
+    """Return the control frame that carries an encoded report, without a checksum."""
     return PREFIX.pack(PREFIX.size - LENGTH_BYTES + len(REPORT) + len(report), 0) + REPORT + report
 
 
@@ -104,7 +110,7 @@ def unfit(length: int, header_bytes: int, max_bytes: int) -> ProtocolError:
 
 
 def control(frame: Frame) -> Control:
-    """What `frame`, which has no header, says. Raises ProtocolError."""
+    """Decode a frame without a header as a control frame. Raises ProtocolError for a wrong size or kind."""
     if len(frame.raw) != _CONTROL.size:
         raise ProtocolError(f"a link frame of {len(frame.raw)} bytes, not {_CONTROL.size}")
     found = Control(*_CONTROL.unpack(frame.raw))
@@ -120,14 +126,15 @@ class PyFrameReader:
         self._trailer_bytes = CHECKSUM_BYTES if checksums else 0
         self._max_bytes = max_bytes
         self._pieces: list[bytes] = []
+        """The received pieces of the unfinished frame."""
         self.lacks_bytes = 0
-        """The rest of the unfinished frame, if its length is known."""
+        """The number of bytes that the unfinished frame still lacks, or 0 if there is none or its length is unknown."""
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Take what was received; return the frames that it completes.
+        """Add received bytes, and return the frames that they complete.
 
-        Raises ProtocolError for a frame longer than the bound, as soon as its length is read, and for one whose
-        header does not fit it or whose checksum is wrong. Nothing is to be fed after that.
+        Raises ProtocolError for a frame longer than `max_bytes`, as soon as its length is read, and for one whose
+        header does not fit it or whose checksum is wrong. The reader must not be used after that.
         """
         if self._pieces:  # a large frame comes in many pieces, and is copied once
             if len(self._pieces[-1]) < _PIECE_BYTES_MIN:
@@ -164,7 +171,7 @@ class PyFrameReader:
 
     @property
     def unfinished(self) -> bool:
-        """Would the end of the stream here cut a frame in two?"""
+        """True if the bytes fed so far end inside a frame."""
         return bool(self._pieces)
 
 

@@ -1,8 +1,9 @@
-"""A thread that serves the sockets of a replica itself and runs trio beside them.
+"""Runs a replica's socket loop as the thread's main loop, with trio as its guest. `epaxos replica` uses it.
 
-As a task of trio, the loop of a replica passes the scheduler at each turn, which costs more than the turn of a lone
-command. In a process that only serves, the thread waits for the loop's sockets instead. Trio is its guest: it runs when
-a connection begins or ends, a timer of a task is due, or a signal arrives. Everything still happens in one thread.
+As a trio task, the loop passes through trio's scheduler at each turn, which costs more than the turn of a lone command.
+So in a process that only serves, the thread waits for the loop's sockets itself. Trio runs in guest mode, between
+turns: when a connection begins or ends, a task's timer is due, or a signal arrives. Turns and tasks still run in one
+thread, so they need no locks.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from epaxos.net.loop import DRIVER, Loop, Turn
 
 
 def run(main: Callable[[], Awaitable[object]]) -> None:
-    """Run `main` as `trio.run` does; a `Loop` that runs in it has this thread to itself."""
+    """Run `main` as `trio.run` does. A `Loop` that runs inside it is driven directly by this thread."""
     host = _Host()
     try:
         host.run(main)
@@ -30,20 +31,22 @@ def run(main: Callable[[], Awaitable[object]]) -> None:
 
 
 class _Host:
-    """The calls that trio asks for, and the loop that is driven."""
+    """The host loop of trio's guest mode. It alternates between trio's callbacks and the turns of a `Loop`."""
 
     def __init__(self) -> None:
         self._calls: deque[Callable[[], object]] = deque()
+        """The callbacks that trio has scheduled."""
         self._bell: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        """An eventfd with which another thread wakes the host after it has scheduled a callback."""
         self._loop: Loop | None = None
         self._turn: Turn = lambda: None
         self._ended = trio.Event()
         self._failure: outcome.Error | None = None
-        """What ended the driven loop."""
+        """The error that ended the driven loop. `drive` raises it in the trio task."""
         self._result: outcome.Outcome[Any] | None = None
 
     def close(self) -> None:
-        """Release the descriptor."""
+        """Close the eventfd."""
         os.close(self._bell)
 
     def run(self, main: Callable[[], Awaitable[object]]) -> None:
@@ -76,12 +79,12 @@ class _Host:
         self._result.unwrap()
 
     def _answer(self) -> None:
-        """Do what trio has asked for."""
+        """Run the callbacks that trio has scheduled so far."""
         for _ in range(len(self._calls)):
             self._calls.popleft()()
 
     def _serve(self, loop: Loop) -> None:
-        """Turn after turn, while `loop` is driven. Raises what a turn raises."""
+        """Run turns, and trio's callbacks between them, while `loop` is driven. An error of a turn passes through."""
         turn, calls = self._turn, self._calls
         while True:
             if calls:
@@ -92,7 +95,7 @@ class _Host:
             loop.wait(-math.inf if calls else deadline_s)
 
     async def drive(self, loop: Loop, turn: Turn) -> None:
-        """See `loop.DRIVER`."""
+        """Hand `loop` to the host, and wait until cancelled or a turn fails. See `loop.DRIVER`."""
         self._ended, self._failure = trio.Event(), None
         with loop.watching(self._bell, self._rung):
             self._loop, self._turn = loop, turn

@@ -1,9 +1,12 @@
-"""The loop of a replica: every socket in one epoll, and one task that reads, turns the engine and writes.
+"""The socket loop of a replica: all sockets in one epoll, and one task that reads, turns the engine and writes.
 
-A turn reads what has arrived on any socket, calls the engine once, and writes each reply or message with one system
-call. So the cost of a turn does not grow with the number of connections, and batches form while a turn runs. A
-connection has no task that wakes for its data: `carry` only waits for its end. Streams that are no sockets (in memory)
-are moved by tasks of their own, behind the same interface.
+The driver owns the `Loop`, and passes its turn to `Loop.run`. The links and the client port hand it their connections
+through `Loop.carry`. Nothing that the loop calls may block.
+
+A step reads the data that has arrived on any socket, calls the engine once, and writes each connection's output,
+usually with one system call. So the cost of a turn does not grow with the number of connections, and batches form while
+a turn runs. A connection has no task that wakes for its data: `carry` only waits for its end. Streams in memory, which
+are not sockets, are moved by tasks of their own, behind the same interface.
 """
 
 from __future__ import annotations
@@ -24,57 +27,61 @@ from epaxos.net.endpoint import CLOSED, Carrier, Endpoint, carry, reason
 from epaxos.net.sockets import read_each, write_each
 
 EVENTS_MAX: Final = 1024
-"""Descriptors that are served at once; the others are next."""
+"""The most descriptors that one poll returns. The others are served after the next poll."""
 
 READS_MAX: Final = 4
-"""How often the loop reads before a turn. What arrives while it reads shares the turn, which costs nearly the same for
-one command as for a thousand. A single event is a sign that nothing else is coming."""
+"""The most rounds of reading before a turn. Data that arrives during a round shares the turn, which costs nearly the
+same for one command as for a thousand. A round with a single event is the last: probably nothing else is coming."""
 
 CROWD: Final = 256
-"""Connections without anything urgent that send in one turn. A message to thousands of clients takes many turns, so it
-delays no one else by more than a few milliseconds."""
+"""The most connections with only non-urgent output that send in one turn. A message to thousands of clients takes many
+turns, so it delays other connections by no more than a few milliseconds."""
 
 WAIT_MAX_S: Final = 86_400.0
-"""The longest wait at once. The system counts milliseconds in 31 bits, and a session may be idle for longer."""
+"""The longest single wait in epoll. The kernel counts milliseconds in 31 bits, and a session may be idle for longer."""
 
 Turn = Callable[[], int | None]
-"""Takes what has arrived; returns when to call it again at the latest, in microseconds."""
+"""A function that processes the inputs that have arrived. It returns the monotonic time in microseconds by which it
+must be called again, or None."""
 
 DRIVER: Final = trio.lowlevel.RunVar[Callable[["Loop", Turn], Awaitable[None]] | None]("driver", None)
-"""Runs the loop instead of its own task: see `host.py`."""
+"""If it is set, `Loop.run` hands the loop to this function instead of running it in a trio task. See `host.py`."""
 
 
 class Loop:
-    """Sockets and other descriptors, served by the task that calls `run`."""
+    """Serves sockets and other descriptors from one epoll, in the task that calls `run`."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
-        """By descriptor: what takes its events."""
+        """The event handler of each descriptor that is not a carried socket."""
         self._sockets: dict[int, _Socket] = {}
+        """The carried sockets, by descriptor."""
         self._clock = trio.lowlevel.current_clock()
         self.talkative: list[_Socket] = []
-        """Connections that may have something to send."""
+        """The connections that the next step asks for output."""
         self.crowd: deque[_Socket] = deque()
-        """Connections that have something to send that is not urgent."""
+        """The connections with output that is not urgent. Each step serves at most `CROWD` of them."""
         self.delayed: dict[_Socket, int] = {}
-        """Connections that have something to send later, and when."""
+        """The connections whose output is due later, each with that monotonic time in microseconds."""
         self.is_asleep = False
+        """True while `run` waits in trio for the epoll, so that a wake-up must write to the eventfd."""
         self._again = False
-        """Something was put behind the last turn."""
+        """True if `wake` was called after the last reads, so that another step must follow at once."""
         self._events: list[tuple[int, int]] = []
-        """What the next step serves."""
+        """The descriptors and event masks from the last poll, which the next step serves."""
         self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        """An eventfd in the epoll, with which `rouse` ends the sleep of `run`."""
         self._epoll.register(self._bell, select.EPOLLIN)
         self._handlers[self._bell] = self._rung
 
     def close(self) -> None:
-        """Release the descriptors; nothing is carried any more."""
+        """Close the epoll and the eventfd. The loop cannot be used afterwards."""
         self._epoll.close()
         os.close(self._bell)
 
     def wake(self) -> None:
-        """Have a turn run soon. For the tasks of this trio loop, not for threads."""
+        """Schedule a turn. Only code in the loop's own thread may call this."""
         self._again = True
         self.rouse()
 
@@ -89,7 +96,7 @@ class Loop:
             os.eventfd_read(self._bell)
 
     async def run(self, turn: Turn) -> None:
-        """Turn after turn, with a rest in between in which other tasks run."""
+        """Run steps until cancelled. Other tasks run between the steps."""
         if (driver := DRIVER.get()) is not None:
             await driver(self, turn)
         while True:
@@ -107,12 +114,12 @@ class Loop:
                         self.is_asleep = False
 
     def wait(self, deadline_s: float) -> None:
-        """Wait for something to read or write, for the next `step`. Return at `deadline_s` or sooner."""
+        """Poll for the events that the next `step` serves. Return at the trio time `deadline_s`, or sooner."""
         wait_s = deadline_s - self._clock.current_time()
         self._events = self._epoll.poll(0 if wait_s < 0 else min(WAIT_MAX_S, wait_s), EVENTS_MAX)
 
     def step(self, turn: Turn) -> float:
-        """Take what has arrived, call `turn` and send. Return when to go on at the latest: -inf is now."""
+        """Read the ready sockets, call `turn`, and send. Return the trio time of the next step; -inf means at once."""
         self._serve()
         wake_us = turn()
         due_us = self._send() if self.talkative or self.crowd or self.delayed else None
@@ -123,7 +130,7 @@ class Loop:
         return math.inf if wake_us is None else wake_us / 1e6
 
     def _serve(self) -> None:
-        """Hand on what has arrived, until there is nothing more, or `READS_MAX` times. The caller takes all of it."""
+        """Pass received data to the endpoints, in at most `READS_MAX` rounds. The caller runs a turn afterwards."""
         for _ in range(READS_MAX):
             if not self._events:
                 break
@@ -133,7 +140,7 @@ class Loop:
                 if socket is not None:
                     if events == select.EPOLLIN or socket.notice(events):
                         readable.append(socket)
-                elif fd in self._handlers:  # an event before it may have ended it
+                elif fd in self._handlers:  # an earlier event may have removed the handler
                     self._handlers[fd](events)
             if readable:
                 for at, data in enumerate(read_each(readable)):
@@ -142,7 +149,7 @@ class Loop:
         self._again = False
 
     def _send(self) -> int | None:
-        """Let every connection send that has something to; return when the next one will have."""
+        """Write the output of the woken connections. Return the time at which delayed output is next due, or None."""
         if self.delayed:
             self.talkative += self.delayed
             self.delayed.clear()
@@ -158,7 +165,7 @@ class Loop:
 
     @contextlib.contextmanager
     def watching(self, fd: int, handler: Callable[[int], None]) -> Iterator[None]:
-        """Call `handler` with the events of a descriptor while the block lasts, when there is something to read."""
+        """Call `handler` with the event mask whenever `fd` is readable, for as long as the block lasts."""
         self._epoll.register(fd, select.EPOLLIN)
         self._handlers[fd] = handler
         try:
@@ -168,17 +175,17 @@ class Loop:
             self._epoll.unregister(fd)
 
     def forget(self, socket: _Socket) -> None:
-        """Serve a socket no more."""
+        """Remove a socket from the loop, without closing it."""
         del self._sockets[socket.fd]
         self.delayed.pop(socket, None)
         self._epoll.unregister(socket.fd)
 
     def expect(self, fd: int, events: int) -> None:
-        """Change which events of a descriptor are of interest."""
+        """Set the epoll events for which a descriptor is watched."""
         self._epoll.modify(fd, events)
 
     async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
-        """As `endpoint.carry`."""
+        """Move the bytes of `endpoint` until the connection ends, and return why it did. See `endpoint.carry`."""
         if isinstance(stream, TlsStream):
             return await stream.carry(self.carry, endpoint, rest)
         if not isinstance(stream, trio.SocketStream):
@@ -197,7 +204,7 @@ class Loop:
 
 
 class _Socket(Carrier):
-    """One connected socket."""
+    """The carrier of one connected socket in the loop."""
 
     __slots__ = (
         "ended", "endpoint", "fd", "unsent", "why", "_crowded", "_expected", "_loop", "_open", "_woken", "_half_closed",
@@ -208,17 +215,21 @@ class _Socket(Carrier):
         self.fd = fd
         self.ended = trio.Event()
         self.why = ""
+        """The reason why the connection ended."""
         self._loop = loop
         self.endpoint = endpoint
         self._expected = select.EPOLLIN
+        """The epoll events for which the socket is watched."""
         self._open = True
         self._half_closed = False
+        """True once the other end has closed its sending side."""
         self.unsent: bytes | memoryview = b""
-        """What the endpoint gave and the system has not taken yet."""
+        """The endpoint's output that the kernel has not taken yet."""
         self._has_more = True
         self._woken = False
+        """True from an urgent `wake` until the next `fetch`, so that the socket is queued only once."""
         self._crowded = False
-        """True if it stands in the crowd."""
+        """True while the socket is in `Loop.crowd`."""
 
     def wake(self, *, urgent: bool = True) -> None:
         """As `Carrier.wake`."""
@@ -234,7 +245,7 @@ class _Socket(Carrier):
             self._loop.rouse()
 
     def leave_crowd(self) -> None:
-        """Take note that it sends now."""
+        """Record that the loop has taken the socket out of `Loop.crowd`."""
         self._crowded = False
 
     def hold(self) -> None:
@@ -261,14 +272,14 @@ class _Socket(Carrier):
             self._loop.expect(self.fd, events)
 
     def notice(self, events: int) -> bool:
-        """Take note that the system has room, or something to read, or an error. Return True for the last two."""
+        """Handle an epoll event mask. Return True if the socket must be read, because it has data or an error."""
         if events & select.EPOLLOUT:
             self._expect(self._expected & ~select.EPOLLOUT)
             self.wake()
-        return bool(events & ~select.EPOLLOUT)  # also for one that is held: nothing can be sent on a broken one
+        return bool(events & ~select.EPOLLOUT)  # even if reading is paused: a broken socket cannot send either
 
     def take(self, data: bytes | OSError) -> None:
-        """Hand on the result of a read."""
+        """Handle the result of a read: pass data to the endpoint, or handle the end of the input or an error."""
         if not self._open:
             return
         if not isinstance(data, bytes):
@@ -292,7 +303,7 @@ class _Socket(Carrier):
 
     def fetch(self) -> bool:
         """Ask the endpoint for bytes, unless some are left. Return True if there are any to write."""
-        self._woken, self._has_more = False, True  # it may have woken while the system took nothing
+        self._woken, self._has_more = False, True  # a wake may have come while the kernel took nothing
         if self._open and not self.unsent:
             self.unsent = self.endpoint.outgoing()
             self._has_more = self.endpoint.has_more
@@ -301,7 +312,7 @@ class _Socket(Carrier):
         return self._open and len(self.unsent) > 0
 
     def wrote(self, result: int | OSError) -> bool:
-        """Take the result of a write. Return True if there may be more, and the system may take it."""
+        """Handle the result of a write. Return True if there may be more to send, and the kernel may take it."""
         if isinstance(result, int):
             has_rest = result < len(self.unsent)
             self.unsent = memoryview(self.unsent)[result:] if has_rest else b""

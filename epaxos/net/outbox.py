@@ -1,4 +1,9 @@
-"""What waits for one link: frames in order, bounded in bytes, each due a fixed delay after it was put."""
+"""The send queue of one connection: frames in order, bounded in bytes, each due a fixed delay after it was put.
+
+Each `Peer` has an outbox, which `peers/links.py` fills and `peers/connections.py` drains. An outbox never blocks and
+never reorders. It drops the frames that it cannot take, and the protocols retransmit. The delay is 0 unless a longer
+link is emulated.
+"""
 
 from __future__ import annotations
 
@@ -7,37 +12,39 @@ from collections.abc import Callable
 from typing import Final
 
 LARGE_BYTES: Final = 1 << 14
-"""A frame of this size is not taken while a copy of it is on its way. Protocols repeat a message after a few round
-trips. On a slow link a large one takes far longer, and its copies would crowd out everything else."""
+"""A frame of at least this size is not queued while a copy of it is in transit. Protocols repeat a message after a few
+round trips. On a slow link a large one takes far longer, and its copies would crowd out everything else."""
 
 
 class Outbox:
-    """Closed until its link is up. What it does not take is lost: protocols send again what matters."""
+    """A bounded queue of frames. It is closed while its connection is down, and then drops every frame."""
 
     def __init__(self, *, max_bytes: int, delay_us: int = 0) -> None:
         self._max_bytes = max_bytes
         self._delay_us = delay_us
         self._frames: deque[tuple[int, bytes]] = deque()
+        """The queued frames, each after the monotonic time in microseconds at which it is due, or 0 without a delay."""
         self._large: dict[tuple[int, bytes], int] = {}
-        """The large frames that are not known to have arrived: their size and both ends -> `queued` after them."""
+        """The large frames that are not known to have arrived. The key is a frame's size with its first and last bytes,
+        and the value is `queued` just after the frame was put."""
         self._open = False
         self._wake: Callable[[], None] = _ignore
         self.queue_bytes = 0
-        """Of the frames that wait."""
+        """The total size of the queued frames."""
         self.queued = 0
-        """Frames taken in, in the life of the replica."""
+        """The number of frames accepted since the outbox was created, without those that `close` discarded."""
         self.taken_bytes = 0
-        """Of the frames that `take` gave, in the life of the replica."""
+        """The total size of the frames that `take` has returned since the outbox was created."""
         self.dropped = 0
-        """Frames not taken, in the life of the replica."""
+        """The number of frames lost since the outbox was created, because it was full or closed."""
 
     def open(self, wake: Callable[[], None]) -> None:
-        """Take frames from now on; call `wake` when one was put."""
+        """Accept frames from now on, and call `wake` after each one is queued."""
         self._open = True
         self._wake = wake
 
     def close(self) -> None:
-        """Forget what waits, and take nothing."""
+        """Discard the queued frames, and accept none until `open`."""
         self._open = False
         self.dropped += len(self._frames)
         self.queued -= len(self._frames)
@@ -46,9 +53,9 @@ class Outbox:
         self.queue_bytes = 0
 
     def put(self, now_us: int, frame: bytes, *, always: bool = False) -> None:
-        """Queue `frame`, unless the queue is full or closed. `always`: the bound does not count for the link's own.
+        """Queue `frame`, unless the outbox is full or closed. Control frames pass `always`, which lifts the size limit.
 
-        Without a delay the time does not matter.
+        `now_us` matters only if the outbox has a delay.
         """
         if not self._open or (self.queue_bytes + len(frame) > self._max_bytes and not always):
             self.dropped += 1
@@ -64,11 +71,11 @@ class Outbox:
         self._wake()
 
     def arrived(self, frames: int) -> None:
-        """Take note that the peer has read all frames up to this count of `queued`."""
+        """Record that the peer has read all frames up to this value of `queued`. Large ones may then be repeated."""
         self._large = {ends: number for ends, number in self._large.items() if number > frames}
 
     def take(self, now_us: int, max_bytes: int) -> bytes:
-        """The frames that are due, as one piece of at most `max_bytes` or one frame; empty when there are none."""
+        """Remove and join the frames that are due, up to `max_bytes`. A larger frame is returned alone."""
         due: list[bytes] = []
         size = 0
         while self._frames and self._frames[0][0] <= now_us:
@@ -83,14 +90,14 @@ class Outbox:
 
     @property
     def taken(self) -> int:
-        """Frames that `take` gave, in the life of the replica."""
+        """The number of frames that `take` has returned since the outbox was created."""
         return self.queued - len(self._frames)
 
     @property
     def due_us(self) -> int | None:
-        """When the first frame is due, 0 without a delay; None when nothing waits."""
+        """The monotonic time at which the first frame is due: 0 without a delay, and None if the outbox is empty."""
         return self._frames[0][0] if self._frames else None
 
 
 def _ignore() -> None:
-    """Nothing was put yet."""
+    """Do nothing. This is the wake callback before the first `open`."""

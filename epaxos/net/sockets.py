@@ -1,4 +1,4 @@
-"""Reading and writing many sockets in a row.
+"""Reads or writes many sockets in a row, for `net/loop.py`. `ext/sockets.pyx` has the compiled versions.
 
 A system call leaves the CPU's caches cold for the interpreter. So the loop makes all calls together, and handles their
 results afterwards. No socket may block.
@@ -15,7 +15,7 @@ from epaxos.net.endpoint import Endpoint
 
 
 class Socket(Interface):
-    """What is needed of a socket."""
+    """The attributes of a socket that `read_each` and `write_each` use."""
 
     fd: int
     endpoint: Endpoint

@@ -1,4 +1,8 @@
-"""Where links come from: TCP between the addresses of the configuration."""
+"""Opens TCP connections and listeners for the addresses in `cluster.toml`.
+
+The driver reaches its peers through the interface `Network`, which tests replace with a network in memory. The client
+port is bound with `reserve`, and the HTTP port with `listen_on`. Every wait for a name or an address has a deadline.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +27,11 @@ _T = TypeVar("_T")
 WAIT_S: Final = 10.0
 """How long a start waits for an address. A restarted replica may still be stopping, or the network starting."""
 PAUSE_S: Final = 0.1
+"""The pause between two attempts to bind an address."""
 NAME_WAIT_S: Final = 300.0
 """How long a start waits for its own name. A container often starts before its DNS record, whose absence is cached."""
 NAME_PAUSE_S: Final = 1.0
+"""The pause between two attempts to resolve the replica's own name."""
 LOOKUP_US: Final = 30_000_000
 """How long a name lookup may take. By default the C library gives each of three name servers 5 s, twice."""
 NEXT_ADDRESS_S: Final = 0.25
@@ -44,24 +50,24 @@ _PASSING: Final = {
     socket.EAI_AGAIN: "No name server answers: try again later",
     **dict.fromkeys((socket.EAI_NONAME, socket.EAI_NODATA), "Check the name and its DNS record"),
 }
-"""Errors that may be gone a moment later, and what to do when they are not."""
+"""The errors that may be transient, each with the advice that is shown if it persists."""
 
 
 class Network(Interface):
-    """How one replica reaches the others."""
+    """The interface through which a replica connects to its peers, and accepts their connections."""
 
     async def listen(self) -> Sequence[trio.abc.Listener[trio.abc.Stream]]:
-        """Where the others reach this replica. Raises ConfigError when that is not possible."""
+        """Return the listeners on which peers reach this replica. Raises ConfigError if it cannot listen."""
 
     async def dial(self, peer: ReplicaId | Address) -> trio.abc.Stream:
-        """A new connection to the replica at this position of the file, or to an address that the file lacks.
+        """Connect to the replica at this position in `cluster.toml`, or to an address that the file does not list.
 
         Raises OSError.
         """
 
 
 class TcpNetwork:
-    """The addresses for peers of a configuration."""
+    """The `Network` of a real replica: TCP between the peer addresses of the configuration."""
 
     def __init__(self, config: Config, me: ReplicaId, log: Log | None = None) -> None:
         self._replicas = config.replicas
@@ -69,7 +75,7 @@ class TcpNetwork:
         self._log = log
         self._connect_s = config.limits.handshake_timeout_ms / 1e3
         self._hosts: dict[ReplicaId | Address, list[str]] = {}
-        """The numeric addresses that the last successful lookup gave."""
+        """The numeric addresses of each peer, from its last successful lookup."""
 
     async def listen(self) -> Sequence[trio.SocketListener]:
         """As `Network.listen`."""
