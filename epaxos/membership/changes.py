@@ -1,7 +1,11 @@
-"""Carry out a `Plan` at a voter: wait until it cannot cost the quorum, propose its Stop, and wait for the new epoch.
+"""Carries out a `Plan` at a voter: waits until it cannot cost the quorum, proposes its Stop, and awaits the new epoch.
 
-The engine decides whether a Stop may be proposed (`engine/preflight.py`). This module finds the learners that a
-plan names, waits, drains the voters that leave, and reports progress.
+The engine decides whether a Stop may be proposed (`engine/preflight.py`). This module finds the learners that a plan
+names, waits, drains the voters that leave, and reports progress.
+
+`shell/admin.py` starts and polls the jobs of remote clients. `Replica` and `restored.py` call `Changes.carry_out`
+directly. A replica runs one change at a time; only the empty plan, which settles an undecided change, may run beside
+it.
 """
 
 from __future__ import annotations
@@ -22,28 +26,33 @@ from epaxos.peers.roster import Peer
 from epaxos.runtime.clock import now_us
 
 STEP_S: Final = 0.05
+"""The interval at which a waiting change checks its condition again."""
 START_S: Final = 15.0
 """How long a change waits for a learner that has not connected."""
 RESTART_S: Final = 600.0
-"""The same for one that was connected: it has no links while it loads its snapshot."""
+"""How long a change waits for a learner that has disconnected. A learner has no links while it loads its snapshot."""
 DRAIN_S: Final = 6.0
-"""How long it waits for removed voters to drain their clients."""
+"""How long a change waits for the voters that it removes to drain their clients."""
 STRAGGLERS_S: Final = 5.0
-"""How long it waits for the other running voters, once a quorum has entered the new epoch."""
+"""How long a change waits for the other running voters if a quorum has entered the new epoch."""
 ENTER_S: Final = 60.0
-"""How long it waits for a majority to enter the new epoch."""
+"""How long a change waits for a quorum to enter the new epoch. After that its outcome is `Unknown`."""
 LEASE_S: Final = 10.0
 """A job that no client has asked about for this long is given up, unless it has begun to drain or propose."""
 JOBS_KEPT: Final = 16
+"""The most jobs that are remembered for polling. The oldest one that is not active is dropped first."""
 
 
 class Job:
-    """One change, and the `Waiter` of its Stop."""
+    """The state of one requested change. It is also the `Waiter` that receives the outcome of the change's Stop."""
 
     def __init__(
         self, plan: Plan, timeout_s: float, progress: Callable[[str], object] | None = None, *, dry_run: bool = False
     ) -> None:
-        """A `dry_run` ends before anything is drained or proposed."""
+        """Create a job. `progress` is called with each new progress message.
+
+        A `dry_run` ends before anything is drained or proposed.
+        """
         if not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise ConfigError(f"a timeout is a number of seconds above 0, not {timeout_s!r}")
         self.plan = plan
@@ -51,25 +60,33 @@ class Job:
         self.asked_us = now_us()
         """See `Change.asked_us`."""
         self.deadline_s = trio.current_time() + timeout_s
+        """The trio time after which the job no longer waits for an obstacle to pass."""
         self.lease_s = math.inf
+        """The trio time at which a waiting job is given up. Each poll renews it, and a cancel sets it to -inf."""
         self.state = "waiting"
-        """Then `proposed`, and at last `done` or `failed`."""
+        """The job's phase: `waiting`, then `proposed`, and at last `done` or `failed`."""
         self.text = ""
+        """The latest progress message."""
         self.error: EpaxosError | None = None
+        """The error with which a remote client's job has failed."""
         self._tell, self.outcomes = trio.open_memory_channel[Rejected | Unknown | None](1)
         self.met: set[str] = set()
-        """The names of the learners that have been connected."""
+        """The names of the plan's learners that have been connected at some time during this job."""
         self._progress = progress
         self._firsts: dict[str, tuple[float, int]] = {}
+        """For each task of `estimate`: the trio time at which it had the most work left, and that amount."""
 
     def say(self, text: str) -> None:
-        """Report progress."""
+        """Set the progress message, and pass it to the callback if it has changed."""
         if text != self.text and self._progress is not None:
             self._progress(text)
         self.text = text
 
     def estimate(self, task: str, left: int) -> str:
-        """Return the remaining time of a task for people, from its mean rate since it had most left to do."""
+        """Return a phrase with the remaining time of a task, or an empty text if there is no estimate.
+
+        The estimate uses the task's mean rate since the moment at which it had the most work left.
+        """
         now_s = trio.current_time()
         if task not in self._firsts or left > self._firsts[task][1]:
             self._firsts[task] = now_s, left
@@ -86,7 +103,7 @@ class Job:
 
 
 class Changes:
-    """The changes that one incarnation is asked for."""
+    """Runs the changes of members or protocol that operators request from this incarnation."""
 
     def __init__(self, membership: Membership, put: Callable[[Change], None]) -> None:
         self._membership = membership
@@ -94,14 +111,16 @@ class Changes:
         self._preflight = membership.engine.preflight
         self._put = put
         self.active: Job | None = None
+        """The job in progress, if any. Dry runs and the empty plan are never active."""
         self._jobs: dict[str, Job] = {}
+        """The jobs of remote clients, by the token that the client chose, oldest first."""
         self.nursery: trio.Nursery | None = None
-        """Runs the jobs of remote clients. None unless the replica runs."""
+        """The nursery for the jobs of remote clients. The driver sets it, and it is None unless the replica runs."""
 
     # ---------------------------------------------------------------------------------------------- for remote clients
 
     def start(self, token: str, plan: Plan, timeout_s: float, *, dry_run: bool = False) -> None:
-        """Begin a job, unless that of this token exists."""
+        """Start a job in the background. A repeated call with the same token starts no second job."""
         if token not in self._jobs and self.nursery is not None:
             if len(self._jobs) >= JOBS_KEPT:
                 del self._jobs[next(key for key, job in self._jobs.items() if job is not self.active)]
@@ -129,7 +148,10 @@ class Changes:
     # ------------------------------------------------------------------------------------------------------- the steps
 
     async def carry_out(self, job: Job) -> None:
-        """Return when a majority has entered the new epoch. Raises ConfigError, Rejected or Unknown."""
+        """Run a job, and return when a quorum has entered the new epoch. Raises ConfigError, Rejected or Unknown.
+
+        A dry run, and a plan that is already in force, return after the checks.
+        """
         if job.plan == Plan():
             return await self._change(job)
         if self.active is not None:
@@ -144,9 +166,9 @@ class Changes:
             self._membership.drain(())
 
     async def _change(self, job: Job) -> None:
-        """Try until the job's own Stop wins.
+        """Check, drain and propose, and repeat that until the job's own Stop ends the epoch.
 
-        That also holds for a Stop that settles. One that it loses to may be an old one, which this replica had missed.
+        The empty plan is repeated too: the Stop that it loses to may be an old one, which this replica had missed.
         """
         await self._overcome(job, lambda: self._preflight.own_obstacle(self._roster.me.name))
         job.plan.check(self._current.names)
@@ -179,7 +201,10 @@ class Changes:
         return is_same_protocol and plan.options(current.n) in (None, current.options)
 
     async def _overcome(self, job: Job, find: Callable[[], Obstacle | None]) -> None:
-        """Return as soon as there is no obstacle. Raises Rejected."""
+        """Poll `find` until it reports no obstacle.
+
+        Raises Rejected if an obstacle lasts too long, the job's deadline or lease expires, or the replica shuts down.
+        """
         kind, since_s = None, 0.0
         while True:
             now_s = trio.current_time()
@@ -203,6 +228,7 @@ class Changes:
             await trio.sleep(STEP_S)
 
     async def _drain(self, job: Job) -> None:
+        """Ask the voters that leave to drain their clients, and wait up to `DRAIN_S` for that."""
         leaving = [peer for peer in self._roster.voters(self._current) if peer.name in job.plan.remove]
         self._membership.drain(tuple(peer.disk for peer in leaving))
         with trio.move_on_after(DRAIN_S):
@@ -216,7 +242,10 @@ class Changes:
         return not peer.up or peer.report.is_drained
 
     async def _propose(self, job: Job, following: Configuration) -> bool:
-        """Return True if the Stop has ended the epoch, and False if another one has."""
+        """Propose the Stop for `following`. Return True if it has ended the epoch, and False if the engine was busy.
+
+        The engine answers "busy" if another Stop has won, for example. Other errors are raised.
+        """
         job.state = "proposed"
         job.say(f"committing epoch {following.epoch}")
         deadline_us = now_us() + self._roster.file.limits.request_timeout_ms * 1_000
@@ -229,7 +258,7 @@ class Changes:
         return error is None
 
     async def _await_entry(self, job: Job, following: Configuration) -> None:
-        """Wait for a quorum of the new voters, and for a while for all that are up."""
+        """Wait until a quorum of the new voters has entered the epoch, and up to `STRAGGLERS_S` for all that are up."""
         voters, began_s = self._roster.voters(following), trio.current_time()
         while True:
             late = [peer for peer in voters if peer.epoch < following.epoch]
@@ -253,7 +282,7 @@ class Changes:
         return self._roster.configuration
 
     def _obstacle(self, job: Job) -> Obstacle | None:
-        """Return the engine's answer, once all learners of the plan are known."""
+        """Return the obstacle to the plan, if any: a missing learner, or the result of the engine's preflight check."""
         for name in job.plan.add:
             if found := self._learner_obstacle(job, name):
                 return self._preflight.present_obstacle() or found
@@ -268,6 +297,10 @@ class Changes:
         return []
 
     def _learner_obstacle(self, job: Job, name: str) -> Obstacle | None:
+        """Return an obstacle unless exactly one reachable learner has this name.
+
+        Raises ConfigError for a read replica.
+        """
         found = self._candidates(job.plan, name)
         if not found and name in job.met:
             return Obstacle(f"{name} has disconnected: it loads its snapshot, or has stopped", patience_s=RESTART_S)

@@ -1,4 +1,8 @@
-"""A change of the members or the protocol, as an operator asks for it."""
+"""A change of the members or the protocol, as an operator asks for it.
+
+The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as words, and `changes.py` carries it out.
+This module only parses and validates; it reads no state of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +17,18 @@ from epaxos.quorums import MAX_REPLICAS, commit_options
 TIMEOUT_S: Final = 3600.0
 """How long a change waits for its learners by default."""
 UNDECIDED: Final = "Keep all replicas running: the change may still happen. `epaxos members --settle` decides it"
+"""The advice that ends the error message when the outcome of a change is unknown."""
 
 
 class Plan(NamedTuple):
-    """One Stop. The empty plan changes nothing, and so settles an undecided one."""
+    """The changes that one Stop makes. The empty plan changes nothing, and so settles an undecided change."""
 
     add: tuple[str, ...] = ()
+    """The names of the learners to promote. A name that is also in `remove` replaces that voter's disk."""
     remove: tuple[str, ...] = ()
+    """The names of the voters to remove."""
     protocol: str | None = None
+    """The protocol to switch to, or None to keep the present one."""
     quorum: int | None = None
     """The commit quorum of that protocol, if it is flexible. None means a majority."""
 

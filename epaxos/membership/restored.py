@@ -1,7 +1,8 @@
 """The first start on a restored directory: apply the backup, take a snapshot, and make the other members voters.
 
-The replica serves no client before the last step. So restores on several hosts never give several serving clusters.
-Each step is a no-op on any other directory, and may be repeated after a crash.
+The driver calls `apply_backup` before it starts the links, and `promote_members` afterwards. The replica serves no
+client before the last step. So restores on several hosts never give several serving clusters. Each step is a no-op on
+any other directory, and may be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ from epaxos.observe.progress import Progress
 from epaxos.runtime.clock import now_us
 
 STEP_S: Final = 0.05
+"""The interval at which both steps check their progress."""
 RETRY_US: Final = 5_000_000
+"""The deadline of a request for a checkpoint. The request is repeated after this time."""
 TELL_EVERY_S: Final = 10.0
+"""The shortest interval between two progress lines in the event log."""
 
 
 async def apply_backup(membership: Membership, put: Callable[[Submit], None], log: Log) -> None:
-    """Return when peers may connect. They then copy a snapshot, and never meet a command that only this host can apply.
+    """Wait until the backup is applied and a snapshot of it is written. Peers may connect after that.
+
+    Peers then copy the snapshot, and never meet a command that only this host can apply.
 
     Raises ConfigError if the other members would found a cluster of their own with this replica's file.
     """
@@ -54,7 +60,7 @@ async def apply_backup(membership: Membership, put: Callable[[Submit], None], lo
 
 
 async def promote_members(membership: Membership, changes: Changes, log: Log) -> None:
-    """Return when the other replicas of the file are voters, except for read replicas."""
+    """Promote the other replicas of `cluster.toml`, except read replicas, and return when they are voters."""
     roster, told_s = membership.roster, -math.inf
 
     def tell(text: str) -> None:

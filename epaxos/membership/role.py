@@ -1,4 +1,9 @@
-"""This replica's place in the cluster: its role, what it reports to its peers, and whether it takes clients."""
+"""This replica's place in the cluster: its role, the report that it sends to peers, and whether it takes clients.
+
+The driver calls `Membership.entered` at each new epoch. The links fetch the report from here, and the client port, the
+readiness check and the status ask whether the replica serves. The role is derived from the engine's configuration and
+the roster. This module never decides which replicas vote.
+"""
 
 from __future__ import annotations
 
@@ -22,26 +27,29 @@ from epaxos.protocols.registry import spec_of
 from epaxos.runtime.clock import now_us
 
 LOOK_EVERY_S: Final = 0.1
-"""How often a read replica that does not serve yet looks whether it has caught up."""
+"""The interval at which a read replica that does not serve yet checks whether it has caught up."""
 
 VOTER: Final = "voter"
 LEARNER: Final = "learner"
 READ_REPLICA: Final = "read replica"
 REMOVED: Final = "removed"
 _REPORTED: Final = tuple(name for name in Fitness._fields if name in Report._fields and name != "links")
-"""The fields that a report has in the engine's form."""
+"""The names of the fields that are copied unchanged between the engine's `Fitness` and a `Report`."""
 
 
 class Joining(NamedTuple):
-    """How a replica that is no voter takes part. The fields are the arguments of `open_replica`."""
+    """The options for a replica that is not a voter. The fields are arguments of `open_replica`."""
 
     join: bool = False
+    """True if an empty directory joins an existing cluster as a learner, instead of founding one."""
     read_replica: bool = False
+    """True if the learner serves stale reads, and is never promoted."""
     source: str | None = None
+    """The name of the replica from which the learner pulls, or None to let the engine choose."""
 
 
 class Membership:
-    """Follows the epochs of one incarnation."""
+    """Tracks this replica's role through the epochs of one incarnation."""
 
     def __init__(self, engine: Engine, rollback_check: RollbackCheck, joining: Joining, log: Log) -> None:
         self.engine = engine
@@ -52,16 +60,21 @@ class Membership:
         self._settings = SharedSettings(self.roster.file)
         self._configuration = engine.configuration
         self._was_voter = self.is_voter
+        """True if this replica voted in the epoch that it entered last. It serves to detect a removal."""
         self._has_caught_up = False
+        """True once a read replica has come close to its source. It stays True if the replica lags again."""
         self._draining: tuple[str, ...] = ()
+        """The disk ids of the voters that a change at this replica has asked to drain their clients."""
         self._servers = 0
+        """The number of open `serving` blocks. The replica is drained only when there is none."""
         self._waiting = trio.lowlevel.ParkingLot()
         self.entered_s = -math.inf
-        """When this incarnation last entered an epoch."""
+        """The trio time at which this incarnation last entered an epoch, or -inf if it has entered none."""
         self.restore_step = "applying the backup"
-        """What a restore does or waits for."""
+        """The current step of a restore, as a text for the status and the event log."""
         self.changes = 0
-        """The number of epochs that operators have begun. A protocol may begin one too, to change its options."""
+        """The number of epochs entered in this incarnation, without those that a protocol began to change its
+        options."""
         self.roster.me.report = self.roster.me.report._replace(is_read_replica=joining.read_replica)
         self._follow()
 
@@ -91,7 +104,7 @@ class Membership:
         return REMOVED if any(disk == learner.disk for _, disk in past) else LEARNER
 
     def entered(self, configuration: Configuration) -> None:
-        """Take note that the engine has entered an epoch."""
+        """Record that the engine has entered an epoch, log it, and wake the tasks that wait for a change of role."""
         before, self._configuration = self._configuration, configuration
         self.entered_s = trio.current_time()
         self.changes += before is None or not _is_automatic(before, configuration)
@@ -109,7 +122,7 @@ class Membership:
         self.look()
 
     def started(self) -> None:
-        """Tell the event log what an operator may not expect of this start."""
+        """Log anything unexpected about this start: the replica does not vote, or the cluster overrides its file."""
         file, stored = self.roster.file, self._configuration
         if self.is_restoring:
             return
@@ -173,7 +186,7 @@ class Membership:
     # --------------------------------------------------------------------------------------------------------- clients
 
     def drain(self, disks: tuple[str, ...]) -> None:
-        """Have these voters drain their clients, and all others take clients."""
+        """Ask the voters with these disk ids to drain their clients. This replaces the previous request."""
         self._draining = disks
         self.look()
 
@@ -194,7 +207,7 @@ class Membership:
         return not self.why_not_serving()
 
     async def wait(self, *, takes_clients: bool) -> None:
-        """Return when the property has this value."""
+        """Wait until the property `takes_clients` has the given value."""
         while self.takes_clients != takes_clients:
             if takes_clients and self.role == READ_REPLICA:
                 await trio.sleep(LOOK_EVERY_S)
@@ -213,14 +226,14 @@ class Membership:
     # --------------------------------------------------------------------------------------------------------- reports
 
     def look(self) -> None:
-        """Take note that an epoch or the report of a peer has changed."""
+        """React to a new epoch or report: wake the tasks in `wait`, and resolve the name `Joining.source`."""
         self._waiting.unpark_all()
         for peer in (*self.roster.learners(), *self.roster.others()) if self._joining.source else ():
             if peer.name == self._joining.source:
                 self.engine.peers.source = peer.id
 
     def report(self) -> Report:
-        """Return what the peers are told of this replica."""
+        """Return the current report of this replica, which the links send to its peers."""
         is_drained = self._is_draining and not self._servers
         report = self.roster.me.report._replace(draining=self._draining, is_drained=is_drained)
         report = report._replace(links=tuple(peer.disk for peer in self.roster.peers.values() if peer.is_linked))
@@ -244,6 +257,7 @@ class Membership:
         return PeerFitness(peer.id, fitness)
 
     def _callers(self) -> list[Peer]:
+        """Return the peers that have an inbound connection to this replica."""
         return [peer for peer in self.roster.peers.values() if peer.inbound is not None]
 
     def settings_differ(self) -> dict[str, list[str]]:
@@ -256,7 +270,7 @@ class Membership:
         return found
 
     def describe(self) -> dict[str, Any]:
-        """Return what `epaxos members --json` shows."""
+        """Return the epoch, the protocol and the members, as `epaxos members --json` shows them."""
         roster = self.roster
         shown = None if roster.newest is None else roster.identified(roster.newest)
         rows = [

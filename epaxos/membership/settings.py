@@ -2,6 +2,9 @@
 
 A difference closes no link, so a setting can be changed by a rolling restart. It shows in the status, and it blocks the
 promotion of a learner.
+
+`role.py` adds the settings to this replica's report, and compares them with each peer's. A report never holds a
+password: passwords are compared by challenge and response (`security/equality.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ SHARED_LIMITS: Final = ("key_bytes", "value_bytes", "batch_bytes", "frame_bytes"
 
 
 class SharedSettings:
-    """The shared settings of this replica, and its tests of the peers' passwords."""
+    """Holds the shared settings of this replica, and compares them and the passwords with those of peers."""
 
     def __init__(self, config: Config) -> None:
         users = sorted(config.users, key=lambda user: user.name)
