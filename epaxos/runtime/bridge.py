@@ -1,7 +1,9 @@
 """A thread that runs trio, for programs that run asyncio or no event loop.
 
-A client or a replica lives in that thread. Any number of threads and event loops may use it. A forked child has no copy
-of the thread, so every call is refused there.
+The asyncio and blocking interfaces of `client/` and `embedding/` keep a trio client or replica in that thread. Any
+number of threads and event loops may call it. A forked child has no copy of the thread, so every call is refused there.
+
+A call that is refused fails with `Rejected`. A call that was in flight when the thread ended fails with `Unknown`.
 """
 
 from __future__ import annotations
@@ -30,21 +32,22 @@ class Bridge(Generic[R]):
     def __init__(self, noun: str, opening: Callable[[], AbstractAsyncContextManager[R]]) -> None:
         """`noun` names the resource in errors."""
         self.opened: Future[R] = Future()
-        """Done when calls are taken, or with the error that prevents it."""
+        """Resolves to the resource once it takes calls, or to the error that prevented opening it."""
         self.ended: Future[None] = Future()
-        """Done when the resource is closed, or with the error that stopped it."""
+        """Resolves when the resource is closed, or to the error that stopped it."""
         for future in (self.opened, self.ended):
             future.set_running_or_notify_cancel()  # so that a waiter that gives up cannot cancel it
         self._noun = noun
         self._opening = opening
         self._thread = threading.Thread(target=self._run, name=f"epaxos-{noun}", daemon=True)
         self._process = 0
-        """The process that has the thread."""
+        """The id of the process that started the thread, or 0 before `start`."""
         self._is_ending = False
         self._scope = trio.CancelScope()
         self._token: trio.lowlevel.TrioToken | None = None
         self._nursery: trio.Nursery | None = None
         self._open: set[Future[Any]] = set()
+        """The futures of the calls in flight."""
 
     def start(self) -> None:
         """Start the thread, without waiting."""
@@ -62,7 +65,7 @@ class Bridge(Generic[R]):
             self._thread.join()
 
     def soon(self, what: Callable[..., object], *args: Any) -> bool:
-        """Call `what(*args)` in the thread. Return False if this process has none."""
+        """Schedule `what(*args)` in the trio thread. Return False if that thread does not run in this process."""
         if self._token is None or self.is_forked:
             return False
         try:
@@ -76,7 +79,7 @@ class Bridge(Generic[R]):
         return self._work_on(partial(what, *args), self._spawn)
 
     def block(self, what: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """As `call`, and block this thread until there is a result."""
+        """Call and await `what` in the trio thread, and block the calling thread until there is a result."""
         if threading.current_thread() is self._thread:
             raise RuntimeError(f"a state machine cannot call its own {self._noun}: the call would wait for itself")
         future = self.call(what, *args)
@@ -86,12 +89,12 @@ class Bridge(Generic[R]):
             future.cancel()  # after Ctrl-C
 
     async def wait(self, what: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """As `call`, for a task of asyncio."""
+        """Call and await `what` in the trio thread, and await the result in an asyncio task."""
         return await asyncio.wrap_future(self.call(what, *args))
 
     @property
     def failure(self) -> BaseException | None:
-        """The error that has stopped the resource."""
+        """The error that has stopped the resource, or None."""
         return self.ended.exception() if self.ended.done() else None
 
     def _work_on(self, work: Work, schedule: Callable[[Work], None]) -> Future[Any]:

@@ -1,4 +1,8 @@
-"""The wall clock and the monotonic clock of a running replica, in microseconds."""
+"""The wall clock and the monotonic clock of a running replica, in microseconds.
+
+The shell and the links read the time here, so that tests can run them in virtual time. The engine reads no clock: the
+driver passes both times to each turn.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +17,14 @@ def _system_us() -> int:
 
 
 WALL: Final = trio.lowlevel.RunVar("wall", _system_us)
-"""What `wall_us` calls. In virtual time it is another clock than the system's."""
+"""The function that `wall_us` calls. Tests in virtual time replace it for their trio run."""
 
 
 def wall_us() -> int:
-    """The wall clock, in microseconds since 1970. It may be wrong, and it may jump."""
+    """Return the wall-clock time in microseconds since 1970. It may be wrong, and it may jump."""
     return WALL.get()()
 
 
 def now_us() -> int:
-    """The monotonic clock of the running loop, in microseconds: the one that timers, deadlines and delays refer to."""
+    """Return trio's monotonic time in microseconds. Timers, deadlines and delays refer to this clock."""
     return round(trio.current_time() * 1_000_000)

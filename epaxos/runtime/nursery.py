@@ -1,4 +1,8 @@
-"""A nursery for code that looks like a plain block to its caller."""
+"""A nursery for context managers whose callers expect a plain exception, not an exception group.
+
+The driver, the client port and the clients run background tasks in it, so that `except StorageError` and the like work
+around their blocks.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import trio
 
 @asynccontextmanager
 async def bare_nursery() -> AsyncIterator[trio.Nursery]:
-    """Open a nursery out of which a single error comes without a group around it.
+    """Open a nursery that raises a single error as it is, without an exception group around it.
 
     Cancellations beside an error are dropped. Otherwise the cancelled scope would leave the error in a group.
     """

@@ -1,4 +1,4 @@
-"""A flag between two tasks: set any number of times, cleared by the one that waits for it."""
+"""An auto-reset event, with which synchronous code wakes a task that waits in a loop."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import trio
 
 
 class Signal:
-    """One task waits; anybody sets. What is set while nobody waits is not lost."""
+    """A flag that one task waits for and clears, and that any code in the same trio run may set.
+
+    A `set` while no task waits is not lost. Several of them before the next `wait` count as one.
+    """
 
     __slots__ = ("_lot", "_set")
 
@@ -15,13 +18,13 @@ class Signal:
         self._lot = trio.lowlevel.ParkingLot()
 
     def set(self) -> None:
-        """Wake the waiting task, now or when it comes."""
+        """Set the flag: wake the waiting task, or let the next `wait` return at once."""
         if not self._set:
             self._set = True
             self._lot.unpark_all()
 
     async def wait(self) -> None:
-        """Return once the flag is set, and clear it. Always a checkpoint."""
+        """Return once the flag is set, and clear it. The call is always a trio checkpoint."""
         if self._set:
             await trio.lowlevel.checkpoint()
         else:
