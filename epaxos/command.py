@@ -1,9 +1,15 @@
-"""What is replicated: batches of packed commands, and the relation that says which of them conflict.
+"""The replicated data: batches of packed commands, and the relation that says which of them conflict.
 
 **A run** is the packed form of some commands, the same bytes from the socket to the state machine::
 
-    u32 n | u32 body_len | n x entry | body                               (all integers little-endian)
-    entry = u64 key hash | u32 offset | u16 key length | u8 operation | u8 flags
+u32 n
+u32 body_len
+n x entry
+body (all integers little-endian) entry = u64 key hash
+u32 offset
+u16 key length
+u8 operation
+u8 flags
 
 `offset` points into the body, where the entry's key is followed by its payload, which ends where the next entry begins
 (or the body ends); offsets are monotone. A command is one entry, or several when it has several keys: every entry after
@@ -12,9 +18,21 @@ engine's own (`sessions/stamps.py`).
 
 **A batch** is a header and one run, and is the payload of one instance::
 
-    u8 version = 1 | u8 flags = 0 | u16 origin | u32 engine entries | u64 incarnation | u64 number | run
-    u8 version = 2 | u8 flags = 0 | u16 origin | u32 engine entries | u32 incarnation | u48 number | u48 time | run
-    u8 version = 3 | as version 2; the time may be 0
+u8 version = 1
+u8 flags = 0
+u16 origin
+u32 engine entries
+u64 incarnation
+u64 number
+run u8 version = 2
+u8 flags = 0
+u16 origin
+u32 engine entries
+u32 incarnation
+u48 number
+u48 time
+run u8 version = 3
+as version 2; the time may be 0
 
 From 3 on, the version is the cluster version of the replica that made the batch. It selects the results of commands
 that differ between releases, so a batch has the same effect at every replica and in every replay.

@@ -12,7 +12,7 @@ OUT_OF_MEMORY = (
     "out of memory: the system refused an allocation. Give the process more memory, or set limits.memory_bytes lower "
     "so that writes are refused earlier. Nothing acknowledged is lost"
 )
-"""What a replica says when it has to stop for that reason."""
+"""The message of a replica that has to stop because an allocation failed."""
 
 _URL_PASSWORD = re.compile(r"(?<=:/)[^\s@]*:\S*(?=@)|(?<=://)\S+(?=@)|(?<=[?&]password=)[^\s&'\"]+")
 

@@ -70,7 +70,7 @@ class Replica:
 
     @property
     def secret(self) -> bytes:
-        """What the hash of keys is keyed with."""
+        """The secret with which the hash of keys is keyed."""
         return self.config.secret
 
     def new_stream(self) -> int:

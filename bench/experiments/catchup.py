@@ -42,7 +42,7 @@ RATE_MAX: Final = INTERNAL_LIMITS.catch_up_ids * SECOND_US // STEP_US
 
 @dataclass(frozen=True, kw_only=True)
 class CatchupOptions:
-    """What to run."""
+    """The settings of the catch-up experiment."""
 
     matrix: str = "gryff5"
     away: int = 20_000

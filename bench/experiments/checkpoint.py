@@ -29,7 +29,7 @@ SHARES: Final = (0.5, 0.99, 0.999)
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointOptions:
-    """What to run."""
+    """The settings of the experiment on checkpoints."""
 
     matrix: str = "gryff5"
     seconds: float = 60.0

@@ -51,7 +51,7 @@ SEED: Final = "1"
 
 @dataclass(frozen=True, kw_only=True)
 class ComebackOptions:
-    """What to run."""
+    """The settings of the experiment on a long downtime."""
 
     commands: int = 1_000_000
     """How many to miss, at least."""
@@ -73,7 +73,7 @@ class ComebackOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class Period:
-    """What the clients of the two others saw in one part of the run."""
+    """The measurements at the two replicas that stayed up, in one part of the run."""
 
     seconds: float
     failed: int

@@ -94,7 +94,7 @@ LOADS: Final = {
 
 @dataclass(frozen=True, kw_only=True)
 class ContentionOptions:
-    """What to run."""
+    """The settings of the contention experiment."""
 
     matrices: tuple[str, ...]
     loads: tuple[str, ...]

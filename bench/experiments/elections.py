@@ -34,7 +34,7 @@ NOT_DETECTED_US: Final = 10**12
 
 @dataclass(frozen=True, kw_only=True)
 class ElectionOptions:
-    """What to run."""
+    """The settings of the election experiment."""
 
     matrix: str = "gryff5"
     protocol: str = "raft"

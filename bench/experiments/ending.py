@@ -39,7 +39,7 @@ GONE_WITHIN_S: Final = 120.0
 
 @dataclass(frozen=True, kw_only=True)
 class EndingOptions:
-    """What to run."""
+    """The settings of the experiment on expiring keys."""
 
     keys: int = 1_000_000
     seconds: float = 60.0

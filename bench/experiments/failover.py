@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, kw_only=True)
 class FailoverOptions:
-    """What to run."""
+    """The settings of the failover experiment."""
 
     matrix: str = "gryff5"
     backend: str = "auto"

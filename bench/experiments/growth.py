@@ -33,7 +33,7 @@ SHOWN: Final = 12
 
 @dataclass(frozen=True, kw_only=True)
 class GrowthOptions:
-    """What to run."""
+    """The settings of the experiment on the growth of disk and memory."""
 
     commands: int = 5_000_000
     """How many to write, at least."""
@@ -48,7 +48,7 @@ class Look:
     executed: int
     """The commands so far."""
     disk_bytes: int
-    """What the files of its data directory take."""
+    """The size of the files in its data directory."""
     memory_bytes: int
     """See `LocalCluster.memory_bytes`."""
     checkpoints: int

@@ -37,7 +37,7 @@ UNBOUNDED: Final = 1 << 16
 
 @dataclass(frozen=True, kw_only=True)
 class HotkeyOptions:
-    """What to run."""
+    """The settings of the hot-key experiment."""
 
     matrix: str = "gryff5"
     seconds: float = 20.0

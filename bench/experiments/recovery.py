@@ -39,7 +39,7 @@ WAIT_US: Final = 20_000_000
 
 @dataclass(frozen=True, kw_only=True)
 class RecoveryOptions:
-    """What to run."""
+    """The settings of the recovery experiment."""
 
     matrix: str = "gryff5"
     runs: int = 100

@@ -48,7 +48,7 @@ LOADS: Final = (
 
 @dataclass(frozen=True, kw_only=True)
 class RedisOptions:
-    """What to run."""
+    """The settings of the runs of `redis-benchmark`."""
 
     runs: int = 3
     loads: tuple[Load, ...] = LOADS

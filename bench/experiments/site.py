@@ -51,7 +51,7 @@ _CONFIG = click.option(
 
 @dataclass(frozen=True)
 class SiteOptions:
-    """What to run."""
+    """The settings of the load on one site of an existing cluster."""
 
     config: Config
     site: str

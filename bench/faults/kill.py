@@ -85,7 +85,7 @@ class Round(NamedTuple):
 
 @dataclass
 class KillResult:
-    """What happened."""
+    """The results of a run in which replicas were killed."""
 
     options: KillOptions
     sites: tuple[str, ...]

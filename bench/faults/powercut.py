@@ -57,7 +57,7 @@ class PowercutError(EpaxosError):
 
 @dataclass(frozen=True, kw_only=True)
 class PowercutOptions:
-    """What to run."""
+    """The settings of the test with power cuts."""
 
     cuts: int = 20
     control: bool = True

@@ -42,7 +42,7 @@ class SessionOptions:
 
 @dataclass
 class SessionResult:
-    """What happened."""
+    """The results of the test of exactly-once sessions."""
 
     options: SessionOptions
     kills: int = 0

@@ -126,7 +126,7 @@ class RedisSpeech:
         self._reader = hiredis.Reader(notEnoughData=...)
         self._each_replies = len(commands)
         self._replies: list[object] = []
-        """Those of a command that lacks some."""
+        """The replies so far to a command that has not got all of its replies."""
 
     def ask(self, count: int) -> bytes:
         """As `Speech.ask`."""

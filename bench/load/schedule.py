@@ -76,7 +76,7 @@ class Shape:
 
 
 class Kind(enum.Enum):
-    """What a command does with its keys."""
+    """The kind of access that a command makes to its keys."""
 
     WRITE = enum.auto()
     READ = enum.auto()

@@ -1,4 +1,4 @@
-"""What a comparison shows, as sentences and tables. The terminal, the report and the manual print the same ones."""
+"""The findings of a comparison as sentences and tables, shared by the terminal, the report and the manual."""
 
 from __future__ import annotations
 

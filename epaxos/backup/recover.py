@@ -62,7 +62,7 @@ def recovered(paths: Sequence[Path], progress: Progress) -> Iterator[tuple[Backu
 
 
 class Recovery:
-    """What some survivors hold together."""
+    """The combined state of the surviving data directories, from which a cluster is recovered."""
 
     def __init__(self, survivors: Sequence[Survivor], progress: Progress = quiet) -> None:
         """Raises StorageError if they hold no state, or several between which only the operator can choose."""

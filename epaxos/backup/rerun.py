@@ -129,7 +129,7 @@ class Rerun:
 
     @property
     def configuration(self) -> Configuration:
-        """That of the last epoch that a survivor knows."""
+        """The configuration of the last epoch that a survivor knows."""
         known = (each.engine.history.current.configuration for each in self.copies)
         return max(known, key=lambda each: (each.epoch, each.n))
 

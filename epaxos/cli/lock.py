@@ -26,7 +26,7 @@ _SUSPENDING: Final = (signal.SIGTSTP, signal.SIGTTIN)
 """These are dropped: a suspended holder would lose the lock while its command runs."""
 _ASK_S: Final = 3.0
 _BY_SIGNAL: Final = 128
-"""What a shell adds to the number of the signal that ended a command."""
+"""The number that a shell adds to that of a fatal signal, to form the command's exit code."""
 
 
 class NotFree(EpaxosError):

@@ -25,7 +25,7 @@ class Attempt(Generic[T]):
         self._make = make
         self._begun = 0
         self._failure: EpaxosError | None = None
-        """That of the last call."""
+        """The error of the last call, or None if it has not failed."""
 
     async def result(self) -> T:
         """Return what `make` returns. Raises its EpaxosError."""

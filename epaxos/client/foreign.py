@@ -93,7 +93,7 @@ class AsyncioClient(Commands):
 
 
 class _Changes(AsyncIterator[Change], Iterator[Change]):
-    """What a watcher in the thread of a portal finds, for asyncio and for threads."""
+    """An iterator, for asyncio and for threads, over the changes that a watcher finds in the thread of a portal."""
 
     def __init__(self, portal: Portal, prefix: Key) -> None:
         self._portal = portal

@@ -36,7 +36,7 @@ if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) 
 return 0
 """
 TOKEN_SUFFIX: Final = b":token"
-"""What the name of a lock gets for the key that counts its tokens."""
+"""The suffix that turns the name of a lock into the key that counts its fencing tokens."""
 RENEWALS: Final = 3
 """How many times a lock is renewed within its lifetime."""
 TTL_MIN_S: Final = 0.1

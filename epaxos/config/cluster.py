@@ -116,7 +116,7 @@ class ReplicaConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObserveConfig:
-    """What a replica reports beyond totals."""
+    """The settings for the measurements that a replica reports beyond totals."""
 
     keys: tuple[str, ...] = ()
     """Keys whose commands are counted separately."""

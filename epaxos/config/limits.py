@@ -67,7 +67,7 @@ class LimitDoc(NamedTuple):
     default: int
     range: Range
     bounds: str
-    """What it limits."""
+    """A description of the quantity that the setting limits."""
     too_small: str
     """The effect of a value near the low end."""
     too_large: str

@@ -137,7 +137,7 @@ class Call(NamedTuple):
     """One call of a method that writes, as the log has it. It may have raised an exception."""
 
     id: str
-    """The same at every replica."""
+    """The identifier of the call. It is the same at every replica."""
     method: str
     arguments: dict[str, Any]
     """By the names of the parameters, defaults included."""

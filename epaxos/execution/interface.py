@@ -1,4 +1,4 @@
-"""What the engine asks of an executor: turn decisions into one order of groups.
+"""The interface of an executor, which turns decisions into one order of groups (SCCs) for the engine.
 
 An executor is pure and never waits. It knows ids, the keys they touch and their order, not how they were decided. The
 order of conflicting commands depends on the decisions alone, never on their order of arrival. Ids of one group run in

@@ -1,4 +1,4 @@
-"""What commands will do to memory, judged before they are proposed. No result of a command depends on it."""
+"""Estimates the effect of commands on memory, before they are proposed. No result of a command depends on it."""
 
 from __future__ import annotations
 

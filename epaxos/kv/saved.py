@@ -58,7 +58,7 @@ Record = tuple[bytes, int, bytes]
 """(key, kind, content). The content is the string itself, the end of the key as a number, or packed words."""
 
 Part = Value | Mark | int
-"""What a record has of its key: the value, the marks or the end. A script has a key of its own kind."""
+"""The part of a key that one record holds: its value, marks or expiry time. A script has a key of its own kind."""
 
 
 def records(store: Store) -> list[Record]:

@@ -23,11 +23,12 @@ _ANSWERED: Final = frozenset({"denied", "running", "foreign"})
 """The fields of a status with an `error` which show that a server has answered."""
 
 Status = dict[str, Any]
-"""What a replica reports of itself, or its `name` and the `error` if it does not answer.
+"""The status that a replica reports of itself, or its `name` and the `error` if it does not answer.
 
 `denied` marks an error in the credentials of the client, which says nothing about the replica. `running` marks one that
-the replica itself gave, on its HTTP port. `foreign` marks an address at which another server answers.
-`read_replica` marks a replica that the client's file declares as one."""
+the replica itself gave, on its HTTP port. `foreign` marks an address at which another server answers. `read_replica`
+marks a replica that the client's file declares as one.
+"""
 
 
 class Health(NamedTuple):

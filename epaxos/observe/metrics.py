@@ -243,7 +243,7 @@ _DISK: Final = (
     ("epaxos_disk_left_bytes", "gauge", "free space on disk, or below limits.map_bytes if less", "left_bytes", 1),
     ("epaxos_disk_shortage", "gauge", "1 if the disk is nearly full, 2 if writes are refused", "shortage", 1),
 )
-"""The same for the disk."""
+"""Name, type, help, key in the status of the disk, and the unit in seconds."""
 
 
 def _scaled(value: float, scale: float) -> float:

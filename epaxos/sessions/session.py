@@ -25,7 +25,7 @@ from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, check_numbe
 
 
 class Submitter(Interface):
-    """What a session needs of its replica."""
+    """The part of a replica that a session uses to submit its commands."""
 
     @property
     def secret(self) -> bytes:

@@ -96,7 +96,7 @@ def check_number(number: int, first: int = 1) -> int:
 
 @quick
 class Stamp(NamedTuple):
-    """What makes a command one of a session."""
+    """The stamp that marks a command as a numbered command of a session."""
 
     session: SessionId
     number: int

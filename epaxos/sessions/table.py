@@ -70,7 +70,7 @@ class NumberSet:
 
 @dataclass(slots=True)
 class Session:
-    """What is kept of one session."""
+    """The replicated state of one session."""
 
     fifo: bool
     executed: NumberSet = field(default_factory=NumberSet)

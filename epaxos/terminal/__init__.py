@@ -1,1 +1,1 @@
-"""What all command-line programs share: output, tables, amounts and child processes."""
+"""The helpers that all command-line programs share: output, tables, amounts and child processes."""

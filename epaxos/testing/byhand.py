@@ -158,7 +158,7 @@ class ByHand:
         """
         self.founding = Configuration.founding(protocol, LETTERS[:n], options)
         self.configurations = {0: self.founding}
-        """Those of all epochs that a site has entered."""
+        """The configuration of each epoch that a site has entered, by the number of the epoch."""
         self.n = n = n + spare
         self.protocol = protocol
         self.retry_us = retry_us
@@ -242,7 +242,7 @@ class ByHand:
         return machine
 
     def lend_executor(self, i: ReplicaId, incarnation: int, executor: Executor) -> Executor:
-        """The same for an executor of that life."""
+        """Return the executor for that incarnation of site `i`: this one, or a wrapper around it."""
         return executor
 
     def clock_us(self, i: ReplicaId) -> int:

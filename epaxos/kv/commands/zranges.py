@@ -74,7 +74,7 @@ def _cut(found: SortedSet, word: bytes, *, equal: bool) -> int:
 
 
 class _Form(NamedTuple):
-    """What a command says about its range, by its name or by options."""
+    """The kind of range that a command asks for, by its name or by options."""
 
     by: bytes = b""
     """`rank`, `byscore` or `bylex`; nothing if an option may say it."""

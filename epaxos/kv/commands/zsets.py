@@ -17,7 +17,7 @@ from epaxos.kv.keyspace.store import refuse
 
 NOT_A_FLOAT: Final = b"value is not a valid float"
 ITEM_FRAMES: Final = 3
-"""What a member with its score counts in `Budget.reply`."""
+"""The number of frames that `Budget.reply` charges for a member with its score."""
 _OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
 
 
@@ -54,7 +54,7 @@ def item_reply(call: Call, item: Item) -> bytes:
 
 
 class _Added(NamedTuple):
-    """What became of one member."""
+    """The outcome of adding one member."""
 
     score: float | None
     """Its score now, or None if an option stood against the change."""

@@ -34,7 +34,7 @@ _UNBOUNDED: Final = 1 << 200
 
 
 class Budget:
-    """What the running command and its batch have left. Methods that charge raise Refusal."""
+    """The remaining allowances of the running command and its batch. Methods that charge raise Refusal."""
 
     __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "_compiled", "grown", "reply_bytes", "steps")
 

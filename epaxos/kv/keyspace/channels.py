@@ -18,7 +18,7 @@ CHANNEL: Final = b"\0channel:"
 NOTIFICATION: Final = b"__key"
 """The beginning of the channels on which replicas publish changes of keys. Patterns need it to get them."""
 SHARD: Final = b"\0shard:"
-"""The same of a shard channel, which no pattern matches."""
+"""The prefix that marks a shard channel, which no pattern matches."""
 
 
 Executed = Callable[[int], None]

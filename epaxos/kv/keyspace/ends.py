@@ -27,7 +27,7 @@ class Ends(PyTable[int]):
         self._keys_of: dict[int, dict[bytes, None]] = {}
         """second since 1970 -> the keys that end in it."""
         self._seconds: list[int] = []
-        """Those seconds, in order."""
+        """The seconds in `_keys_of`, in order."""
 
     def __setitem__(self, key: bytes, end_ms: int) -> None:
         second, before_ms = end_ms // 1000, self.get(key)

@@ -1,4 +1,4 @@
-"""What a user with key prefixes may touch. The server asks before it proposes a command, and scripts for each call.
+"""The access rules for a user with key prefixes. The server checks each command, and scripts check each call.
 
 Scripts observe these rules, so a change needs a new cluster version.
 """

@@ -107,7 +107,7 @@ class PyView(Generic[V]):
         self._keys = keys
         self._count = len(keys)
         self._kept: dict[bytes, V | None] = {}
-        """What has changed since: its value at that moment, until the walk has passed it."""
+        """For each key that has changed since the view was made: its old value, until the walk has passed it."""
         self._born: set[bytes] = set()
         """The keys in the table that were not there."""
         self._over = False

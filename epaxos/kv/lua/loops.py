@@ -12,7 +12,7 @@ from epaxos.kv.lua.run import Exhausted, LuaError, Value
 Statement = Callable[[Frame], "list[Value] | None"]
 
 BREAK: Final[list[Value]] = []
-"""What a `break` returns."""
+"""The result of a `break` statement."""
 
 
 def block(statements: Sequence[Statement], steps: int) -> Statement:

@@ -1,4 +1,4 @@
-"""What a running script may still use, and the exceptions that end it.
+"""The resource limits of a running script, and the exceptions that end it.
 
 A step is about the work of one operation in the source. Everything that takes time is counted in steps, and everything
 that takes memory in bytes: strings when they are made, tables when they grow in one go. What is counted depends on the
@@ -41,7 +41,7 @@ BYTES_A_STEP: Final = 64
 COMPARED_A_STEP: Final = 2048
 """Strings are compared much faster than they are made."""
 ENTRY_BYTES: Final = 64
-"""What an entry of a table counts."""
+"""The bytes that are charged for one entry of a table."""
 VALUES_A_STEP: Final = 8
 """The number of arguments, results or variables that are copied in a step."""
 

@@ -13,7 +13,7 @@ from epaxos.kv.lua.run import BYTES_A_STEP, LuaError, Run, Value
 from epaxos.kv.lua.values import Function, Table
 
 _SPECIAL: Final = re.compile(rb"[\^$*+?.(\[%-]")
-"""What makes a text a pattern."""
+"""Matches the special characters that make a text a pattern."""
 
 
 def _range(name: bytes, arguments: list[Value], size: int, first: int, last: int) -> tuple[int, int]:

@@ -21,7 +21,7 @@ _NO_SUCH_DECREMENT: Final = replies.error(b"ERR decrement would overflow")
 
 _SET_FLAGS: Final = {b"nx": SET_NX, b"xx": SET_XX, b"get": SET_GET}
 _ENDING_FLAGS: Final = {SET_NX: expiry.NX, SET_XX: expiry.XX, SET_GET: expiry.GET}
-"""The same options where the key gets an end."""
+"""Maps the flags of a plain SET to those of a SET that gives the key an expiry time."""
 
 
 @STRING.encoder(strings.set_, "set -3 1.0.0 write denyoom", shape=Shape.KEY_VALUE)

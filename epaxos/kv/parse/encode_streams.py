@@ -127,7 +127,7 @@ class _Unread(NamedTuple):
 
 
 class _Reader:
-    """What one client waits for with XREAD: the entries behind its ids. The first attempt tells what `$` is."""
+    """The wait of one client in XREAD, for the entries after its ids. The first attempt resolves `$`."""
 
     def __init__(self, flags: int, options: _Options) -> None:
         self._flags = flags

@@ -47,7 +47,7 @@ class Foreign(NamedTuple):
 
 
 class Stock(Interface):
-    """What a client waits for. Clients with equal ones stand in one queue for each key."""
+    """The condition that a blocked client waits for. Clients with equal conditions share one queue for each key."""
 
     def attempts(self, key: bytes, value: object) -> int:
         """Return how many attempts would find something, if this replica has the newest value of the key."""

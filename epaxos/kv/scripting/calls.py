@@ -53,7 +53,7 @@ class Strayed(Exception):
 
 
 class Host:
-    """What the commands of one run work on."""
+    """The context in which the commands of one run of a script execute."""
 
     __slots__ = ("_journal", "_keys", "_messages", "_store", "dialect", "may_write", "now_ms", "version")
 

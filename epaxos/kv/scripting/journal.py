@@ -1,4 +1,4 @@
-"""What a script has changed, so that it can be undone.
+"""The undo journal of a script: it records the script's changes, so that they can be undone.
 
 Most commands of scripts change a few elements, and only those are kept as they were. Behind any other command the whole
 value is: it is copied once.
@@ -102,7 +102,7 @@ class Journal:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._steps: list[_Whole | _Fields | _Scores | _End] = []
-        """What to put back, the last one first."""
+        """The steps that restore the old values. They are applied from the last to the first."""
         self._whole: set[bytes] = set()
         """The keys with a `_Whole`. Later changes of them need no step."""
         self._rest: dict[bytes, tuple[int | None, Mark | None]] = {}

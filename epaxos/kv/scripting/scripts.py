@@ -47,8 +47,11 @@ _STRAYED: Final = replies.error(b"ERR the script was undone: it touches a key th
 
 _BROKEN: Final = replies.error(b"ERR the script was undone: the interpreter has a fault")
 _FAULTS: Final = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
-"""What a fault of the interpreter raises. It depends on the script and its data alone, so all replicas go on alike. If
-they stopped, the script would stop them at every start. What depends on the machine, like MemoryError, is not here."""
+"""The exceptions that a fault of the interpreter raises.
+
+They depend on the script and its data alone, so all replicas go on alike. If the replicas stopped, the script would
+stop them at every start. Exceptions that depend on the machine, like MemoryError, are not listed.
+"""
 
 
 @operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True)

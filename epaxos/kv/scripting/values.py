@@ -17,7 +17,7 @@ _VALUE_STEPS: Final = 2
 """The work of converting one value."""
 
 LINE: Final = bytes.maketrans(b"\r\n", b"  ")
-"""What keeps a text on one line."""
+"""A translation table that replaces line breaks with spaces, to keep a text on one line."""
 
 
 _STRING: Final = ord("$")

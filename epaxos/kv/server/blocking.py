@@ -112,7 +112,7 @@ class Queue:
         self.waiting: OrderedDict[Waiting, None] = OrderedDict()
         """All of them, in the order in which they came."""
         self.idle: OrderedDict[Waiting, None] = OrderedDict()
-        """Those without an attempt."""
+        """The waiting clients that have no attempt in flight."""
         self.busy = 0
         """The number of attempts that may take an element here."""
 

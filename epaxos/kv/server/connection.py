@@ -92,7 +92,7 @@ class Replica(context.Host, sessions.Namer, Keeper, Interface):
 
 
 class Shared(Interface):
-    """What the connections of a replica share. `gateway.Gateway` explains each part."""
+    """The state that all connections of a replica share. `gateway.Gateway` explains each part."""
 
     replica: Replica
     limits: LimitsConfig
@@ -136,12 +136,15 @@ class Connection(Endpoint):
             self, client, gateway.channels, self._replica.secret, gateway.parse_limits(client)
         )
         self._pushed: list[bytes] = []
-        """What to send before further replies: messages, or the reply to a pooled command."""
+        """The bytes to send before further replies: messages, or the reply to a pooled command."""
         self._items: deque[Item] = deque()
         """Parsed commands that wait until the client may have more in flight."""
         self._queue: deque[Pending] = deque()
         self._pooled_dialect = 0
-        """That of a pooled command in flight, or 0. It comes before `_queue`, and this connection is its waiter."""
+        """The dialect of a pooled command in flight, or 0.
+
+        That command comes before `_queue`, and this connection is its waiter.
+        """
         self._outstanding = 0
         """The number of commands whose replies `outgoing` has not returned."""
         self.unsent = 0

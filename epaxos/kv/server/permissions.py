@@ -43,7 +43,7 @@ _FOR_ALL: Final = frozenset(
 )
 """The local commands of every role. `needs_admin` judges those of EPAXOS."""
 _FOR_FREE: Final = frozenset((b"client list", b"script flush"))
-"""Those that concern all users. They need the role write, without prefixes."""
+"""The local commands that concern all users. They need the role write, without prefixes."""
 _CHANNELS_FROM: Final = {b"subscribe": 1, b"ssubscribe": 1, b"pubsub numsub": 2, b"pubsub shardnumsub": 2}
 _READ_ONLY: Final[dict[int, int]] = {
     **dict.fromkeys((Op.EVAL, Op.EVAL_RO), Op.EVAL_RO),

@@ -29,7 +29,7 @@ class Append(NamedTuple):
 
 
 class Read(NamedTuple):
-    """What the command saw at `key`, or None if it has no answer."""
+    """The elements that a command saw at `key`, or None if it has no answer."""
 
     key: bytes
     elements: tuple[bytes, ...] | None
@@ -82,7 +82,7 @@ class _Impossible(Exception):
 
 
 class _Versions(NamedTuple):
-    """What the reads of all commands show of the lists."""
+    """The versions of the lists, as far as the reads of all commands show them."""
 
     writer: dict[Append, int]
     """The command that appended an element, by its position in the history."""

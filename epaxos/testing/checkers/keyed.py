@@ -36,7 +36,7 @@ class Observed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """What the checker found."""
+    """The checker's findings about a history."""
 
     keys: int
     broken: Mapping[bytes, Sequence[Operation]] = field(default_factory=dict)
@@ -44,7 +44,7 @@ class Judgement:
     undecided: Sequence[bytes] = ()
     """Keys whose history was too complex to judge."""
     anomaly: Anomaly | None = None
-    """What commands on several keys show together that no order explains, if that was judged."""
+    """An anomaly among commands on several keys that no order explains. None if none was found or looked for."""
 
     @property
     def sound(self) -> bool:

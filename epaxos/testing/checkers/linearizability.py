@@ -35,7 +35,7 @@ class Operation(NamedTuple):
 
 
 class Verdict(enum.Enum):
-    """What the search found."""
+    """The result of the search for a linearization."""
 
     LINEARIZABLE = "linearizable"
     BROKEN = "broken"

@@ -1,4 +1,4 @@
-"""What is known of a run, during and after it: what clients saw, and what each replica executed in which order.
+"""The record of a run, during and after it: the results that clients saw, and each replica's order of execution.
 
 Invariants read it. Nothing here judges.
 """
@@ -60,7 +60,7 @@ class Life(NamedTuple):
 
 
 class Outcome(enum.Enum):
-    """What the client knows of its command."""
+    """The outcome of a command, as far as its client knows."""
 
     OPEN = "open"
     DONE = "done"
@@ -69,7 +69,7 @@ class Outcome(enum.Enum):
 
 
 class Part(NamedTuple):
-    """What a command does to one key. The machine's model defines the meaning of `verb` and `argument`."""
+    """The action of a command on one key. The machine's model defines the meaning of `verb` and `argument`."""
 
     key: bytes
     verb: str
@@ -87,7 +87,7 @@ class Form(NamedTuple):
 
 
 class Model(Interface):
-    """What the state machine should do, written a second time and as simply as possible."""
+    """The expected behaviour of the state machine, written a second time and as simply as possible."""
 
     def step(self, state: Hashable, part: Part) -> tuple[bytes, Hashable]:
         """Return (the reply to this part of a command, the state of its key afterwards). The state of an absent key is
@@ -201,7 +201,7 @@ class Records(LogView, Interface):
 
 
 class Replica(Interface):
-    """What an invariant may look at in a replica."""
+    """The parts of a replica that an invariant may inspect."""
 
     @property
     def disk(self) -> Records:
@@ -226,7 +226,7 @@ class Record:
     replicas: Callable[[], Sequence[Replica]] = tuple
     """Returns the voters of the epoch. Empty for a protocol whose records the invariants cannot read."""
     options: bytes = b""
-    """Those of the protocol in the epoch."""
+    """The options of the protocol in the epoch."""
     disks: Callable[[], Sequence[LogView]] = tuple
     """Returns the whole disks of all replicas."""
     now_us: Callable[[], int] = int
@@ -237,11 +237,11 @@ class Record:
     """The cluster version that all replicas have agreed to. One of them may not know what came later."""
     calls: list[Call] = field(default_factory=list)
     logs: dict[Life, list[Applied]] = field(default_factory=dict)
-    """What each life executed, in order, with what it executed again at its start."""
+    """The execution log of each incarnation, in order, including the replay at its start."""
     ordered: set[BatchNumber] = field(default_factory=set)
     """The batches that were decided."""
     frozen: list[tuple[Applied, ...]] = field(default_factory=list)
-    """What a life had executed at each moment at which its machine was frozen."""
+    """The execution log of an incarnation at each moment at which its machine was frozen."""
     padding: tuple[bytes, ...] = ()
     """Extra chunks that make every snapshot large."""
     undecided: list[bytes] = field(default_factory=list)

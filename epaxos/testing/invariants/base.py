@@ -1,4 +1,4 @@
-"""What an invariant can look at."""
+"""The events and the state of a run that an invariant can observe."""
 
 from __future__ import annotations
 

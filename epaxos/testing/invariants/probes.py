@@ -77,7 +77,7 @@ class WatchedMachine(BatchMachine):
         self._life = life
         self._inner = inner
         self.log = record.logs[life] = []
-        """What it has run, in order."""
+        """The execution log of this incarnation, in order."""
         self.replaying = True
 
     def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:

@@ -102,7 +102,7 @@ class ExecutingSite(Site):
         """The clock of snapshot transfers. It moves with their timeouts: a dead source is replaced only after some."""
         self._learned = False
         self._leaves: list[Said] = []
-        """What leaves because of checkpoints."""
+        """The messages that checkpoints have caused and that are still to leave, each with its receiver."""
         self.ran: list[InstanceId] = []
         """The executed ids in their order, those of earlier lives first."""
         if self.checkpoints.load():

@@ -53,8 +53,10 @@ class Found:
     depth: int
     """The number of events from the beginning to the farthest state."""
     bound: str
-    """What stopped the exploration: the "depth" of the scope, a limit on "states", the "histories" of one replica, or
-    "" if every state was visited."""
+    """The bound that stopped the exploration, or "" if every state was visited.
+
+    It is the "depth" of the scope, a limit on "states", or the "histories" of one replica.
+    """
     real_steps: int
     local_states: int
     wall_s: float

@@ -19,7 +19,7 @@ from epaxos.quorums import quorums
 from epaxos.testing.model.site import NOW, Deliver, Event, Said, Site
 
 KEPT = Kept(number=1, digest=0, deleted=0)
-"""What a replica says that has executed the checkpoint."""
+"""The message that a replica sends once it has executed the checkpoint."""
 
 
 class KeepingSite(Site):
@@ -29,7 +29,7 @@ class KeepingSite(Site):
 
     def __init__(self, me: ReplicaId, n: int) -> None:
         self.floor: Vector | None = None
-        """That of the checkpoint, once it has executed here."""
+        """The low watermark of the checkpoint, once it has executed here."""
         self.holders: frozenset[ReplicaId] = frozenset()
         """The replicas that have executed it, as far as this one knows. It stays empty once it has forgotten."""
         super().__init__(me, n, slow_disk=False, mortal=False, asked=True)

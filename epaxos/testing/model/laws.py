@@ -135,7 +135,7 @@ Decisions = dict[InstanceId, tuple[bytes | None, Vector]]
 
 
 class Facts:
-    """What one replica has sent, by kind."""
+    """The facts that one replica has sent, by kind."""
 
     def __init__(self) -> None:
         self.decided: dict[InstanceId, set[tuple[bytes | None, Vector]]] = {}

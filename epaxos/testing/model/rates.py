@@ -39,7 +39,7 @@ class Temper:
     lates: Mapping[type[Message], Rates] = field(default_factory=dict)
     """The chance that such a message comes late."""
     late: Rates = (0.0,)
-    """The same for kinds that `lates` does not name."""
+    """The chance that a message comes late, for the kinds that `lates` does not name."""
     commands: tuple[int, ...] = (2, 2, 3)
     """The number of lanes that submit."""
     more: float = 0.0

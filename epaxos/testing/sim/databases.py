@@ -13,12 +13,12 @@ from epaxos.testing.sim.forks import pick
 
 
 class Commit(NamedTuple):
-    """What a database had at one moment."""
+    """The content of a database at one commit."""
 
     groups: int
     state: tuple[bytes, ...]
     log: tuple[Applied, ...]
-    """What the machine had run."""
+    """The execution log of the machine at that commit."""
 
 
 class WatchedDatabase(Database):

@@ -1,8 +1,8 @@
-"""What replicas and their peers remember of disks, and old copies of disks that are put back.
+"""The simulated rollback check: the histories of disks, and old copies of disks that are put back.
 
 The records of a simulated replica are its `MemoryDisk`. This module has the rest of a data directory, under the rules
 that ship: `records_refusal_reason` for the file `identity`, and `outdated` for what peers have seen. Each restart on
-the right disk must pass both. Each copy that a witness knows to be older must be refused by one of them.
+the right disk must pass both. Each copy that a peer knows to be older must be refused by one of them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a seed draws: the kinds of faults in its run, how strong they are, and when they strike.
+"""The faults that a seed draws: their kinds, how strong they are, and when they strike.
 
 This is swarm testing. A run with every fault at once reaches fewer states than many runs with a few of them each,
 because some faults hide others: a replica that is always partitioned never commits on the fast path. So the kinds are
@@ -195,7 +195,7 @@ class Siege(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Swarm:
-    """What a seed decides before the run starts. Times are microseconds of simulated time."""
+    """The choices that a seed makes before the run starts. Times are microseconds of simulated time."""
 
     kinds: tuple[str, ...]
     fault_us: int

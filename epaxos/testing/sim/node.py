@@ -51,7 +51,7 @@ _ENTRIES_MAX: Final = 7
 
 
 class Surroundings(Interface):
-    """What a node needs of the run that it is part of."""
+    """The parts of the simulated run that a node uses."""
 
     n: int
     founding: Configuration
@@ -106,7 +106,7 @@ class Node:
         self.life = Life(me, 0)
         self.disk = MemoryDisk()
         self.database: WatchedDatabase | None = None
-        """That of its machine, if machines have databases."""
+        """The database of this replica's machine, if machines have databases."""
         self.version = FIRST_VERSION if world.swarm.upgraded_us else NEWEST_VERSION
         """The cluster version, as this replica has it on its disk."""
         self.linked: dict[ReplicaId, Life] = {}
@@ -229,7 +229,7 @@ class Node:
 
     @property
     def executor(self) -> Executor:
-        """That of the present epoch."""
+        """The executor of the present epoch."""
         return self.engine.executor
 
     @property

@@ -175,8 +175,10 @@ class Setting(NamedTuple):
 MIX: Final = tuple(
     Setting(name, n) for name, spec in PROTOCOLS.items() for n, share in spec.seeds.items() for _ in range(share)
 )
-"""What seeds in a row run, unless a caller decides otherwise. Most mutants die in as few seeds of three replicas
-as of five, and those cost half."""
+"""The settings that consecutive seeds run, unless a caller decides otherwise.
+
+Most mutants die in as few seeds of three replicas as of five, and those cost half.
+"""
 
 
 def setting(seed: int, protocol: str | None = None, n: int | None = None) -> Setting:

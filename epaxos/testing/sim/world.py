@@ -47,14 +47,14 @@ SIEGE_COMMANDS: Final = 10
 SETTLE_US: Final = 30_000_000
 """The simulated time in which a run must come to rest after the last fault."""
 NEWER: Final[dict[int, int]] = {Op.APPEND: 2}
-"""What stands for a new operation during an upgrade. Transactions contain it as well."""
+"""The operation that plays a new one during an upgrade, with its cluster version. Transactions contain it as well."""
 LOOK_US: Final = 20_000
 EVENTS_MAX: Final = 12_000
 """The most events of a run for each link. A run needs some hundreds. This stops a protocol that never stops sending."""
 
 
 class Play(NamedTuple):
-    """What a run is about: a machine, commands for it, and what must hold."""
+    """The subject of a run: a state machine, commands for it, and the invariants that must hold."""
 
     make_machine: Callable[[], BatchMachine]
     make_commands: Callable[[Random], Source]

@@ -61,7 +61,7 @@ class VirtualDisk:
         """As `PeerRecords.in_use`."""
         self._met: dict[str, PeerRecord] = {}
         self._seen: dict[str, PeerRecord] = {}
-        """The same with what is not durable yet."""
+        """The record of each peer, including the changes that are not durable yet. `_met` has the durable ones."""
         self._released = trio.lowlevel.ParkingLot()
         self._disk = MemoryDisk()
         self._open: VirtualStore | None = None

@@ -1,4 +1,4 @@
-"""What is decided is on the disks of a quorum."""
+"""Checks that every decision is on the disks of a quorum."""
 
 from __future__ import annotations
 

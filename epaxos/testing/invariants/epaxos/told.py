@@ -1,4 +1,4 @@
-"""What a replica tells of itself is on its disk when the message leaves."""
+"""Checks that the state which a replica reports in a message is on its disk when the message leaves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is committed in a term is in the log of every leader of a later one (Figure 3.2: Leader Completeness)."""
+"""Checks that a committed entry is in the log of every leader of a later term (Figure 3.2: Leader Completeness)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What holds where terms are ballots. Subclasses name the messages of their protocol."""
+"""The invariants of protocols whose terms are ballots. Subclasses name the messages of their protocol."""
 
 from __future__ import annotations
 
