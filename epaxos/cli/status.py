@@ -231,7 +231,7 @@ def troubles(status: Status, found: Sequence[Status]) -> Iterator[str]:
         yield f"its clock is {abs(ahead_us) / 1e6:.1f} s {word} those of most replicas: see to its NTP or chrony"
     for space in (status.get("disk", {}), status.get("memory", {})):
         if space.get("shortage"):  # earlier releases do not report it
-            yield f"{'it takes no writes: ' if space['pressure'] > 1 else ''}{space['advice']}"
+            yield f"{'it takes no writes: ' if space['shortage'] > 1 else ''}{space['advice']}"
 
 
 def cluster_version(status: Status) -> int:
