@@ -149,6 +149,8 @@ async def _finish(world: World) -> None:
         command = await world.run("members", "--settle")
         if command.code == 0:
             cluster.confirm(command.result)
+        elif "add a current member to the file" in command.last_words:  # all hosts of the file have been switched off
+            world.list_hosts()
         return command.code == 0
 
     await world.must(is_settled, "a repaired cluster cannot be settled")
