@@ -8,8 +8,8 @@ STAMP  := $(VENV)/.installed
 ARGS   ?=
 # As many processes as there are processors share the tests.
 TESTS  := $(BIN)/python -m pytest -q -n auto --dist worksteal
-# Some tests of real processes measure delays on emulated links, so only two files of them share the machine.
-FIELD  := $(BIN)/python -m pytest -q -n 2 --dist loadfile
+# Some tests of real processes measure delays on emulated links, so only three files of them share the machine.
+FIELD  := $(BIN)/python -m pytest -q -n 3 --dist loadfile
 # Tests start hundreds of processes. Each starts in half the time if the last one has kept its bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 # An environment with the lowest versions that pyproject.toml allows, and the tests of the modules that use them most. A
