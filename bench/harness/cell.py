@@ -41,6 +41,8 @@ differs: other work on the machine may disturb the first pings."""
 _START_IN_S: Final = 0.5
 """The time for opening connections before the first command is due."""
 
+_EXIT_S: Final = 0.5
+"""The connections of a dying process break up to this long before its exit code can be read."""
 _POLL_S: Final = 0.2
 
 Progress = Callable[[str], None]
@@ -97,7 +99,12 @@ async def run_cell(spec: ClusterSpec, matrix: Matrix, load_: CellLoad, progress:
     bounds.protocol_us(spec.protocol, matrix, matrix.sites[0])  # refuses an unknown protocol before anything runs
     progress(f"starting {len(matrix.sites)} replicas")
     async with local_cluster(spec) as cluster:
-        cell = await measure(cluster, matrix, load_, await prepare(cluster, matrix, progress), progress)
+        try:
+            cell = await measure(cluster, matrix, load_, await prepare(cluster, matrix, progress), progress)
+        except Exception:
+            await trio.sleep(_EXIT_S)
+            cluster.check()  # the end of a replica is the cause of whatever failed with it
+            raise
         progress("stopping the replicas")
     return cell
 
