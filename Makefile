@@ -9,14 +9,14 @@ ARGS   ?=
 # As many processes as there are processors share the tests.
 TESTS  := $(BIN)/python -m pytest -q -n auto --dist worksteal
 # Some tests of real processes measure delays on emulated links, so only three files of them share the machine.
-FIELD  := $(BIN)/python -m pytest -q -n 3 --dist loadfile
+E2E    := $(BIN)/python -m pytest -q -n 3 --dist loadfile
 # Tests start hundreds of processes. Each starts in half the time if the last one has kept its bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 # An environment with the lowest versions that pyproject.toml allows, and the tests of the modules that use them most. A
 # version that is too low may hang in them, as lmdb 2 does: hence the timeout.
 LOWEST    := $(VENV)/lowest
 DEPENDENT := unit/storage/test_storage.py unit/net/test_handshake.py unit/cli/test_cli.py unit/storage/test_table.py \
-             shell/test_link.py shell/test_loop.py shell/test_host.py shell/test_client.py shell/test_gateway.py
+             integration/test_link.py integration/test_loop.py integration/test_host.py integration/test_client.py integration/test_gateway.py
 
 # The command line, while it adds to the record of the lines that have run.
 COVERED   := $(BIN)/coverage run --append --source=epaxos/engine,epaxos/protocols,epaxos/shell,epaxos/membership,epaxos/backup -m epaxos
@@ -54,9 +54,9 @@ test: $(STAMP)  ## prove in a few minutes that this checkout works
 	$(BIN)/epaxos sim --seeds 1..50
 
 check: $(STAMP) $(PACKAGES)  ## every other test: pure Python, killed replicas, old data, Redis clients, emulated networks
-	$(TESTS) -m "thorough or (not quick and not field)" $(ARGS)
+	$(TESTS) -m "thorough or (not quick and not e2e)" $(ARGS)
 	EPAXOS_PURE=1 $(TESTS) -m "quick and not thorough" tests/unit tests/compat $(ARGS)
-	$(FIELD) -m "not quick and field and not alone" $(ARGS)
+	$(E2E) -m "not quick and e2e and not alone" $(ARGS)
 	$(BIN)/python -m pytest -q -m alone $(ARGS)
 	$(BIN)/epaxos sim --seeds 51..400
 	$(MAKE) test-lowest test-packages fuzz SECONDS=20 ARGS=
@@ -135,10 +135,10 @@ mutants: $(STAMP)  ## mutation tests: the simulator must find each injected bug
 	@$(BIN)/epaxos mutants $(ARGS)
 
 virtual: $(STAMP)  ## the integration tests in virtual time, each in many orders (SEEDS=20)
-	EPAXOS_SEEDS=$(or $(SEEDS),20) $(TESTS) -q tests/shell $(ARGS)
+	EPAXOS_SEEDS=$(or $(SEEDS),20) $(TESTS) -q tests/integration $(ARGS)
 
 fuzz: $(STAMP)  ## nonsense for the Redis front end, drawn anew each time (SECONDS=300)
-	@EPAXOS_FUZZ_SECONDS=$(or $(SECONDS),300) $(BIN)/python -m pytest -q tests/shell/test_fuzz_gateway.py -k whatever $(ARGS)
+	@EPAXOS_FUZZ_SECONDS=$(or $(SECONDS),300) $(BIN)/python -m pytest -q tests/integration/test_fuzz_gateway.py -k whatever $(ARGS)
 
 $(VENV)/.fuzzer: $(STAMP)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check 'atheris>=3.0'
@@ -153,7 +153,7 @@ powercut: $(STAMP)  ## the power of a machine with five replicas, cut 20 times u
 	@$(BIN)/python -m bench powercut $(ARGS)
 
 redis-diff: $(STAMP)  ## 200 000 random commands to Redis and to replicas: every reply equal (needs redis-server and cc)
-	@$(BIN)/python -m tests.field.redis_diff $(ARGS)
+	@$(BIN)/python -m tests.e2e.redis_diff $(ARGS)
 
 figures: $(STAMP)  ## measure every published figure again, and write it into the pages (ARGS=--help)
 	@$(BIN)/python -m docs.figures $(ARGS)

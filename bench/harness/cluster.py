@@ -1,4 +1,4 @@
-"""A cluster of real replica processes on this machine's loopback, for the demo, the bench and the field tests.
+"""A cluster of real replica processes on this machine's loopback, for the demo, the bench and the end-to-end tests.
 
 Each process has a session of its own. So Ctrl-C in the terminal reaches only the parent, which stops the others in
 order. Each process exits with its parent, so that `kill -9` of the parent leaves none.

@@ -20,7 +20,7 @@ from epaxos.bench.harness import processors
 from epaxos.bench.harness.provenance import provenance
 from epaxos.bench.report.plain import Result
 from epaxos.errors import EpaxosError
-from tests.field.pages import Typed, blocks, other_ports, type_into_a_shell
+from tests.e2e.pages import Typed, blocks, other_ports, type_into_a_shell
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 IDLE_MAX: Final = 0.15

@@ -10,7 +10,7 @@ import pytest
 
 from tests.compat.releases import RELEASES, run_released
 from tests.compat.run_scripts import outcomes
-from tests.field.lua_scripts import random_scripts
+from tests.e2e.lua_scripts import random_scripts
 from tests.fuzz.lua import CORPUS
 from tests.fuzz.lua_programs import tame_program, wild_program
 

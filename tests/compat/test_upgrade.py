@@ -24,9 +24,9 @@ from epaxos.terminal.console import Console
 from tests.compat.program import COMPACTING, TypesUsers, say_all
 from tests.compat.releases import RELEASES, ROOT, Release
 from tests.conftest import WITHIN_S
-from tests.field.crowd import Crowd
+from tests.e2e.crowd import Crowd
 
-pytestmark = [pytest.mark.field, pytest.mark.trio]
+pytestmark = [pytest.mark.e2e, pytest.mark.trio]
 
 NAMES = ("CA", "VA", "IR")
 ANSWERS = 100

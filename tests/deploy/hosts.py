@@ -28,7 +28,7 @@ KUBERNETES: Final = list(yaml.safe_load_all((DEPLOY / "kubernetes" / "epaxos.yam
     if line.startswith("ExecStart=")
 )
 IN_NAMESPACES: Final = [
-    pytest.mark.field,
+    pytest.mark.e2e,
     pytest.mark.netns,
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]

@@ -29,7 +29,7 @@ from epaxos.kv.parse.commands import packed_bytes, plan
 from epaxos.kv.parse.items import Blocking, ParseLimits
 from epaxos.kv.parse.table import TABLE
 from epaxos.packing import encode_run
-from tests.field.redis_corpus import conversations
+from tests.e2e.redis_corpus import conversations
 
 SCALED = {"STEPS": 20_000, "REPLY_BYTES": 1 << 16, "BATCH_BYTES": 1 << 17}
 OVER = b"-ERR over budget"

@@ -25,7 +25,7 @@ from epaxos.kv.machine import PyKv
 from epaxos.packing import encode_run
 from tests.fuzz.lua_programs import wild_program
 
-CORPUS: Final = Path(__file__).parents[1] / "field" / "lua_corpus.lua"
+CORPUS: Final = Path(__file__).parents[1] / "e2e" / "lua_corpus.lua"
 SCALE: Final = 100
 """Scripts get this fraction of their steps and bytes, so that endless ones take little time."""
 BUDGET_S: Final = 3.0

@@ -35,22 +35,22 @@ SMALLER: Final = {
 NOT_RUN: Final = {
     r"make |cp bench\.html|\S*python -m pytest": "it builds, tests or changes the checkout itself",
     "apt-get |pip ": "it installs packages",
-    r"python \w+\.py": "the program needs its peers; tests/field/test_examples.py runs them together",
+    r"python \w+\.py": "the program needs its peers; tests/e2e/test_examples.py runs them together",
     "docker |kubectl |cd deploy/": "it needs Docker or Kubernetes; tests/deploy runs the command lines of their files",
-    "mkdir try": "tests/field/test_tutorial.py types this block into a shell",
+    "mkdir try": "tests/e2e/test_tutorial.py types this block into a shell",
     "epaxos (members (add|remove|replace)|protocol|replica (SG |.*--(join|read-replica)))": (
-        "it changes the cluster; tests/field/test_members.py runs these pages in their order"
+        "it changes the cluster; tests/e2e/test_members.py runs these pages in their order"
     ),
-    "for name in ": "it restarts the replicas; tests/field/test_health.py runs it",
+    "for name in ": "it restarts the replicas; tests/e2e/test_health.py runs it",
     "epaxos reset-state": "it needs a replica that has diverged, which the tests of divergence set up",
     r"epaxos (recover|restore) |.*(restored\.toml|--from ca|(inspect|--from) shop\.backup)": (
-        "it is a step of a runbook, which tests/field/test_disasters.py runs in order"
+        "it is a step of a runbook, which tests/e2e/test_disasters.py runs in order"
     ),
     "epaxos mutants": "it takes minutes; tests/sim/test_mutants.py runs the quick mutants",
-    "epaxos topology machine": "it boots a kernel; tests/field/test_netem.py runs such a machine",
+    "epaxos topology machine": "it boots a kernel; tests/e2e/test_netem.py runs such a machine",
     "epaxos bench powercut": "it boots a kernel for each cut; `make powercut` runs it",
     "epaxos bench (comeback|ending|growth|kill|members|peers|redis|sessions|soak)": (
-        "it loads real clusters for a long time; tests/field runs the experiment at a smaller size"
+        "it loads real clusters for a long time; tests/e2e runs the experiment at a smaller size"
     ),
 }
 """The beginning of an example -> why it is only parsed here."""

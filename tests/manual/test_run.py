@@ -21,10 +21,10 @@ from epaxos.config import Config
 from epaxos.security.authority import Authority
 from epaxos.topology.lab import tear_down
 from tests.conftest import WITHIN_S
-from tests.field.pages import blocks, other_ports
+from tests.e2e.pages import blocks, other_ports
 from tests.manual.examples import EXAMPLES, NOT_RUN, ROOT, matches, of_page, smaller
 
-pytestmark = pytest.mark.field
+pytestmark = pytest.mark.e2e
 
 SITES: Final = ("CA", "VA", "IR")
 IN_A_LAB: Final = "epaxos topology (up|exec|status|measure|set|partition|heal|down)"

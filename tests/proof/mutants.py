@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from epaxos.testing.mutants import MUTANTS, Mutant
+from tests.mutants.table import TOLD
 from tests.proof.runs import TWO_CORES
-from tests.sim.told_mutants import TOLD
 
 _OTHER_SUBJECTS: Final = ("catchup", "freshness", "query", "reads", "salvage", "trigger")
 """The modules of EPaxos without a rule of commit or recovery. They read, ask for decisions, or choose a time."""

@@ -15,7 +15,7 @@ from epaxos.protocols.registry import BASELINES
 from epaxos.testing.mutants import MUTANTS, Mutant, hunt, told_under
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import differences
-from tests.sim.told_mutants import TOLD
+from tests.mutants.table import TOLD
 
 IN_SCENARIOS = {mutant.name for _, mutant in TOLD}
 QUICK = [mutant for mutant in MUTANTS if mutant.quick and mutant.name not in IN_SCENARIOS]

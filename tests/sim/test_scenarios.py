@@ -8,7 +8,7 @@ import pytest
 
 from epaxos.testing.mutants import Mutant, told_under
 from epaxos.testing.scenarios.files import differences
-from tests.sim.told_mutants import TOLD
+from tests.mutants.table import TOLD
 
 pytestmark = pytest.mark.quick
 

@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from epaxos.protocols.registry import PROTOCOLS
-from tests.field.pages import blocks
+from tests.e2e.pages import blocks
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"

@@ -1,6 +1,6 @@
 """The key-value machine beyond strings, in both twins: types, all keys at once, transactions, a state that travels.
 
-What each command answers is held against Redis elsewhere (`tests/field/test_redis.py`); here the twins are held against
+What each command answers is held against Redis elsewhere (`tests/e2e/test_redis.py`); here the twins are held against
 each other, and a state against what it was made from.
 """
 
@@ -24,7 +24,7 @@ from epaxos.kv.keyspace.store import MAX_MARKS
 from epaxos.kv.machine import OPERATIONS
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.saved import save_records
-from tests.field.redis_stream import Stream
+from tests.e2e.redis_stream import Stream
 from tests.unit.kv.test_kv import LIMITS, TWINS, Machine, batch, both
 
 ALICE, BOB = b"a" * 16, b"b" * 16

@@ -1,4 +1,4 @@
-"""The interpreter of scripts: what Redis answers as well is in `tests/field/lua_corpus.lua`; here is what is our own.
+"""The interpreter of scripts: what Redis answers as well is in `tests/e2e/lua_corpus.lua`; here is what is our own.
 
 Results, orders, steps and limits must be the same on every machine, so they are pinned.
 """

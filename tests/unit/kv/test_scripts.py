@@ -21,7 +21,7 @@ from epaxos.kv.saved_stream import stream_words
 from epaxos.kv.scripting import stored
 from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import encode_run
-from tests.field.redis_stream import Stream
+from tests.e2e.redis_stream import Stream
 from tests.unit.kv.test_kv import SECRET, TWINS
 from tests.unit.kv.test_kv_frozen import alive
 from tests.unit.kv.test_kv_types import command

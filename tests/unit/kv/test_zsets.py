@@ -1,6 +1,6 @@
 """Sorted sets in the key-value machine, in both twins: equal states whatever their history, and ended sources.
 
-What each command answers is held against Redis elsewhere (`tests/field/test_redis.py`).
+What each command answers is held against Redis elsewhere (`tests/e2e/test_redis.py`).
 """
 
 from __future__ import annotations

@@ -1,0 +1,229 @@
+"""The pages about changing members, and their bad input, on real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import epaxos
+from epaxos.cli import config_new
+from epaxos.config import Config
+from tests.conftest import WITHIN_S
+from tests.e2e.pages import other_ports
+
+pytestmark = pytest.mark.e2e
+
+PAGES = Path(__file__).parents[2] / "docs" / "how-to"
+
+
+class Operator:
+    """Types commands in a folder. Absolute paths and addresses become those of the test."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder = folder
+        self.file = folder / "cluster.toml"
+        self.moved = other_ports([7401, 6401], count=6)
+        self.replicas: dict[str, subprocess.Popen[str]] = {}
+        """By data directory."""
+        self._stack = stack
+
+    def configure(self, *names: str) -> Config:
+        self.file.write_text(self.moved(config_new.text(names, cluster="shop", peers=7401, clients=6401)))
+        return Config.load(self.file)
+
+    def found(self, *names: str) -> None:
+        self.configure(*names)
+        for name in names:
+            self.type(f"epaxos replica {name} --data {name}")
+        self.type(f"epaxos status --wait {WITHIN_S}")
+
+    def spawn(self, line: str) -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            ["bash", "-c", f"exec {line}"],
+            cwd=self.folder,
+            env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        self._stack.callback(self._stack.enter_context(process).kill)
+        return process
+
+    def type(self, line: str, exit_code: int = 0) -> str:
+        line = line.replace("/var/lib/epaxos/", "")
+        if line.startswith("epaxos replica"):
+            data = line.split()[-1]
+            (self.folder / f"{data}.log").write_text("")
+            self.replicas[data] = self.spawn(f"{line} 2>{data}.log")
+            self.logged(data, "serving")
+            return ""
+        process = self.spawn(line)
+        shown = process.communicate(timeout=WITHIN_S)[0]
+        assert process.returncode == exit_code, f"{line}\n{shown}"
+        return shown
+
+    def logged(self, data: str, event: str) -> None:
+        log = self.folder / f"{data}.log"
+        until(lambda: f'"{event}"' in log.read_text() or self.replicas[data].poll() is not None)
+        assert self.replicas[data].poll() is None, log.read_text()
+
+    def follow(self, page: str, heading: str) -> str:
+        """Do what a section says, and return the output."""
+        section = (PAGES / page).read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+        shown = ""
+        for kind, block in re.findall(r"```(\w+)\n(.*?)```", section, re.DOTALL):
+            if kind == "toml":
+                local = re.sub(r"10\.0\.(\d)\.1:(\d)\d+", lambda m: f"127.0.0.1:{m[2]}40{int(m[1]) + 1}", block)
+                self.file.write_text(self.file.read_text() + self.moved(local))
+            else:
+                shown += "".join(self.type(line.strip()) for line in block.strip().splitlines())
+        return shown
+
+    def kill(self, data: str) -> None:
+        self.replicas[data].kill()
+        self.replicas[data].wait()
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + WITHIN_S
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+
+
+@pytest.fixture
+def operator(tmp_path: Path) -> Iterator[Operator]:
+    with ExitStack() as stack:
+        yield Operator(tmp_path, stack)
+
+
+def test_the_page_about_replacing_a_machine(operator: Operator, tmp_path: Path) -> None:
+    page, moved = "change-members.md", operator.moved
+    operator.found("CA", "VA", "IR")
+    with epaxos.SyncClient(operator.file, near="IR") as client, client.lock("held", ttl=WITHIN_S):
+        client.incr("n")
+        operator.kill("VA")
+        assert "would lose the quorum" in operator.type("epaxos members remove IR", 1)
+        assert "epaxos with the voters CA IR. Nothing was changed" in operator.type(
+            "epaxos members remove VA --dry-run"
+        )
+        shutil.rmtree(tmp_path / "VA")
+        assert "3 of 3 voters up" in operator.follow(page, "The disk is lost or damaged")
+        (tmp_path / "new").mkdir()
+        text = operator.file.read_text().replace(moved("7403"), moved("7404")).replace(moved("6403"), moved("6404"))
+        (tmp_path / "new" / "cluster.toml").write_text(text)
+        assert "stop the removed IR.\n`epaxos members --toml`" in operator.follow(page, "A new machine")
+        operator.logged("IR", "removed")
+        operator.follow(page, "The disk moves to another machine")
+        assert client.incr("n") == 2
+    assert Config.load(tmp_path / "cluster.new") == Config.parse(f'cluster_id = "shop"\n{text}')
+    assert 'add `cluster_id = "shop"`' in operator.type("epaxos status")
+    assert len(json.loads(operator.type(f"epaxos status --json --wait {WITHIN_S}"))) == 3, "with the old file"
+    operator.kill("CA")
+    assert operator.type("epaxos get n --at IR --config cluster.new") == "2\n"
+
+
+def test_the_page_about_resizing(operator: Operator) -> None:
+    page = "change-members.md"
+    operator.found("CA", "VA", "IR")
+    address = Config.load(operator.file).replica("CA").client
+    with epaxos.SyncClient(operator.file) as client, socket.create_connection(address, WITHIN_S) as blocked:
+        blocked.sendall(b"BLPOP jobs 0\r\n")
+        client.set("k", "v")
+        assert "of 5 voters up" in operator.follow(page, "Grow")
+        assert re.findall(r"epoch \d+, (\w+)", operator.follow(page, "Switch the protocol")) == ["raft", "epaxos"]
+        assert "4 needed to elect and 2 to commit" in operator.type("epaxos protocol paxos --commit-quorum 2")
+        assert re.search(r"(?s)3 of 3 voters up.*need a majority again", operator.follow(page, "Shrink"))
+        client.execute("RPUSH", "jobs", "one")
+        assert blocked.recv(100).endswith(b"one\r\n")
+    operator.follow(page, "Add a read replica")
+    operator.logged("SG", "listening")
+    with epaxos.SyncClient(Config.load(operator.file).only("SG"), retry_ms=0) as client:
+        assert client.execute("EPAXOS", "STALE", "GET", "k")[1] == b"v"
+        with pytest.raises(epaxos.Rejected, match="closed"):
+            client.set("k", "w")
+
+
+def test_bad_input_an_interrupt_and_a_replica_that_removes_itself(operator: Operator) -> None:
+    operator.found("CA")
+    config = operator.configure("CA", "VA")
+    assert "did you mean VA" in operator.type("epaxos members add VAA", 2)
+    assert "no learner VA is connected" in operator.type("epaxos members add VA --dry-run --timeout 0.1", 1)
+    assert json.loads(operator.type("epaxos protocol raft --dry-run --json 2>/dev/null"))["protocol"] == "raft"
+    assert "epoch 0, epaxos" in operator.type("epaxos members")
+    with epaxos.SyncClient(config) as client:
+        client.set("k", "v")
+        for words in (["start"], ["start", "nan"], ["start", "0"], ["start", "1", "add"], ["start", "1", "a", "b"], []):
+            with pytest.raises(epaxos.ResponseError):
+                client.execute("EPAXOS", "CHANGE", "token", *words)
+        waiting = operator.spawn("epaxos members add VA")
+        until(lambda: json.loads(client.execute("EPAXOS", "MEMBERS"))["change"] or waiting.poll())
+    waiting.send_signal(signal.SIGINT)
+    assert "interrupted. Nothing was changed" in waiting.communicate(timeout=WITHIN_S)[0]
+    assert waiting.returncode == 130
+    operator.type("epaxos replica VA --join --data VA")
+    operator.configure("CA")
+    assert re.search(r"(?s)VA +voter.*1 of 1 voters up", operator.type("epaxos members replace CA --with VA"))
+    with epaxos.SyncClient(config) as client:
+        assert client.get("k") == b"v"
+
+
+class Counter(epaxos.Replicated):
+    def __init__(self) -> None:
+        self.count = 0
+
+    @epaxos.writes()
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @epaxos.reads()
+    def get(self) -> int:
+        return self.count
+
+
+def test_embedded_replicas_change_by_methods_and_by_commands(operator: Operator, tmp_path: Path) -> None:
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        first = stack.enter_context(epaxos.replicate(Counter, operator.configure("CA"), "CA", data=tmp_path / "CA"))
+        first.add()
+        joining = epaxos.replicate(Counter, operator.configure("CA", "VA"), "VA", data=tmp_path / "VA", join=True)
+        added = pool.submit(epaxos.replica_of(first).add_members, "VA")
+        second = stack.enter_context(joining)
+        added.result()
+        epaxos.replica_of(second).remove_members("CA", dry_run=True)
+        epaxos.replica_of(second).switch_protocol("raft")
+        assert first.add() == 2
+        assert "raft: 1 of 1 voters up" in operator.type("epaxos members remove CA")
+        assert second.add() == 3
+        with pytest.raises(epaxos.Rejected, match="closed"):
+            epaxos.replica_of(first).barrier()
+
+
+def test_an_embedded_read_replica_that_the_file_lacks(operator: Operator, tmp_path: Path) -> None:
+    joining = epaxos.replicate(Counter, operator.configure("CA", "VA"), "VA", data=tmp_path / "VA", read_replica=True)
+    with ExitStack() as stack:
+        with epaxos.replicate(Counter, operator.configure("CA"), "CA", data=tmp_path / "CA") as voter:
+            reader = stack.enter_context(joining)
+            with pytest.raises(epaxos.Rejected, match="not a voter"):
+                reader.add()
+            assert voter.add() == 1
+            until(lambda: reader.get() == 1)
+            assert "VA: it is a read replica" in operator.type("epaxos status --at VA")
+            assert "did you mean VA" in operator.type("epaxos health --at VAA", 2)
+            operator.file.write_text(f"# mine\n{operator.file.read_text()}")
+            assert "comments of cluster.toml are not copied" in operator.type("epaxos members --toml")
+        assert reader.get() == 1
+        assert "no replica of the file answers" in operator.type("epaxos do PING --at VA", 2)

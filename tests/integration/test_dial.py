@@ -1,0 +1,87 @@
+"""Calls between replicas over TCP: slow or absent name servers, several addresses, the kernel's slow start."""
+
+from __future__ import annotations
+
+import io
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.bench.harness.cluster import free_ports
+from epaxos.net import tcp
+from epaxos.observe.log import Log
+from epaxos.testing.virtual.disk import VirtualDisk
+from tests.conftest import WITHIN_S
+from tests.integration.virtual import History
+
+pytestmark = pytest.mark.trio
+
+
+class NameServer(trio.abc.HostnameResolver):
+    """Gives two addresses for every name. Replicas listen on the second one."""
+
+    def __init__(self, delay_s: float = 0) -> None:
+        self.delay_s = delay_s
+        self.is_down = False
+        trio.socket.set_custom_hostname_resolver(self)
+
+    async def getaddrinfo(self, host: Any, port: Any, *_: Any) -> Any:
+        await trio.sleep(self.delay_s)
+        if self.is_down:
+            raise socket.gaierror(socket.EAI_AGAIN, "no name server")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")]
+
+    async def getnameinfo(self, sockaddr: Any, flags: int) -> Any:
+        raise NotImplementedError
+
+
+def two_at(host: str, handshake_ms: int = 60_000) -> epaxos.Config:
+    tables = [
+        f'[[replica]]\nname = "{name}"\npeer = "{host}:{peer}"\npeer_listen = "127.0.0.1:{peer}"\n'
+        f'client = "127.0.0.1:{client}"\n'
+        for name, (peer, client) in (("A", free_ports(2)), ("B", free_ports(2)))
+    ]
+    limits = f"[limits]\nhandshake_timeout_ms = {handshake_ms}\nrequest_timeout_ms = 60000\n"
+    return epaxos.Config.parse("".join(['cluster = "c"\nsecret = "s"\n', *tables, limits]))
+
+
+@pytest.mark.slow
+async def test_a_lookup_may_take_longer_than_the_handshake() -> None:
+    NameServer(delay_s=0.6)
+    config = two_at("peer.test", handshake_ms=500)
+    with trio.fail_after(WITHIN_S):
+        async with (
+            epaxos.open_replica(config, "A", History(), data=VirtualDisk()) as replica,
+            epaxos.open_replica(config, "B", History(), data=VirtualDisk()),
+        ):
+            assert await replica.propose(b"x") == b"1"
+
+
+async def test_the_last_addresses_are_used_while_no_name_server_answers() -> None:
+    names, config = NameServer(), two_at("peer.test")
+    (listener,) = await tcp.TcpNetwork(config, 1).listen()
+    network = tcp.TcpNetwork(config, 0)
+    async with listener:
+        for names.is_down in (False, True):
+            async with await network.dial(1) as stream:
+                assert stream.socket.getpeername() == listener.socket.getsockname()
+        with pytest.raises(OSError, match="no name server"):
+            await tcp.TcpNetwork(config, 0).dial(1)
+
+
+@pytest.mark.parametrize(
+    ("host", "setting", "warns"), [("peer.test", "1", True), ("peer.test", "0", False), ("127.0.0.1", "1", False)]
+)
+async def test_a_start_warns_of_slow_start_on_links_to_other_machines(
+    host: str, setting: str, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp, "SLOW_START", tmp_path / "setting")
+    tcp.SLOW_START.write_text(f"{setting}\n")
+    said = io.StringIO()
+    (listener,) = await tcp.TcpNetwork(two_at(host), 0, Log("A", out=said)).listen()
+    await listener.aclose()
+    assert ("net.ipv4.tcp_slow_start_after_idle=0" in said.getvalue()) == warns

@@ -1,0 +1,252 @@
+"""A replica in a thread, as programs with threads or asyncio use it."""
+
+import asyncio
+import gc
+import logging
+import os
+import socket
+import subprocess
+import sys
+import threading
+import warnings
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import epaxos
+from epaxos.bench.harness.cluster import free_ports
+from epaxos.machines.opaque import _REFUSAL
+from tests.conftest import WITHIN_S
+from tests.integration.virtual import History
+
+HANDLES = []
+
+
+class Lists(epaxos.Replicated):
+    def __init__(self):
+        self.lists = {}
+
+    @epaxos.writes("name")
+    def push(self, name: str, item):
+        self.lists.setdefault(name, []).append(item)
+        return len(self.lists[name])
+
+    @epaxos.reads("name")
+    def get(self, name: str):
+        return self.lists[name]
+
+    @epaxos.writes
+    def exhaust(self):
+        raise MemoryError
+
+    @epaxos.writes
+    def reenter(self):
+        return HANDLES.pop().get("a")
+
+
+class Echo(epaxos.StateMachine):
+    def apply(self, command):
+        if command == b"no":
+            raise epaxos.Refused("not this one")
+        return command
+
+
+@pytest.fixture
+def site(tmp_path, cluster_text):
+    """The arguments for a cluster of one. The test must leave no thread of the package."""
+    config = tmp_path / "cluster.toml"
+    config.write_text('password = "open sesame"\n' + cluster_text(1, ports=free_ports(2)))
+    before = set(threading.enumerate())
+    yield {"config": config, "name": "CA", "data": tmp_path / "ca"}
+    assert not [each for each in set(threading.enumerate()) - before if each.name.startswith("epaxos")]
+
+
+@pytest.mark.quick
+def test_threads_share_an_object_that_outlives_the_program(site):
+    with epaxos.replicate(Lists, **site) as lists, ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(lists.push, "a" * 40, range(40))) == list(range(1, 41))
+        lists.get("a").clear()
+        with pytest.raises(KeyError, match="'b'"):
+            lists.get("b")
+        with pytest.raises(AttributeError, match="no replicated method"):
+            _ = lists.lists
+        assert len(lists.get("a")) == 40
+    with pytest.raises(epaxos.Rejected, match="outside of its `with`"):
+        lists.get("a")
+    with epaxos.replicate(Lists, **site) as lists:
+        assert sorted(lists.get("a")) == list(range(40))
+
+
+def test_calls_that_share_a_command_have_outcomes_of_their_own(site):
+    async def main():
+        async with epaxos.replicate(Lists, **site) as lists:
+            cancelled = asyncio.create_task(lists.push("c", 0))
+            asyncio.get_running_loop().call_soon(cancelled.cancel)
+            calls = [lists.push("b", bytes(2 << 20)), lists.get("c"), *(lists.push("a", at) for at in range(1000))]
+            large, missing, *counts = await asyncio.gather(*calls, return_exceptions=True)
+            assert (large.reason, type(missing), sorted(counts)) == ("too_large", KeyError, list(range(1, 1001)))
+            logged = []
+            async for entry in epaxos.replica_of(lists).log():
+                logged += epaxos.calls_of(Lists, entry)
+                if len(logged) >= 1000:
+                    break
+            assert [call.arguments["item"] for call in logged] == await lists.get("a")
+            assert len({call.id for call in logged}) == 1000
+
+    asyncio.run(main())
+
+
+def test_the_block_raises_the_error_that_stopped_the_replica(site, tmp_path):
+    with pytest.raises(epaxos.MachineError, match="MemoryError"), epaxos.replicate(Lists, **site) as lists:
+        lists.exhaust()
+
+    async def main():
+        async with epaxos.replicate(Lists, **site | {"data": tmp_path / "other"}) as lists:
+            await asyncio.gather(lists.exhaust(), asyncio.Event().wait(), return_exceptions=True)
+
+    with pytest.raises(epaxos.MachineError, match="MemoryError"):
+        asyncio.run(main())
+
+
+def test_misuse_is_an_error_and_no_hang(site, monkeypatch):
+    with epaxos.replicate(Lists, **site) as lists:
+        HANDLES.append(lists)
+        with pytest.raises(RuntimeError, match="cannot call its own replica"):
+            lists.reenter()
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            child = os.fork()
+        if not child:
+            try:
+                with pytest.raises(epaxos.Rejected):
+                    next(epaxos.replica_of(lists).log())
+                lists.get("a")
+            finally:
+                os._exit("forked" not in str(sys.exception()))
+        assert os.waitpid(child, 0)[1] == 0
+    with pytest.raises(TypeError, match="a StateMachine, not str"), epaxos.open_replica(**site, machine="Echo"):
+        pass
+    monkeypatch.setattr("platform.system", lambda: "Darwin")
+    with pytest.raises(epaxos.ConfigError, match="needs Linux, not Darwin"), epaxos.replicate(Lists, **site):
+        pass
+
+
+def test_a_wrong_argument_is_named(site):
+    for name in ("name", "data", "timeout_s"):
+        with (
+            pytest.raises((TypeError, ValueError), match=f"^{name} is"),
+            epaxos.replicate(Lists, **site | {name: None}),
+        ):
+            pass
+    with pytest.raises(TypeError, match=r"epaxos\.replicate"), epaxos.open_replica(**site, machine=Lists):
+        pass
+    with pytest.raises(AttributeError, match="needs a running replica"):
+        epaxos.replicate(Lists, **site).get("a")
+    with epaxos.open_replica(**site) as replica:
+        assert replica.cluster_version >= 1
+        for position in ({"after": None}, {"after": 1.0}, {"checkpoint": "1"}):
+            with pytest.raises(ValueError, match="a cursor"):
+                replica.log(**position)
+
+
+def test_bytes_that_are_no_calls_stop_no_replicated_object(site):
+    with epaxos.replicate(Lists, **site) as lists:
+        replica = epaxos.replica_of(lists)
+        for payload in (b"hello", b"", b"1", b"\x81\x80"):
+            with pytest.raises(epaxos.Refused, match="call its methods"):
+                replica.append(payload)
+        assert epaxos.calls_of(Lists, next(replica.log())) == []
+        assert lists.push("a", 0) == 1
+
+
+def test_a_consumer_that_stops_waiting_loses_nothing_and_leaves_nothing(site):
+    async def main():
+        async with asyncio.timeout(WITHIN_S), epaxos.open_replica(**site) as replica:
+            kept, dropped = replica.log(), replica.log()
+            reader = weakref.ref(dropped._reader)
+            for entries in (dropped, kept):
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(anext(entries), 0.01)
+            del dropped
+            while reader() is not None:
+                await replica.barrier()
+                gc.collect()
+            for payload in (b"one", b"two"):
+                waiting = asyncio.ensure_future(anext(kept))
+                await replica.append(payload)
+                is_cancelled = waiting.cancel()
+                assert (await (anext(kept) if is_cancelled else waiting)).payload == payload
+
+    asyncio.run(main())
+
+
+def test_a_start_can_be_cancelled(site):
+    async def main():
+        async with asyncio.timeout(0), epaxos.replicate(Lists, **site):
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(main())
+
+
+def test_a_refusal_fails_one_command_and_its_copies(site):
+    async def main():
+        async with epaxos.open_replica(**site, machine=Echo) as replica, replica.session() as session:
+            number = session.take()
+            for _ in range(2):
+                with pytest.raises(epaxos.Refused, match=r"^not this one$"):
+                    await session.propose(b"no", number=number)
+            assert await replica.propose(_REFUSAL) == _REFUSAL
+
+    asyncio.run(main())
+
+
+def test_a_query_that_raises_stops_no_replica_at_any_start(site):
+    for count in (b"1", b"2"):
+        with epaxos.open_replica(**site, machine=History) as replica:
+            with pytest.raises(epaxos.Refused, match="ZeroDivisionError"):
+                replica.read(b"boom")
+            assert replica.propose(b"a") == count
+
+
+def test_a_plain_log_has_no_queries_and_ends_with_the_replica(site, caplog):
+    caplog.set_level(logging.INFO)
+    with epaxos.open_replica(**site, log=logging.getLogger("mine")) as replica:
+        replica.append(b"one")
+        replica.read(b"?")
+        replica.append(b"two", key=b"k")
+        entries = replica.log()
+        assert next(entries).payload == b"one"
+        _, _, keys, payload = next(entries)
+        assert (keys, payload) == ((b"k",), b"two")
+    assert list(entries) == []
+    assert ("mine", "serving", "INFO") in [(each.name, each.event, each.levelname) for each in caplog.records]
+
+
+def test_the_command_line_sees_an_embedded_replica(site):
+    with epaxos.replicate(Lists, **site) as lists:
+        address = epaxos.replica_of(lists).config.replica("CA").client
+        for sent, reply in [
+            (b"*1\r\n$4\r\nPING\r\n", b"-NOAUTH"),
+            (b"*2\r\n$4\r\nAUTH\r\n$1\r\nx\r\n", b"-WRONGPASS"),
+            (b"GET / HTTP/1.1\r\n", b"-ERR this replica is embedded"),
+        ]:
+            with socket.create_connection((address.host, address.port), WITHIN_S) as connection:
+                connection.sendall(sent)
+                assert connection.recv(1000).startswith(reply)
+        for words, shown in [(["status", "--wait", "60"], "CA"), (["finish-upgrade"], "cluster version")]:
+            command = [sys.executable, "-m", "epaxos", *words]
+            assert shown in subprocess.check_output(command, cwd=site["config"].parent, text=True)
+
+
+@pytest.mark.quick
+def test_embedding_imports_nothing_of_the_redis_store(site):
+    program = """
+import sys, epaxos
+epaxos.replicate
+with epaxos.open_replica("cluster.toml", "CA", data="ca", admin=True) as replica:
+    replica.append(b"a")
+    replica.status()
+print([name for name in sys.modules if name.startswith(("epaxos.kv", "hiredis", "click"))])
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=site["config"].parent, text=True) == "[]\n"

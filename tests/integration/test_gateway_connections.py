@@ -1,0 +1,80 @@
+"""Half-closed connections, and the list of connections."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import closing
+
+import pytest
+import trio
+from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
+
+from epaxos.config.limits import LimitsConfig
+from epaxos.kv.server.gateway import Gateway
+from epaxos.net.endpoint import carry
+from epaxos.net.loop import Loop
+from tests.conftest import WITHIN_S
+from tests.integration.fake_replica import FakeReplica
+from tests.integration.test_gateway_blocking import Site
+
+pytestmark = pytest.mark.trio
+
+Line = tuple[FakeReplica, trio.SocketStream]
+
+
+@pytest.fixture(params=["loop", "tasks"])
+async def line(request: pytest.FixtureRequest) -> AsyncIterator[Line]:
+    """A TCP connection to a gateway, under each carrier."""
+    replica = FakeReplica()
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    with closing(Loop()) as loop:
+        gateway = Gateway(replica, LimitsConfig(), carry=loop.carry if request.param == "loop" else carry)
+        async with listener, await open_stream_to_socket_listener(listener) as stream, trio.open_nursery() as nursery:
+            nursery.start_soon(loop.run, lambda: None)
+            nursery.start_soon(gateway.serve, await listener.accept())
+            yield replica, stream
+            nursery.cancel_scope.cancel()
+
+
+async def rest(stream: trio.SocketStream) -> bytes:
+    with trio.fail_after(WITHIN_S):
+        return b"".join([data async for data in stream])
+
+
+@pytest.mark.parametrize("tail", [b"", b"INCR unfinished", b"BLPOP jobs 0\r\nINCR n\r\n"])
+async def test_a_half_closed_client_gets_its_replies(line: Line, tail: bytes) -> None:
+    replica, stream = line
+    replica.holding = True
+    await stream.send_all(b"INCR n\r\nPING\r\n" + tail)
+    await stream.send_eof()
+    await replica.has_submitted.wait()
+    with trio.fail_after(WITHIN_S):
+        await wait_all_tasks_blocked(0.02)  # the end of the input does not keep the loop busy
+    replica.answer(0)
+    assert await rest(stream) == b":1\r\n+PONG\r\n"
+
+
+async def test_a_half_closed_client_gets_more_replies_than_the_socket_holds(line: Line) -> None:
+    _, stream = line
+    value = b"x" * 50_000
+    await stream.send_all(b"SET k %b\r\n" % value + b"GET k\r\n" * 200)
+    await stream.send_eof()
+    assert (await rest(stream)).count(value) == 200
+
+
+async def test_client_list_shows_the_open_connections(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+
+    async def listed(options: str) -> list[tuple[str, str, str]]:
+        rows = (await site.ask(f"CLIENT LIST{options}")).decode().split("\r\n")[1].splitlines()
+        found = [dict(pair.split("=") for pair in row.split()) for row in rows]
+        return [(each["id"], each["name"], each["flags"]) for each in found]
+
+    await site.client("CLIENT SETNAME worker", "BLPOP jobs 0")
+    await site.client("SUBSCRIBE news")
+    assert await listed("") == [("1", "worker", "b"), ("2", "", "P"), ("3", "", "N")]
+    assert await listed(" TYPE pubsub") == await listed(" ID 2 3") == [("2", "", "P")]
+    assert await listed(" TYPE replica") == []
+    assert await site.ask("CLIENT LIST TYPE odd") == b"-ERR Unknown client type 'odd'\r\n"
+    assert await site.ask("CLIENT LIST ID x") == b"-ERR Invalid client ID\r\n"
+    assert await site.ask("CLIENT LIST ID") == b"-ERR syntax error\r\n"

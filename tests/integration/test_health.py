@@ -1,0 +1,311 @@
+"""The verdict of `epaxos health` against what a cluster really does, in virtual time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import chain, combinations, count, repeat
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import epaxos
+from epaxos.cli.health import show, show_without
+from epaxos.config import Address, Config, LeaderConfig, ReplicaConfig
+from epaxos.observe.health import NO_MAJORITY, Health, Status, why_needed
+from epaxos.protocols.registry import BASELINES, PROTOCOLS
+from epaxos.terminal.console import Console
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.conftest import MakeConfig
+from tests.integration.members import Cluster, join, named, put, running, until, wipe
+from tests.integration.virtual import History
+
+pytestmark = pytest.mark.trio
+
+SETTLE_S = 5
+NOWHERE = Address("nowhere.test", 1)
+
+
+def statuses(cluster: Cluster) -> list[Status]:
+    return [
+        cluster.replicas[name].status() if name in cluster.replicas else {"name": name, "error": "no answer"}
+        for name in cluster.config.names
+    ]
+
+
+def of_release_0_2(status: Status) -> Status:
+    """Return the status as 0.2.0 reports it: a link is up if this end has connected."""
+    return {**status, "peers": {name: {"up": link["outbound"]} for name, link in status["peers"].items()}}
+
+
+async def takes_writes(cluster: Cluster) -> list[str]:
+    found = []
+    for name in cluster.replicas:
+        try:
+            await put(cluster, name)
+        except (epaxos.Rejected, epaxos.Unknown):
+            continue
+        found.append(name)
+    return sorted(found)
+
+
+def refuse_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *calls: tuple[str, str]) -> None:
+    """Refuse these (caller, called), as a firewall does. Calls in the other direction succeed."""
+    dial, names = cluster.network.dial, cluster.config.names
+
+    async def filtered(me: int, peer: Any) -> Any:
+        called = cluster.network.addresses.get(peer, me) if isinstance(peer, Address) else peer
+        return await dial(me, NOWHERE if (names[me], names[called]) in calls else peer)
+
+    monkeypatch.setattr(cluster.network, "dial", filtered)
+    for pair in calls:
+        cluster.network.reset(*pair)
+
+
+def led_by_ca(config: Config, protocol: str) -> Config:
+    return replace(config, protocol=protocol, leader=LeaderConfig(preferred="CA"))
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+async def test_the_margin_falls_with_each_dead_voter(
+    autojump_clock: MockClock, make_config: MakeConfig, protocol: str
+) -> None:
+    async with running(replace(make_config(3), protocol=protocol)) as cluster:
+        for stopped, summary in (
+            ("CA", "healthy: 3 of 3 ready, 1 voter may fail"),
+            ("VA", "degraded: 2 of 3 ready, no voter may fail"),
+            ("IR", "down: 0 of 3 ready"),
+        ):
+            await trio.sleep(SETTLE_S)
+            health = Health.of(found := statuses(cluster))
+            assert (health.summary, sorted(health.writable)) == (summary, await takes_writes(cluster))
+            assert bool(why_needed(found, [stopped])) == (not health.may_fail)
+            await cluster.stop(stopped)
+
+
+async def test_a_voter_that_was_not_asked_counts_as_down(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    async with running(make_config(3)) as cluster:
+        await cluster.stop("VA")
+        await trio.sleep(SETTLE_S)
+        ca, _, ir = statuses(cluster)
+    health = Health.of([ca, ir])
+    assert (health.summary, list(health.faults)) == ("degraded: 2 of 3 ready, no voter may fail", ["VA"])
+    assert Health.at(ca).faults == {"CA": "it cannot connect to VA"}
+    assert why_needed([ca, ir], ["VA"]) == ""
+    assert "needs 2 of the 3 voters, and only CA would" in why_needed([ca, ir], ["IR"])
+
+
+@pytest.mark.parametrize("protocol", BASELINES)
+async def test_a_link_in_one_direction_does_not_count(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, protocol: str
+) -> None:
+    async with running(led_by_ca(make_config(3), protocol)) as cluster:
+        refuse_calls(cluster, monkeypatch, ("VA", "IR"))
+        await trio.sleep(SETTLE_S)
+        found = statuses(cluster)
+        assert Health.at(found[2]).faults == {"IR": "VA cannot connect to it"}
+        for told in (found, [*map(of_release_0_2, found)]):
+            health = Health.of(told)
+            assert (health.faults, health.may_fail) == ({"VA": "it cannot connect to IR"}, 0)
+            assert [name for name in cluster.config.names if why_needed(told, [name])] == ["CA"]
+        await cluster.stop("CA")
+        await trio.sleep(SETTLE_S)
+        assert (Health.of(statuses(cluster)).health, await takes_writes(cluster)) == ("down", [])
+
+
+async def test_a_replica_that_no_peer_reaches_is_not_ready(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(make_config(3)) as cluster:
+        refuse_calls(cluster, monkeypatch, ("CA", "IR"), ("VA", "IR"))
+        await trio.sleep(SETTLE_S)
+        ir = cluster.replicas["IR"]
+        assert not ir.status()["quorum"]
+        assert "It reaches CA VA, but no connection comes back to 127.0.0.1:7402" in ir.status()["not_ready_reason"]
+        assert {'epaxos_peer_up{peer="CA"} 0', "epaxos_quorum 0", "epaxos_ready 0"} <= {*ir.prometheus().splitlines()}
+        assert Health.of(statuses(cluster)).writable == await takes_writes(cluster) == ["CA", "VA"]
+
+
+async def test_a_follower_that_cannot_call_its_leader_is_not_ready(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(led_by_ca(make_config(3), "raft")) as cluster:
+        await trio.sleep(SETTLE_S)
+        refuse_calls(cluster, monkeypatch, ("IR", "CA"))
+        await trio.sleep(SETTLE_S)
+        health = Health.of(statuses(cluster))
+        assert (health.ready, health.writable) == (2, await takes_writes(cluster))
+        assert health.faults["IR"].startswith("its link to the leader CA is down")
+
+
+@pytest.mark.parametrize(("protocol", "may_fail"), [("epaxos", 2), ("raft", 1)])
+async def test_an_election_needs_all_links_of_its_quorum(
+    autojump_clock: MockClock, make_config: MakeConfig, protocol: str, may_fail: int
+) -> None:
+    async with running(led_by_ca(make_config(5), protocol)) as cluster:
+        cluster.network.cut("OR", "JP")
+        await trio.sleep(SETTLE_S)
+        found = statuses(cluster)
+    assert Health.of(found).may_fail == may_fail
+    assert any(why_needed(found, pair) for pair in combinations(cluster.config.names, 2)) == (may_fail < 2)
+
+
+@pytest.mark.thorough
+async def test_a_flexible_quorum_spares_only_what_an_election_spares(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(led_by_ca(make_config(5), "paxos")) as cluster:
+        await cluster.replicas["CA"].switch_protocol("paxos", 2)
+        await trio.sleep(SETTLE_S)
+        assert Health.of(statuses(cluster)).summary == "healthy: 5 of 5 ready, 1 voter may fail"
+        await cluster.stop("JP")
+        assert "a new leader needs 4 of the 5 voters" in why_needed(statuses(cluster), ["CA"])
+        await cluster.stop("OR", "IR")
+        await trio.sleep(SETTLE_S)
+        health = Health.of(statuses(cluster))
+        assert (health.health, health.writable) == ("degraded", await takes_writes(cluster))
+        assert health.faults["VA"] == NO_MAJORITY
+
+
+@pytest.mark.parametrize(
+    ("fields", "fault", "needed"),
+    [
+        ({"checkpoints": {"differs_from": ["CA", "VA"]}}, "its state differs from that of CA VA", []),
+        ({"checkpoints": {"snapshot_failure": "no space"}}, "its last snapshot failed, so its log grows: no space", []),
+        ({"settings_differ": {"CA": ["password"]}}, "its settings differ from those of CA: password", []),
+        ({"tls": {"has_expired": True}}, "its certificate or a CA has expired", []),
+        ({"tls": {"reload_error": "no key"}}, "it cannot load its new certificates", []),
+        ({"read_replica": True}, "the file declares it a read replica, but it votes", []),
+        ({"cluster_id": "other"}, "its cluster id is other, and that of CA is test", ["CA", "VA"]),
+        ({"disk": {"shortage": 2}}, "it takes no writes: its disk is full", ["CA", "VA"]),
+        ({"memory": {"shortage": 2}}, "it takes no writes: its memory is full", ["CA", "VA"]),
+        ({"not_ready_reason": "it is fetching a snapshot"}, "it is fetching a snapshot", ["CA", "VA"]),
+    ],
+)
+async def test_a_fault_of_a_linked_voter_is_named(
+    autojump_clock: MockClock, make_config: MakeConfig, fields: Status, fault: str, needed: list[str]
+) -> None:
+    async with running(make_config(3)) as cluster:
+        ca, va, ir = statuses(cluster)
+    health = Health.of(found := [ca, va, {**ir, **fields}])
+    assert (health.health, list(health.faults)) == ("degraded", ["IR"]) and health.faults["IR"].startswith(fault)
+    assert [name for name in cluster.config.names if why_needed(found, [name])] == needed
+
+
+async def test_one_full_memory_stops_the_writes_of_a_whole_quorum(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(5)) as cluster:
+        *others, last = statuses(cluster)
+    found = [*others, {**last, "memory": {"shortage": 2}}]
+    assert (Health.of(found).writable, why_needed(found, ["JP"])) == ([], "")
+    assert Health.of(found).summary.endswith("ready, but no voter takes writes")
+    assert why_needed(found, ["CA"]) == "the memory of JP is full, so all replicas refuse writes"
+
+
+async def test_a_declared_read_replica_never_votes(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    config = make_config(3)
+    reader = ReplicaConfig(name="SG", peer=Address("sg.test", 1), client=Address("sg.test", 2), read_replica=True)
+    async with open_cluster(replace(config, replicas=(reader, *config.replicas)), History) as cluster:
+        await cluster.start()
+        await until(lambda: cluster.replicas["SG"].status()["ready"])
+        assert (named(cluster, "CA"), named(cluster, "CA", "read replica")) == ("CA VA IR", "SG")
+        assert not cluster.events("CA", "file_overridden")
+        await until(lambda: Health.of(statuses(cluster)).summary == "healthy: 4 of 4 ready, 1 voter may fail")
+        with pytest.raises(epaxos.ConfigError, match="SG is a read replica"):
+            await cluster.replicas["CA"].add_members("SG")
+        await cluster.stop("IR")
+        assert why_needed(statuses(cluster), ["VA"]) and not why_needed(statuses(cluster), ["SG"])
+
+
+async def test_a_voter_that_is_started_as_a_read_replica_says_that_it_votes(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        await cluster.stop("IR")
+        cluster.launch("IR", read_replica=True)
+        await until(lambda: cluster.events("IR", "file_overridden"))
+        assert "votes until `epaxos members remove IR`" in cluster.events("IR", "file_overridden")[0]["text"]
+
+
+async def test_a_learner_whose_file_names_only_itself_says_so(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(1)) as cluster:
+        join(cluster, "new", "CA")
+        await until(lambda: cluster.events("new", "learning"))
+        assert "members replace CA --with NAME" in cluster.events("new", "learning")[0]["text"]
+
+
+@pytest.mark.parametrize(("executed", "exit_code"), [((0, 5, 9), 0), ((0, 5, 5), 1)])
+async def test_a_voter_that_is_behind_is_waited_for(
+    autojump_clock: MockClock,
+    make_config: MakeConfig,
+    monkeypatch: pytest.MonkeyPatch,
+    executed: tuple[int, ...],
+    exit_code: int,
+) -> None:
+    async with running(config := make_config(3)) as cluster:
+        ca, va, ir = statuses(cluster)
+    ahead, behind = count(9), chain(executed, repeat(executed[-1]))
+
+    async def survey(_: Config) -> list[Status]:
+        return [{**ca, "executed": next(ahead)}, {**va, "executed": 9}, {**ir, "executed": next(behind)}]
+
+    monkeypatch.setattr("epaxos.cli.health.survey", survey)
+    assert await show_without(config, Console(True), ["VA"], within_s=0) == exit_code
+    ahead, behind = count(9), chain(executed, repeat(executed[-1]))
+    assert await show(config, Console(True), at=None, within_s=0) == exit_code
+
+
+async def test_the_reads_that_an_early_release_counts_are_no_lag_of_others(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(config := led_by_ca(make_config(3), "raft")) as cluster:
+        await put(cluster, "CA")
+        await trio.sleep(SETTLE_S)
+        ca, va, ir = statuses(cluster)
+    del ir["unlogged_reads"]
+
+    async def survey(_: Config) -> list[Status]:
+        return [ca, va, {**ir, "executed": ir["executed"] + 9}]
+
+    monkeypatch.setattr("epaxos.cli.health.survey", survey)
+    assert await show_without(config, Console(True), ["IR"], within_s=0) == 0
+
+
+async def test_voters_of_the_first_release_count_beside_a_later_one(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        *first, later = statuses(cluster)
+    found = [*({key: each[key] for key in ("name", "peers", "quorum", "detail")} for each in first), later]
+    assert Health.of(found).summary == "healthy: 3 of 3 ready, 1 voter may fail"
+
+
+async def test_a_learner_that_refuses_the_login_is_not_called_silent(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        found = [*statuses(cluster), {"name": "SG", "error": "WRONGPASS", "denied": True}]
+    assert Health.of(found).notes == {"SG": "WRONGPASS"}
+
+
+async def test_the_absent_replicas_of_a_restore_are_to_be_started(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(1)) as cluster:
+        (ca,) = statuses(cluster)
+    found = [{**ca, "not_ready_reason": "it is restoring the cluster: waiting"}, {"name": "VA", "error": "no answer"}]
+    assert Health.of(found).notes == {"VA": "it must run for the restore (no answer)"}
+
+
+async def test_a_lost_disk_is_one_fault(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    async with running(make_config(3)) as cluster:
+        await wipe(cluster, "VA")
+        await trio.sleep(SETTLE_S)
+        ca, _, ir = statuses(cluster)
+    learner = {**ir, "name": "VA", "role": "learner", "not_ready_reason": "it is a learner"}
+    health = Health.of([ca, learner, ir])
+    assert (health.faults, health.may_fail) == ({"VA": "it is a learner"}, 0)

@@ -1,0 +1,119 @@
+"""Locks of the native client, between sites in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from epaxos.client import Client
+from epaxos.client.lock import ASK_EVERY_S, Held
+from epaxos.config import Config
+from epaxos.errors import LockLost
+from epaxos.kv.machine import Kv
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.conftest import ClusterText
+from tests.integration.test_clients import Site
+from tests.integration.virtual import ROUND_US, linked, quiet, set_world
+
+pytestmark = pytest.mark.trio
+TTL_S = 10.0
+
+
+@pytest.fixture
+async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Site]:
+    async with trio.open_nursery() as nursery, open_cluster(Config.parse(cluster_text(3)), Kv) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        await linked(cluster)
+        await quiet(cluster)
+        yield Site(cluster, nursery)
+        nursery.cancel_scope.cancel()
+
+
+def client(site: Site, near: str, *, only: bool = False) -> Client:
+    """A client that prefers a replica, or that can reach no other."""
+    config = site.cluster.config
+    return Client(config.only(near) if only else config, near, connect=site.connect, retry_ms=2_000)
+
+
+async def test_one_at_a_time_with_tokens_that_grow(site: Site, autojump_clock: MockClock) -> None:
+    inside: list[str] = []
+    tokens: list[int] = []
+
+    async def work(near: str) -> None:
+        async with client(site, near) as kv:
+            for _ in range(5):
+                async with kv.lock("job", ttl=TTL_S, holder=near) as held:
+                    assert inside == []
+                    inside.append(near)
+                    tokens.append(held.token)
+                    assert await kv.leader("job") == near.encode()
+                    await trio.sleep(0.2)
+                    inside.pop()
+
+    async with trio.open_nursery() as nursery:
+        for name in site.cluster.config.names:
+            nursery.start_soon(work, name)
+    assert tokens == sorted(set(tokens)) and len(tokens) == 15
+    async with client(site, "CA") as kv:
+        assert await kv.leader("job") is None
+
+
+async def test_a_lock_outlives_its_lifetime_while_its_holder_lives(site: Site, autojump_clock: MockClock) -> None:
+    async with client(site, "CA") as kv, kv.lock("job", ttl=1) as held:
+        await trio.sleep(30)
+        held.check()
+        with trio.move_on_after(5):
+            async with kv.lock("job"):
+                raise AssertionError("two hold it")
+
+
+async def test_a_dead_holder_learns_of_it_no_later_than_others_get_the_lock(
+    site: Site, autojump_clock: MockClock
+) -> None:
+    """Its only replica dies, and its client cannot renew the lock."""
+    lost_s: list[float] = []
+    held: list[Held] = []
+
+    async def hold() -> None:
+        async with client(site, "CA", only=True) as kv:
+            with pytest.raises(LockLost, match="job"):
+                async with kv.lock("job", ttl=TTL_S) as mine:
+                    held.append(mine)
+                    await trio.sleep_forever()
+            lost_s.append(trio.current_time())
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(hold)
+        await trio.sleep(5)
+        assert held
+        await site.cluster.stop("CA", cancel=True)
+        died_s = trio.current_time()
+        async with client(site, "VA") as kv, kv.elect("job", "VA", ttl=TTL_S) as mine:
+            taken_s = trio.current_time()
+            assert mine.token > held[0].token
+            assert taken_s - died_s <= TTL_S + ASK_EVERY_S + 3 * ROUND_US / 1e6
+            assert lost_s and lost_s[0] <= taken_s
+            assert held[0].is_lost
+
+
+async def test_who_gives_up_waiting_leaves_nothing_behind(site: Site, autojump_clock: MockClock) -> None:
+    async with client(site, "CA") as kv:
+        async with kv.lock("job", holder="first"):
+            with trio.move_on_after(3) as scope:
+                async with kv.lock("job"):
+                    raise AssertionError("two hold it")
+            assert scope.cancelled_caught
+            assert await kv.leader("job") == b"first"
+        assert await kv.exists("job") == 0
+
+
+@pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf")])
+async def test_an_impossible_lifetime_is_an_error(site: Site, ttl: float, autojump_clock: MockClock) -> None:
+    async with client(site, "CA") as kv:
+        with pytest.raises(ValueError, match="ttl is a time in seconds"):
+            async with kv.lock("job", ttl=ttl):
+                raise AssertionError("it is held")

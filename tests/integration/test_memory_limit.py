@@ -1,0 +1,87 @@
+"""The memory limit on made-up measurements: its source, its levels, and its effect on peers."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import epaxos
+from epaxos.config import Config
+from epaxos.engine.batching.pressure import Pressure
+from epaxos.observe.log import Log
+from epaxos.shell import heap, memory
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.conftest import ClusterText
+from tests.integration.virtual import History, linked
+
+
+@pytest.mark.parametrize(
+    ("groups", "root", "kind", "files"),
+    [
+        ("0::/a/b", "/", "cgroup2", {"a/b/memory.max": "max", "a/memory.max": "5000"}),
+        ("0::/", "/", "cgroup2", {"memory.max": "9000", "memory.high": "5000"}),
+        ("4:memory:/docker/x\n3:cpu:/other\n0::/", "/docker/x", "cgroup", {"memory.limit_in_bytes": "5000"}),
+        ("4:memory:/pod/x", "/pod/x", "cgroup", {"memory.stat": "rss 7\nhierarchical_memory_limit 5000"}),
+    ],
+    ids=["a slice above the service", "a container", "a container of version 1", "an invisible parent"],
+)
+def test_the_lowest_limit_of_the_cgroups_counts(
+    groups: str, root: str, kind: str, files: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mounts = f"1 0 0:1 / / rw - ext4 /dev/a rw\n2 1 0:2 {root} {tmp_path} rw shared:4 - {kind} cgroup rw"
+    for name, text in {**files, "cgroup": groups, "mountinfo": mounts}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    monkeypatch.setattr(heap, "PROC", tmp_path)
+    assert heap.allowed(heap.sizes()) == (5000, "the cgroup")
+
+
+@pytest.mark.parametrize(
+    ("setting", "has_default", "freed", "levels"),
+    [
+        (0, True, 0, {790: 0, 800: 1, 999: 1, 1000: 2, 990: 2, 970: 1, 785: 1, 770: 0}),
+        (0, True, 700, {1300: 0, 1350: 2}),
+        (100, False, 0, {50: 0, 100: 2}),
+        (0, False, 0, {1500: 0}),
+    ],
+    ids=["default", "fragmented", "setting", "a machine that cannot delete"],
+)
+def test_levels_of_pressure(
+    setting: int, has_default: bool, freed: int, levels: dict[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (("MEASURE_EVERY_S", 0), ("SURVEY_EVERY_S", 0), ("SURVEY_SHARE", float("inf"))):
+        monkeypatch.setattr(memory, name, value)
+    monkeypatch.setattr(heap, "allowed", lambda _: (1500, "the machine"))
+    monkeypatch.setattr(heap.FreedMemory, "measure", lambda *_: freed)
+    limit = memory.MemoryLimit(setting, Log("CA", out=io.StringIO()), has_default=has_default)
+    for resident, level in levels.items():
+        monkeypatch.setattr(heap, "sizes", lambda resident=resident: heap.Sizes(resident, 0, 0))
+        limit.look()
+        assert limit.pressure == level, resident
+
+
+@pytest.mark.trio
+async def test_a_full_replica_blocks_writes_at_its_peers_for_as_long_as_it_is_up(
+    autojump_clock: MockClock, cluster_text: ClusterText, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory, "MEASURE_EVERY_S", 0)
+    config = Config.parse(cluster_text(3), overrides=[f"limits.memory_bytes={1 << 45}"])
+    async with open_cluster(config, History) as cluster:
+        await cluster.start("VA", "IR")
+        monkeypatch.setattr(cluster.replicas["IR"]._driver.memory, "_level", lambda: Pressure.FULL)
+        await trio.sleep(2)
+        await cluster.start("CA")  # it hears of it on a new link
+        await linked(cluster)
+        await trio.sleep(2)
+        for replica in cluster.replicas.values():
+            with pytest.raises(epaxos.Rejected, match=r"^no_memory"):
+                await replica.propose(b"refused", writes=[b"k"])
+            await replica.barrier()
+        async with cluster.replicas["CA"].session() as session:
+            await cluster.stop("IR")
+            await trio.sleep(2)
+            assert await session.propose(b"taken", writes=[b"k"]) == b"1"

@@ -1,0 +1,232 @@
+"""The preflight check on whole replicas, in virtual time: reports reach it, and its answers reach the operator."""
+
+from __future__ import annotations
+
+import json
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any, Final
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import epaxos
+from epaxos.config.limits import LimitsConfig
+from epaxos.engine.batching.pressure import Pressure
+from epaxos.membership.role import Membership
+from epaxos.peers.report import Report
+from epaxos.runtime.clock import WALL, now_us
+from epaxos.shell import admin
+from epaxos.shell.memory import MemoryLimit
+from epaxos.testing.virtual.cluster import BEGAN_US
+from tests.conftest import ClusterText, MakeConfig
+from tests.integration.members import Cluster, join, named, put, running, until
+from tests.integration.test_checkpoints import small, write
+from tests.integration.test_health import SETTLE_S, refuse_calls
+
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
+
+AHEAD_US: Final = ContextVar("ahead", default=0)
+"""The error of the wall clock, for the replicas that a task starts."""
+FIELDS_OF_0_2_0: Final = (
+    *("peer", "client", "links", "draining", "is_drained", "is_read_replica", "lag_us", "behind", "clock_ahead_us"),
+)
+
+
+@pytest.fixture(params=[False, True], ids=["reports", "reports of 0.2.0"])
+def either_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    report = Membership.report
+    if request.param:
+        monkeypatch.setattr(
+            Membership, "report", lambda self: Report(**{key: getattr(report(self), key) for key in FIELDS_OF_0_2_0})
+        )
+
+
+@pytest.mark.usefixtures("either_release")
+async def test_a_voter_that_fetches_is_no_part_of_the_next_quorum(
+    autojump_clock: MockClock, cluster_text: ClusterText
+) -> None:
+    async with running(small(cluster_text(3))) as cluster:
+        await cluster.stop("IR")
+        await write(cluster, "CA", 0, 100)
+        await cluster.stop("CA")
+        cluster.network.wire("VA", "IR").bytes_per_s = 15_000
+        await cluster.start("IR")
+        await until(lambda: cluster.events("IR", "fetching"))
+        with pytest.raises(
+            epaxos.Rejected, match=r"would lose the quorum, because IR (fetches|waits for|is catching up)"
+        ):
+            await cluster.replicas["VA"].remove_members("CA")
+        assert cluster.replicas["VA"].members()["epoch"] == 0
+
+
+@pytest.mark.usefixtures("either_release")
+async def test_a_wrong_clock_gets_no_say_and_its_voter_can_be_replaced(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    WALL.set(lambda: BEGAN_US + now_us() + AHEAD_US.get())
+    AHEAD_US.set(3_600_000_000)
+    await cluster.stop("IR")
+    await cluster.start("IR")
+    join(cluster, "OR")
+    AHEAD_US.set(0)
+    join(cluster, "JP")
+    with pytest.raises(epaxos.Rejected, match=r"lose the quorum, because the clock of IR is 3[56]\d\d\.\d s off"):
+        await cluster.replicas["VA"].remove_members("CA")
+    with pytest.raises(epaxos.Rejected, match=r"the clock of OR is 3[56]\d\d\.\d s off"):
+        await cluster.replicas["VA"].add_members("OR")
+    await cluster.replicas["VA"].replace_member("IR", "JP")
+    assert named(cluster, "VA") == "CA VA JP"
+
+
+async def test_a_voter_with_a_full_disk_is_no_part_of_the_next_quorum(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    cluster.disks["VA"].room_bytes = 1_000_000
+    await until(lambda: cluster.events("VA", "disk_full"))
+    with pytest.raises(epaxos.Rejected, match="would lose the quorum, because the disk of VA is full"):
+        await cluster.replicas["CA"].remove_members("IR")
+    await cluster.replicas["CA"].remove_members("VA")
+
+
+async def test_a_voter_with_a_hung_disk_proposes_nothing(autojump_clock: MockClock, cluster: Cluster) -> None:
+    cluster.disks["CA"].stick()
+    await put(cluster, "VA")
+    await until(lambda: cluster.replicas["CA"].members()["obstacle"])
+    with pytest.raises(epaxos.Rejected, match=r"the disk of CA completes no write.*Another voter"):
+        await cluster.replicas["CA"].switch_protocol("raft")
+    cluster.disks["CA"].release()
+    await cluster.replicas["CA"].switch_protocol("raft")
+
+
+@pytest.mark.parametrize(
+    "refused",
+    [[("IR", "VA"), ("OR", "IR"), ("VA", "OR")], [("IR", "VA"), ("OR", "IR"), ("OR", "VA")]],
+    ids=["a ring", "a chain"],
+)
+async def test_links_in_one_direction_make_no_next_quorum(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, refused: list[tuple[str, str]]
+) -> None:
+    """Only CA has links in both directions, so only the reports of the others show that it is needed."""
+    async with running(make_config(4)) as cluster:
+        with monkeypatch.context() as firewall:
+            refuse_calls(cluster, firewall, *refused)
+            await trio.sleep(SETTLE_S)
+            with pytest.raises(epaxos.Rejected, match=r"would lose the quorum, because \w+ cannot reach"):
+                await cluster.replicas["CA"].remove_members("CA")
+        refuse_calls(cluster, monkeypatch, *refused[1:])
+        await trio.sleep(SETTLE_S)
+        await cluster.replicas["CA"].remove_members("CA", dry_run=True)
+
+
+async def test_a_learner_without_space_for_the_snapshot_is_refused(
+    autojump_clock: MockClock, cluster_text: ClusterText
+) -> None:
+    async with running(small(cluster_text(3))) as cluster:
+        await write(cluster, "CA", 0, 50)
+        cluster.add("OR")
+        cluster.disks["OR"].room_bytes = 100_000
+        cluster.launch("OR", join=True)
+        await until(lambda: cluster.events("OR", "fetch_failed"))
+        with pytest.raises(epaxos.Rejected, match="no_room: OR has no space for the snapshot of 1 MB"):
+            await cluster.replicas["CA"].add_members("OR")
+
+
+async def test_a_learner_at_its_memory_limit_is_refused(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def look(self: MemoryLimit) -> bool:
+        before, self.pressure = self.pressure, Pressure.FULL if self._setting_bytes else Pressure.NONE
+        return before is not self.pressure
+
+    monkeypatch.setattr(MemoryLimit, "look", look)
+    cluster.add("OR")
+    cluster.files["OR"] = replace(cluster.files["OR"], limits=LimitsConfig(memory_bytes=1))
+    cluster.launch("OR", join=True)
+    with pytest.raises(epaxos.Rejected, match="no_memory: OR is at its memory limit"):
+        await cluster.replicas["CA"].add_members("OR")
+    assert await put(cluster, "CA") == 1
+
+
+@pytest.mark.parametrize(("odd", "password"), [("OR", None), ("OR", b"another"), ("VA", b"another")])
+async def test_a_difference_in_settings_blocks_only_promotions(
+    autojump_clock: MockClock, make_config: MakeConfig, odd: str, password: bytes | None
+) -> None:
+    async with running(replace(make_config(2), password=b"right")) as cluster:
+        await cluster.stop("VA")
+        cluster.add("OR")
+        cluster.files[odd] = replace(cluster.files.get(odd, cluster.config), password=password)
+        await cluster.start("VA")
+        cluster.launch("OR", join=True)
+        with pytest.raises(epaxos.Rejected, match=f"the settings of {odd} and CA differ in password"):
+            await cluster.replicas["CA"].add_members("OR")
+        await cluster.replicas["CA"].switch_protocol("raft")
+        if odd == "VA":
+            await cluster.replicas["CA"].replace_member("VA", "OR")
+
+
+async def test_a_voter_that_dies_during_a_change_of_settings_is_replaced(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    await cluster.stop("VA")
+    cluster.files["VA"] = replace(cluster.config, password=b"the next one")
+    await cluster.start("VA")
+    await cluster.stop("IR")
+    join(cluster, "OR")
+    await cluster.replicas["CA"].replace_member("IR", "OR")
+    assert [name for name, _ in cluster.replicas["CA"].status()["voters"]] == ["CA", "VA", "OR"]
+
+
+async def test_a_dry_run_gives_the_answer_and_changes_nothing(autojump_clock: MockClock, cluster: Cluster) -> None:
+    ca = cluster.replicas["CA"]
+    with pytest.raises(epaxos.Rejected, match=r"no learner OR is connected.*The change would wait"):
+        await ca.add_members("OR", dry_run=True)
+    join(cluster, "OR")
+    await ca.add_members("OR", dry_run=True)
+    await ca.replace_member("VA", "OR", dry_run=True)
+    await ca.switch_protocol("raft", dry_run=True)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: ca.remove_members("VA", dry_run=True))
+        while nursery.child_tasks:
+            assert not ca._driver.membership.report().draining
+            await trio.sleep(0.02)
+    await cluster.stop("IR")
+    with pytest.raises(epaxos.Rejected, match="would lose the quorum, because IR does not answer"):
+        await ca.remove_members("VA", dry_run=True)
+    assert ca.members()["epoch"] == 0
+
+
+async def test_a_dry_run_over_the_admin_port(autojump_clock: MockClock, cluster: Cluster) -> None:
+    def ask(*words: bytes) -> Any:
+        return json.loads(
+            admin.answer(cluster.replicas["CA"], [b"EPAXOS", b"CHANGE", b"t", *words], {}).split(b"\r\n")[1]
+        )
+
+    ask(b"CHECK", b"60", b"remove", b"VA")
+    await until(lambda: ask()["state"] == "done")
+    assert named(cluster, "CA") == "CA VA IR"
+
+
+async def miss_a_change(cluster: Cluster) -> None:
+    """Cut IR off, and switch the others to Raft."""
+    for name in ("CA", "VA"):
+        cluster.network.cut("IR", name)
+    await cluster.replicas["CA"].switch_protocol("raft")
+
+
+async def test_settle_at_a_voter_that_lags_ends_with_its_own_stop(autojump_clock: MockClock, cluster: Cluster) -> None:
+    ir = cluster.replicas["IR"]
+    await miss_a_change(cluster)
+    ir._driver.engine.preflight.obstacle = lambda following, asked_us: None  # as if the check came before the change
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ir.settle)
+        await trio.sleep(1)
+        cluster.network.heal()
+    assert ir.members()["epoch"] == 2
+
+
+async def test_a_voter_that_lags_does_not_vouch_for_the_protocol(autojump_clock: MockClock, cluster: Cluster) -> None:
+    await miss_a_change(cluster)
+    with pytest.raises(epaxos.Rejected, match="no_quorum"):
+        await cluster.replicas["IR"].switch_protocol("epaxos")

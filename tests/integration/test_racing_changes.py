@@ -1,0 +1,81 @@
+"""Changes of the members that race, or whose command goes away, on whole replicas in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import epaxos
+from epaxos.membership import changes
+from epaxos.membership.plan import Plan
+from tests.integration.members import Cluster, join, named, until
+
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
+
+
+async def waiting_for_a_learner(cluster: Cluster) -> changes.Changes:
+    """Begin a remote client's change at CA, which waits because its learner has not started."""
+    jobs = cluster.replicas["CA"].changes
+    jobs.start("token", Plan(add=("OR",)), 600)
+    await until(lambda: "no learner OR" in jobs.poll("token")["text"])
+    return jobs
+
+
+async def failure(jobs: changes.Changes) -> str:
+    await until(lambda: jobs.poll("token")["state"] in ("done", "failed"))
+    assert jobs.poll("token")["error"] == "Rejected"
+    return jobs.poll("token")["text"]
+
+
+async def test_a_replica_makes_one_change_at_a_time(autojump_clock: MockClock, cluster: Cluster) -> None:
+    await waiting_for_a_learner(cluster)
+    with pytest.raises(epaxos.Rejected, match="another change is in progress"):
+        await cluster.replicas["CA"].remove_members("IR")
+    assert named(cluster, "CA") == "CA VA IR"
+
+
+async def test_a_change_is_not_made_on_top_of_one_that_its_operator_has_not_seen(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "START_S", 600)
+    monkeypatch.setattr(changes, "LEASE_S", 600)
+    jobs = await waiting_for_a_learner(cluster)
+    await cluster.replicas["VA"].remove_members("IR")
+    join(cluster, "OR")
+    assert "another change came first" in await failure(jobs)
+    assert named(cluster, "CA") == "CA VA"
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False], ids=["interrupted", "silent"])
+async def test_a_change_is_not_made_after_its_command_has_ended(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
+) -> None:
+    monkeypatch.setattr(changes, "START_S", 600)
+    jobs = await waiting_for_a_learner(cluster)
+    jobs.poll("token", cancel=is_cancelled)
+    await trio.sleep(0 if is_cancelled else changes.LEASE_S + 1)
+    join(cluster, "OR")
+    assert "the command that asked for the change has ended" in await failure(jobs)
+    assert named(cluster, "CA") == "CA VA IR"
+
+
+async def test_the_outcome_of_a_change_that_a_replica_does_not_know_is_unknown(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    with pytest.raises(epaxos.Unknown, match="knows no such change"):
+        cluster.replicas["CA"].changes.poll("of an earlier incarnation")
+
+
+async def test_a_committed_change_whose_voters_do_not_enter_is_not_reported_as_done(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose = changes.Changes._propose
+
+    async def propose_without_va(self: changes.Changes, *arguments: object) -> bool:
+        await cluster.stop("VA")
+        return await propose(self, *arguments)
+
+    monkeypatch.setattr(changes.Changes, "_propose", propose_without_va)
+    with pytest.raises(epaxos.Unknown, match="is committed, and has no quorum without VA"):
+        await cluster.replicas["CA"].remove_members("IR")

@@ -1,0 +1,99 @@
+"""Scripts under whole replicas in virtual time: good, bad and hostile ones leave one state everywhere."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from epaxos.config import Config
+from epaxos.kv.machine import PyKv
+from epaxos.kv.scripting.calls import sha1
+from epaxos.kv.server.scripts import Scripts
+from epaxos.packing import encode_run
+from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from tests.conftest import ClusterText
+from tests.integration.virtual import linked, set_world
+from tests.unit.kv.test_kv import LIMITS
+
+pytestmark = pytest.mark.trio
+
+Cluster = VirtualCluster[PyKv]
+
+COUNT = "return redis.call('incr', KEYS[1])"
+SCRIPTS = (
+    COUNT,
+    "redis.call('lpush', KEYS[2], redis.call('incr', KEYS[1])) return redis.call('llen', KEYS[2])",
+    "redis.call('set', 'seen:' .. redis.call('incr', KEYS[1]), 1) return #redis.call('keys', 'seen:*')",
+    "redis.call('incr', KEYS[1]) redis.call('del', KEYS[2]) while true do end",
+    "redis.call('incr', KEYS[1]) error('late')",
+    "redis.call('set', KEYS[2], 'x') return string.rep('x', 1e12)",
+    "redis.call('flushall') local function f() return f() + 1 end return f()",
+    "local t = {} for i = 1, 9 do t['k' .. i] = i end for k in pairs(t) do redis.call('rpush', KEYS[2], k) end",
+    "return redis.call('set', KEYS[2], tostring({}) .. math.random() .. redis.call('time')[1])",
+)
+
+
+@pytest.fixture
+async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: int) -> AsyncIterator[Cluster]:
+    """Three replicas with links."""
+    async with open_cluster(Config.parse(cluster_text(3)), PyKv, seed=chance) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        await linked(cluster)
+        yield cluster
+
+
+async def ask(cluster: Cluster, name: str, *words: bytes) -> bytes:
+    replica = cluster.replicas[name]
+    command = Scripts(replica.secret, cluster.machines[name].script).command(words, LIMITS)
+    assert isinstance(command, tuple)
+    with trio.fail_after(60):
+        return await replica.ask_run(encode_run(replica.secret, [command]))
+
+
+async def test_replicas_agree_on_whatever_scripts_do(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("epaxos.kv.lua.run.STEPS", 100_000)
+
+    async def send(name: str, script: str) -> None:
+        for keys in ((b"n", b"l"), (b"m", b"l")):
+            await ask(cluster, name, b"eval", script.encode(), b"2", *keys)
+
+    async with trio.open_nursery() as nursery:
+        for name in cluster.config.names:
+            for script in SCRIPTS:
+                nursery.start_soon(send, name, script)
+    await ask(cluster, "CA", b"script", b"load", COUNT.encode())
+    await trio.sleep(10)
+    states = {machine.digest() for machine in cluster.machines.values()}
+    assert len(states) == 1 and all(len(machine) for machine in cluster.machines.values())
+    await cluster.stop()
+    await cluster.start()
+    await linked(cluster)
+    assert {machine.digest() for machine in cluster.machines.values()} == states
+    assert await ask(cluster, "VA", b"evalsha", sha1(COUNT.encode()), b"1", b"new") == b":1\r\n"
+
+
+async def test_evalsha_is_ordered_against_loads_and_flushes_elsewhere(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    name, replies = sha1(COUNT.encode()), []
+
+    async def count(site: str) -> None:
+        replies.extend([await ask(cluster, site, b"evalsha", name, b"1", site.encode()) for _ in range(20)])
+
+    async with trio.open_nursery() as nursery:
+        for site in cluster.config.names:
+            nursery.start_soon(count, site)
+        for number in range(1, 4):
+            await ask(cluster, "CA", b"script", b"load", COUNT.encode())
+            assert await ask(cluster, "VA", b"evalsha", name, b"1", b"n") == b":%d\r\n" % number
+            await ask(cluster, "VA", b"script", b"flush")
+            assert (await ask(cluster, "CA", b"evalsha", name, b"1", b"n")).startswith(b"-NOSCRIPT")
+    await trio.sleep(10)
+    assert {reply[:1] for reply in replies} == {b":", b"-"}
+    assert len({machine.digest() for machine in cluster.machines.values()}) == 1

@@ -1,0 +1,153 @@
+"""Bugs in the rules of membership and repair that no scenario file can reach, each with a test that must fail."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from epaxos.testing.mutants import process
+from tests.conftest import WITHIN_S
+
+RUN = """
+import json, runpy, sys, pytest
+runpy.run_path(sys.argv[1])["install"]([json.loads(sys.argv[2])])
+sys.exit(pytest.main(["-xq", "--tb=short", "-p", "no:cacheprovider", *sys.argv[3:]]))
+"""
+
+MUTANTS = {
+    "a-change-without-a-quorum": (
+        "members would_lose_the_quorum",
+        "engine.preflight",
+        "None if is_heard else _no_answer(name)",
+        "None",
+    ),
+    "settled-by-an-old-stop": (
+        "preflight settle_at_a_voter",
+        "membership.changes",
+        "if await self._propose(job, following):",
+        "if await self._propose(job, following) or job.plan == Plan():",
+    ),
+    "a-dry-run-proposes": (
+        "preflight dry_run_gives",
+        "membership.changes",
+        "job.is_dry_run or self._is",
+        "self._is",
+    ),
+    "done-before-the-entry": (
+        "members may_go_when",
+        "membership.changes",
+        "await self._await_entry(job, following)",
+        "pass",
+    ),
+    "no-rollback-check-for-joiners": (
+        "members old_copy_of_a_joined",
+        "peers.rollback_check",
+        "if not (why_not or self._outdated):",
+        "if mine.is_founder and not (why_not or self._outdated):",
+    ),
+    "a-used-machine-is-reloaded": ("members m24", "shell.incarnation", " or driver.engine.applier.groups", ""),
+    "refused-on-agreeing": (
+        "upgrades m19",
+        "peers.cluster_version",
+        "newest >= self._announced",
+        "newest >= self._peer_records.agreed",
+    ),
+    "an-earlier-release-stays": (
+        "upgrades left_out",
+        "peers.cluster_version",
+        "newest >= self._announced",
+        "True",
+    ),
+    "heard-before-the-refusal-is-durable": (
+        "upgrades takes_no_message",
+        "peers.cluster_version",
+        "self._announced > max(self.number, everywhere)",
+        "False",
+    ),
+    "a-backup-without-a-barrier": (
+        "backup lagging_replica",
+        "backup.export",
+        "self._put(Submit(export, 0, barrier_run(), 1, now_us() + self._timeout_us))",
+        "export.reply(0, 1, b'')",
+    ),
+    "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[end, stop]", "[stop]"),
+    "session-numbers-start-over": ("restore m10", "backup.restore", " base=base,", ""),
+    "only-known-locks-are-raised": ("restore m11", "kv.fencing", "or 0) <", "or 2^53) <"),
+    "a-base-from-the-backup": ("restore m12", "backup.restore", "time.time_ns() // 1_000, ", ""),
+    "a-restored-replica-serves-alone": (
+        "restore m17",
+        "membership.role",
+        "self.is_voter and not self.is_restoring",
+        "self.is_voter",
+    ),
+    "skipped-though-applied": ("restore m28", "backup.skip", "standing is Standing.APPLIED and not force", "False"),
+    "a-retry-is-not-skipped": ("restore omits_the_retries", "backup.skip", "self._retried.add(stamp[:2])", "pass"),
+    "an-old-copy-votes": (
+        "restore old_copies",
+        "backup.survivors",
+        " and _is_current(path, identity, log, identities)",
+        "",
+    ),
+    "a-diverged-snapshot-is-recovered": (
+        "recovery last_agreed",
+        "backup.candidates",
+        " or each.comparison is Comparison.OUTVOTED",
+        "",
+    ),
+    "a-stored-majority-is-ignored": ("recovery decides_a_dispute", "backup.candidates", "stored or {", "{"),
+    "a-dispute-is-forgotten": (
+        "recovery one_side",
+        "engine.snapshot.checkpoints",
+        "found = Comparison.DISPUTED",
+        "continue",
+    ),
+    "damage-heals": ("recovery damage_lasts", "backup.candidates", "max(doubt, _without", "max(Doubt.NONE, _without"),
+    "a-coin-decides": ("recovery equal_claim", "backup.candidates", "return Doubt.CONTESTED", "return Doubt.DISPUTED"),
+    "complete-despite-a-dispute": ("recovery one_side", "backup.recover", " and not is_disputed", ""),
+    "an-overwritten-snapshot": ("recovery overwritten", "backup.recover", " and each.is_intact()", ""),
+    "a-gap-in-the-log": ("recovery before_a_gap", "backup.recover", "[0] > reached", "[0] < 0"),
+    "the-log-begins-late": ("recovery gives_way", "backup.recover", "executed, after,", "executed, after + 1,"),
+    "a-quorum-without-a-barrier": (
+        "recovery only_voted",
+        "backup.rerun",
+        "while not any(each.has_passed_barrier for each in self.copies):",
+        "while len(self.voters) < 2:",
+    ),
+    "commits-need-a-majority": ("recovery flexible", "backup.recover", "smallest = min(", "smallest = max("),
+    "forks-are-merged": ("recovery founded_again", "backup.survivors", "!= disk for member", "is None for member"),
+    "strangers-are-merged": ("recovery founded_again", "backup.survivors", "return is_informed and", "return 0 and"),
+    "an-empty-founder-votes": ("recovery met_no_peer", "backup.survivors", "return False  # a founder", "pass  #"),
+    "the-arguments-decide": ("recovery order_of", "backup.survivors", "lambda each: each.rank", "lambda each: 0"),
+    "a-disputed-backup": ("backup avoids_a_disputed", "backup.export", "else (None, False)", "else (head, False)"),
+    "a-sole-founder-is-deaf": (
+        "founding has_grown",
+        "peers.rollback_check",
+        "len(names) == 1 and",
+        "False and",
+    ),
+    "a-minority-has-everything": ("restore old_copies", "backup.recover", "smallest > last.n", "smallest >= last.n"),
+    "salvaged-after-the-stop": ("backup after_a_committed_stop", "backup.recover", "if ends:", "if False:"),
+    "complete-despite-a-stop": (
+        "backup after_a_committed_stop",
+        "backup.recover",
+        " and not self._has_open_stop",
+        "",
+    ),
+}
+"""Name -> (the file and a part of the name of the test, module, right text, wrong text)."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mutant_dies(name: str, tmp_path: Path) -> None:
+    test, module, right, wrong = MUTANTS[name]
+    file, words = test.split()
+    chosen = [Path(__file__).with_name(f"test_{file}.py"), "-k", words, f"--basetemp={tmp_path}"]
+    line = [sys.executable, "-c", RUN, process.__file__, json.dumps([f"epaxos.{module}", right, wrong]), *chosen]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=WITHIN_S, check=False)
+    print(done.stdout, done.stderr)
+    assert "1 failed" in done.stdout and "a mutant needs exactly one" not in done.stdout

@@ -1,0 +1,239 @@
+"""Replicas that are frozen, cut off or stuck on their disk, as clients and operators see them. Times are virtual."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from epaxos.client import Change, Client
+from epaxos.config import Address, Config
+from epaxos.errors import Rejected, Unknown
+from epaxos.kv.machine import Kv
+from epaxos.protocols.registry import BASELINES
+from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.network import Wire
+from tests.conftest import ClusterText
+from tests.integration.fake_replica import request
+from tests.integration.test_clients import Site, ask
+from tests.integration.virtual import linked, set_world
+
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
+
+
+class World(Site):
+    """A cluster whose clients have a wire to and from each replica."""
+
+    def __init__(self, cluster: VirtualCluster[Kv], nursery: trio.Nursery) -> None:
+        super().__init__(cluster, nursery)
+        self.wires = {name: (Wire(), Wire()) for name in cluster.config.names}
+        for gateway in self.gateways.values():
+            nursery.start_soon(gateway.run)
+
+    async def connect(self, address: Address) -> trio.abc.Stream:
+        await trio.lowlevel.checkpoint()
+        name = next(each.name for each in self.cluster.config.replicas if each.client == address)
+        return self.call(name, there=self.wires[name][0], back=self.wires[name][1])
+
+    def client(self, near: str = "CA", retry_ms: int = 30_000) -> Client:
+        return Client(self.cluster.config, near, connect=self.connect, retry_ms=retry_ms)
+
+    def cut_off(self, name: str) -> None:
+        for other in set(self.wires) - {name}:
+            for wire in self.cluster.network.wires(name, other):
+                wire.stall()
+
+    def freeze(self, name: str) -> None:
+        self.cut_off(name)
+        for wire in self.wires[name]:
+            wire.stall()
+
+    def mute(self, name: str) -> None:
+        """Commands take effect, and their replies do not arrive."""
+        self.wires[name][1].stall()
+
+    def hang_disk(self, name: str) -> None:
+        self.cluster.disks[name].stick()
+
+    def heal(self, name: str) -> None:
+        self.cluster.network.heal()
+        self.cluster.disks[name].release()
+        for wire in self.wires[name]:
+            wire.flow()
+
+    def victim(self) -> str:
+        """The leader, if the protocol has one."""
+        return self.cluster.config.names[self.cluster.replicas["CA"].status()["detail"].get("leader", 0)]
+
+
+Fault = Callable[[World, str], None]
+every_protocol = pytest.mark.parametrize("world", BASELINES, indirect=True)
+
+
+@pytest.fixture
+async def world(
+    autojump_clock: MockClock, cluster_text: ClusterText, request: pytest.FixtureRequest
+) -> AsyncIterator[World]:
+    protocol = getattr(request, "param", "epaxos")
+    config = Config.parse(f'protocol = "{protocol}"\n' + cluster_text(3))
+    async with trio.open_nursery() as nursery, open_cluster(config, Kv) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        await linked(cluster)
+        await trio.sleep(4)
+        yield World(cluster, nursery)
+        nursery.cancel_scope.cancel()
+
+
+@every_protocol
+@pytest.mark.parametrize("fault", [World.freeze, World.cut_off, World.mute, World.hang_disk])
+async def test_a_client_fails_over_with_each_command_once_and_keeps_its_lock(
+    autojump_clock: MockClock, world: World, fault: Fault
+) -> None:
+    counts: list[int] = []
+    near = world.victim()
+
+    async def count(kv: Client) -> None:
+        with trio.fail_after(3):
+            counts.append(await kv.incr("n"))
+
+    async with world.client(near) as kv, kv.lock("job", holder="me"):
+        async with trio.open_nursery() as nursery:
+            for number in range(60):
+                nursery.start_soon(count, kv)
+                await trio.sleep(0.03)
+                if number == 5:
+                    fault(world, near)
+        await trio.sleep(11)
+        world.heal(near)
+        await trio.sleep(5)
+        assert sorted(counts) == list(range(1, 61))
+        assert (await kv.get("n"), await kv.leader("job")) == (b"60", b"me")
+
+
+async def test_an_idle_leader_of_an_election_renews_elsewhere(autojump_clock: MockClock, world: World) -> None:
+    async with world.client() as kv, kv.elect("job", "me", ttl=4):
+        world.freeze("CA")
+        await trio.sleep(10)
+        assert await kv.leader("job") == b"me"
+
+
+@pytest.mark.parametrize(("fault", "within_s"), [(World.freeze, 3), (World.cut_off, 8), (World.hang_disk, 8)])
+async def test_a_watcher_fails_over(autojump_clock: MockClock, world: World, fault: Fault, within_s: int) -> None:
+    async with world.client() as kv, kv.watch() as changes:
+        assert await anext(changes) == Change(None)
+        with trio.move_on_after(15):
+            pytest.fail(f"a false alarm: {await anext(changes)}")
+        fault(world, "CA")
+        with trio.fail_after(within_s):
+            assert await anext(changes) == Change(None)
+        await kv.ping()
+        await kv.set("k", "v")
+        assert await anext(changes) == (b"k", "set")
+
+
+async def test_a_large_value_on_a_slow_client_link_is_no_failure(autojump_clock: MockClock, world: World) -> None:
+    for wire in world.wires["CA"]:
+        wire.bytes_per_s = 15_000
+    async with world.client(retry_ms=0) as kv:
+        assert await kv.set("k", bytes(400_000))
+        assert await kv.get("k") == bytes(400_000)
+
+
+async def test_a_large_value_on_slow_peer_links_is_no_failure(autojump_clock: MockClock, world: World) -> None:
+    for other in ("VA", "IR"):
+        wire = world.cluster.network.wire("CA", other)
+        wire.bytes_per_s, wire.window_bytes = 200_000, 32_000
+    async with world.client(retry_ms=0) as kv:
+        assert await kv.set("k", bytes(900_000))
+
+
+async def test_a_slow_cluster_is_no_failure(autojump_clock: MockClock, world: World) -> None:
+    for disk in world.cluster.disks.values():
+        disk.sync_us = 700_000
+    async with world.client(retry_ms=0) as kv:
+        assert [await kv.incr("n") for _ in range(3)] == [1, 2, 3]
+
+
+async def test_a_blocking_command_waits_only_at_a_live_replica(autojump_clock: MockClock, world: World) -> None:
+    async with world.client(retry_ms=0) as kv:
+        assert await kv.execute("BLPOP", "jobs", 20) is None
+        world.freeze("CA")
+        with trio.fail_after(3), pytest.raises(Unknown, match="CA fell silent"):
+            await kv.execute("BLPOP", "jobs", 0)
+
+
+async def test_a_command_ends_when_all_replicas_are_frozen(autojump_clock: MockClock, world: World) -> None:
+    async with world.client(retry_ms=5_000) as kv:
+        await kv.ping()
+        for name in world.wires:
+            world.freeze(name)
+        with trio.fail_after(20), pytest.raises(Unknown, match="fell silent"):
+            await kv.get("k")
+        with trio.fail_after(20), pytest.raises(Rejected, match="CA: no answer"):
+            await kv.incr("n")
+
+
+async def test_a_dead_connection_to_a_live_replica_is_replaced(autojump_clock: MockClock, world: World) -> None:
+    async with world.client() as kv:
+        await kv.incr("n")
+        world.mute("CA")
+        world.wires["CA"] = Wire(), Wire()
+        with trio.fail_after(20):
+            assert await kv.incr("n") == 2
+
+
+async def test_a_wait_of_zero_tries_a_lock_once(autojump_clock: MockClock, world: World) -> None:
+    world.freeze("CA")
+    async with world.client() as kv, kv.lock("job", wait_s=0):
+        with trio.fail_after(1), pytest.raises(TimeoutError, match="still held after 0 s"):
+            async with kv.lock("job", wait_s=0):
+                pytest.fail("two holders")
+
+
+@every_protocol
+@pytest.mark.parametrize(("fault", "reason"), [(World.cut_off, "no quorum"), (World.hang_disk, "its disk")])
+async def test_a_replica_that_is_not_ready_says_so_and_disconnects_waiting_clients(
+    autojump_clock: MockClock, world: World, fault: Fault, reason: str
+) -> None:
+    blocked, subscriber, plain = (world.call("CA") for _ in range(3))
+    await blocked.send_all(request(b"BLPOP", b"jobs", b"0"))
+    await ask(subscriber, b"SUBSCRIBE", b"news")
+    await trio.sleep(7)
+    assert world.gateways["CA"].connections == 3
+    fault(world, "CA")
+    with trio.fail_after(11):
+        reply = await ask(plain, b"INCR", b"n")
+        assert reply.startswith((b"-UNKNOWN", b":1")), "Raft can commit on the disks of the others"
+        assert await blocked.receive_some() == await subscriber.receive_some() == b""
+    assert b"role:slave" in await ask(plain, b"INFO", b"replication")
+    status = world.cluster.replicas["CA"].status()
+    assert not status["ready"] and reason in status["not_ready_reason"]
+    world.heal("CA")
+    await trio.sleep(8)
+    assert b"role:master" in await ask(plain, b"INFO", b"replication")
+    assert len(world.cluster.events("CA", "ready")) == len(world.cluster.events("CA", "not_ready")) > 0
+
+
+async def test_a_replica_is_not_ready_while_the_disks_of_its_peers_hang(
+    autojump_clock: MockClock, world: World
+) -> None:
+    world.hang_disk("VA")
+    world.hang_disk("IR")
+    await ask(world.call("CA"), b"INCR", b"n")
+    await trio.sleep(2)
+    status = world.cluster.replicas["CA"].status()
+    assert status["quorum"] and "none has executed" in status["not_ready_reason"]
+
+
+async def test_a_short_outage_disconnects_no_subscriber(autojump_clock: MockClock, world: World) -> None:
+    subscriber = world.call("CA")
+    await ask(subscriber, b"SUBSCRIBE", b"news")
+    world.cluster.network.cut()
+    await trio.sleep(2)
+    assert not world.cluster.replicas["CA"].status()["ready"]
+    world.heal("CA")
+    await trio.sleep(7)
+    assert b"pong" in await ask(subscriber, b"PING")

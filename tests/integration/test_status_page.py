@@ -1,0 +1,81 @@
+"""The page about the status has every column, field, metric and event that a replica can show, and no other."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from trio.testing import MockClock
+
+from epaxos.protocols.registry import PROTOCOLS
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.conftest import MakeConfig
+from tests.integration.virtual import History, linked, set_world
+
+ROOT: Final = Path(__file__).parents[2]
+PAGE: Final = (ROOT / "docs" / "reference" / "status.md").read_text(encoding="utf-8")
+CLIENTS: Final = {"clients.connected", "clients.max", "clients.refused"}
+"""Fields that the front end adds to the replica's own."""
+WITH_TLS: Final = {
+    "epaxos_tls_expiry_timestamp_seconds",
+    "epaxos_tls_renewal_timestamp_seconds",
+    "epaxos_tls_reload_failed",
+}
+"""Metrics that a replica without TLS lacks."""
+
+
+def cells(page: str, column: int) -> set[str]:
+    """Return the quoted names in a column of all tables."""
+    rows = [line.split("|")[1:-1] for line in page.splitlines() if line.startswith("|")]
+    return {name for row in rows if len(row) > column for name in re.findall("`(.+?)`", row[column])}
+
+
+def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
+    """Yield the paths of all values. Any peer stands for all."""
+    for key, value in status.items():
+        if key == "peers":
+            yield from fields({"peers.NAME": next(iter(value.values()))})
+        elif isinstance(value, dict) and value:
+            yield from fields(value, f"{before}{key}.")
+        else:
+            yield before + key
+
+
+@pytest.mark.trio
+async def test_fields_and_metrics(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    found, metrics = set(CLIENTS), set(WITH_TLS)
+    for protocol in PROTOCOLS:
+        async with open_cluster(replace(make_config(3), protocol=protocol), History) as cluster:
+            set_world(cluster)
+            await cluster.start()
+            await linked(cluster)
+            found |= {*fields(cluster.replicas["CA"].status())}
+            metrics |= {*re.findall(r"^# TYPE (\w+)", cluster.replicas["CA"].prometheus(), re.MULTILINE)}
+    assert cells(PAGE, 2) == found
+    assert cells(PAGE, 3) | {"epaxos_events_total"} == metrics
+
+
+def test_the_guide_names_metrics_that_exist() -> None:
+    page = (ROOT / "docs" / "how-to" / "operate.md").read_text(encoding="utf-8")
+    assert {*re.findall(r"\bepaxos_\w+", page)} <= cells(PAGE, 3)
+
+
+def test_columns() -> None:
+    source = (ROOT / "epaxos" / "cli" / "status.py").read_text(encoding="utf-8")
+    columns = {" ".join(name.replace("\\n", " ").split()) for name in re.findall(r'Column\("(.+?)"', source)}
+    assert cells(PAGE.partition("## Events")[0], 1) == columns
+
+
+CALLS: Final = r"(?:\.event|\._complain|\._report|\.note|\.announce|\bNote|\bline)\(\s*(?:event=)?"
+
+
+def test_events() -> None:
+    rooms = [path for path in (ROOT / "epaxos").rglob("*.py") if "testing" not in path.parts]
+    source = "\n".join(path.read_text(encoding="utf-8") for path in rooms)
+    named = re.findall(rf'{CALLS}"(\w+)"(?: if .+? else "(\w+)")?', source)
+    reported = re.findall(r'Progress\(\S+, "(\w+)"', source)
+    assert cells(PAGE.partition("## Events")[2], 0) == {*reported, *(name for names in named for name in names if name)}
