@@ -6,7 +6,6 @@ order. Each process exits with its parent, so that `kill -9` of the parent leave
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import shutil
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.config import Config
 from epaxos.config.writing import replica_tables, rewritten
@@ -49,10 +49,6 @@ POLL_S: Final = 0.1
 """The pause between two status requests while a replica is not ready."""
 
 _LOG_TAIL_BYTES: Final = 2_000
-
-_PORTS: Final = range(10_000, 32_768)
-"""The system gives these to no connection, so a port stays free until its replica listens, and while it is down."""
-_turn: Final = itertools.count(os.getpid() * 997)
 
 
 class ClusterError(EpaxosError):
@@ -387,17 +383,6 @@ def connected_socket(host: str, port: int, connection: socket.socket | None = No
         connection.close()
         raise
     return connection
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports of the loopback that are free. Each call, and each process, gets others."""
-    found: list[int] = []
-    while len(found) < count:
-        port = _PORTS[next(_turn) % len(_PORTS)]
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            found.append(port)
-    return found
 
 
 def _signal(process: trio.Process, number: signal.Signals) -> None:

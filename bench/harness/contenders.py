@@ -30,9 +30,9 @@ from epaxos.bench.harness.cluster import (
     ClusterSpec,
     LocalCluster,
     connected_socket,
-    free_ports,
     local_cluster,
 )
+from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.load.closed_loop import GET, SET, Closed, ClosedLoad, RedisSpeech, Speech, keys, run
 from epaxos.bench.load.grpc_put import EtcdSpeech
 from epaxos.bench.load.native import run_native

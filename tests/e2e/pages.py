@@ -7,7 +7,6 @@ import pty
 import re
 import select
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -15,6 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from epaxos.bench.harness.ports import free_ports
 
 _FENCE: Final = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _NAMED: Final = re.compile(r"Put this into `([\w.]+)`[^`]*\Z")
@@ -122,19 +123,7 @@ def _kill_session(shell: subprocess.Popen[bytes]) -> None:
 
 def other_ports(first: Sequence[int], count: int) -> Callable[[str], str]:
     """Puts ports that are free into a text, in place of `count` in a row from each of `first`."""
-    base = 10_000 + os.getpid() * 16 % 20_000
-    while not all(_is_free(base + at) for at in range(count * len(first))):
-        base += 16
     named = [str(start + at) for start in first for at in range(count)]
-    ports = {port: str(base + at) for at, port in enumerate(named)}
+    ports = dict(zip(named, map(str, free_ports(len(named))), strict=True))
     pattern = re.compile(r"\b(" + "|".join(ports) + r")\b")
     return lambda text: pattern.sub(lambda found: ports[found[1]], text)
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True

@@ -19,7 +19,8 @@ from typing import NamedTuple
 import pytest
 import trio
 
-from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, free_ports, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.ports import free_ports
 from epaxos.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S, ClusterText
 

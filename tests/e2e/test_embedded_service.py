@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, closing
 import pytest
 import trio
 
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from tests.conftest import WITHIN_S
 from tests.e2e.test_examples import running
 

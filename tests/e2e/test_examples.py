@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from tests.compat.releases import examples
 from tests.conftest import WITHIN_S, ClusterText
 from tests.e2e.pages import blocks

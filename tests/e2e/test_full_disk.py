@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from bench.harness.cluster import free_ports
 from bench.load.resp import ErrorReply, RespConnection
+from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
 from tests.conftest import WITHIN_S, ClusterText
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
 from tests.conftest import WITHIN_S, ClusterText
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from bench.harness.cluster import free_ports
 from epaxos import Client, Rejected
+from epaxos.bench.harness.ports import free_ports
 from tests.conftest import WITHIN_S, ClusterText
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]

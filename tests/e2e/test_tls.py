@@ -14,7 +14,8 @@ import trio
 
 import epaxos
 from epaxos.bench.experiments import peers
-from epaxos.bench.harness.cluster import ClusterSpec, free_ports, local_cluster
+from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
+from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import status
 from epaxos.cli.app import run
 from epaxos.config.security import TlsConfig

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig

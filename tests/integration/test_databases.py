@@ -13,7 +13,7 @@ import trio
 
 import epaxos
 from epaxos import cbor
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
 from epaxos.replica import Replica
 from tests.conftest import ClusterText

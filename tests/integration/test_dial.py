@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.net import tcp
 from epaxos.observe.log import Log
 from epaxos.testing.virtual.disk import VirtualDisk

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import epaxos
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.machines.opaque import _REFUSAL
 from tests.conftest import WITHIN_S
 from tests.integration.virtual import History

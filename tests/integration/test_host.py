@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from epaxos import open_replica
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
 from epaxos.errors import Unknown
 from epaxos.kv.machine import Kv

@@ -12,7 +12,7 @@ import trio
 
 import epaxos
 from epaxos import cli
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.command import Entry
 from epaxos.config import Config
 from epaxos.kv.machine import Kv

@@ -17,7 +17,7 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.cli.status import table
 from epaxos.config import Config
 from epaxos.kv.machine import Kv

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.bench.harness.cluster import free_ports
+from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.load.resp import ErrorReply, RespConnection
 from epaxos.config import Config
 from epaxos.config.limits import LimitsConfig
