@@ -17,7 +17,7 @@ from epaxos.bench.soak.options import MB, SoakOptions
 from epaxos.bench.soak.workload import Workload
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.snapshot.checkpoints import interval_bytes
-from epaxos.engine.snapshot.leases import LEASE_US
+from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.protocols.registry import PROTOCOLS
 
 SLOWDOWN: Final = 20
@@ -115,11 +115,11 @@ async def _absence(scene: Scene, plan: Plan) -> AsyncIterator[None]:
         yield
         last = max(await checkpoints("executed"))
         most_bytes = max(limits.away_bytes, limits.log_bytes) + INTERVALS_MAX * grown_bytes
-        before_bytes, leased_until_s = scene.workload.written_bytes, trio.current_time() + 1.5 * LEASE_US / 1e6
+        before_bytes, pinned_until_s = scene.workload.written_bytes, trio.current_time() + 1.5 * PIN_US / 1e6
         while min(await checkpoints("compacted")) <= last:
             if scene.workload.written_bytes - before_bytes < most_bytes:
                 await scene.workload.flood(plan.others, grown_bytes // 4)
-            elif trio.current_time() < leased_until_s:  # peers retain the log for a replica that has just fetched
+            elif trio.current_time() < pinned_until_s:  # peers retain the log for a replica that has just fetched
                 await trio.sleep(1)
             else:
                 raise CheckFailed(f"snapshots: the log was not compacted while {most_bytes // MB} MB were written")

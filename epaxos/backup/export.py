@@ -13,7 +13,7 @@ from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.engine.core import Engine
-from epaxos.engine.snapshot.leases import LEASE_US
+from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.store import Head
 from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.engine.submission import Submit
@@ -31,7 +31,7 @@ PIECE_RECORDS: Final = 64
 SCAN_SCCS: Final = 256
 """The SCCs that one scan yields. The store reads far ahead, so a scan for each would cost a hundred times as much."""
 HOLDERS: Final = range(-104, -100)
-"""The ids under which backups hold leases, as if they were peers. Their number bounds the concurrent backups."""
+"""The ids under which backups hold pins, as if they were peers. Their number bounds the concurrent backups."""
 
 
 def executed_ids(log: ExecutedLog, after: int, last: int) -> Iterator[tuple[int, InstanceId]]:
@@ -86,7 +86,7 @@ class Exports:
 
     def _begin(self) -> str:
         for handle, export in list(self._open.items()):
-            if now_us() - export.used_us > LEASE_US:
+            if now_us() - export.used_us > PIN_US:
                 self._end(handle)
         free = set(HOLDERS) - {each.holder for each in self._open.values()}
         if not free:
@@ -98,8 +98,8 @@ class Exports:
 
     def _end(self, handle: str) -> None:
         if export := self._open.pop(handle, None):
-            self._engine.checkpoints.sent.release(export.holder, NEVER)
-            self._engine.checkpoints.retained.release(export.holder, NEVER)
+            self._engine.checkpoints.snapshot_pins.release(export.holder, NEVER)
+            self._engine.checkpoints.log_pins.release(export.holder, NEVER)
 
 
 class _Export:
@@ -147,8 +147,8 @@ class _Export:
 
     def _retain(self) -> None:
         self.used_us = now_us()
-        self._engine.checkpoints.sent.grant(self.holder, self._checkpoint, self.used_us)
-        self._engine.checkpoints.retained.grant(self.holder, self._checkpoint, self.used_us)
+        self._engine.checkpoints.snapshot_pins.hold(self.holder, self._checkpoint, self.used_us)
+        self._engine.checkpoints.log_pins.hold(self.holder, self._checkpoint, self.used_us)
 
     def read(self, delivered: int) -> bytes:
         if self._failure:

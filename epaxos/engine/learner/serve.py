@@ -26,8 +26,8 @@ from epaxos.engine.epochs.segment import LogSegment, Scc, bytes_of, decoding, fr
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.leases import LEASE_US
 from epaxos.engine.snapshot.parts import checksum
+from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.submission import Limits
 from epaxos.errors import ProtocolError
 from epaxos.execution.interface import SccIds
@@ -37,7 +37,7 @@ from epaxos.protocols.interface import NEVER, Note
 
 HOLD_US: Final = 200_000
 """The time that a Pull waits for a new SCC before it gets an empty answer."""
-CURRENT_LEASE_US: Final = 2_000_000
+CURRENT_PIN_US: Final = 2_000_000
 """The time for which the log is retained for a requester that has all of it."""
 SCANNED: Final = 4
 """An answer looks at this many times `limits.pull_sccs`. Skipping an SCC costs less than sending it."""
@@ -115,10 +115,10 @@ class PullServer:
         if history.current is UNKNOWN or pull.epoch > history.current.number:
             return
         self._freshness.used(self._out.now)
-        self._checkpoints.sent.release(peer, pull.checkpoint)
+        self._checkpoints.snapshot_pins.release(peer, pull.checkpoint)
         if pull.incarnation > self._incarnations.setdefault(peer, pull.incarnation):  # no transfer survives a restart
             self._incarnations[peer] = pull.incarnation
-            self._checkpoints.sent.release(peer, NEVER)
+            self._checkpoints.snapshot_pins.release(peer, NEVER)
         epoch = next((each for each in history.epochs if each.number == pull.epoch), None)
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
@@ -165,7 +165,7 @@ class PullServer:
         pull, now, checkpoints = held.pull, self._out.now, self._checkpoints
         through, sccs = self._missing(held)
         behind = self._out.durable - through
-        checkpoints.retained.grant(peer, pull.checkpoint, now.mono_us, LEASE_US if behind else CURRENT_LEASE_US)
+        checkpoints.log_pins.hold(peer, pull.checkpoint, now.mono_us, PIN_US if behind else CURRENT_PIN_US)
         age_ms = self._freshness.age_ms(now) if self._freshness.sccs <= through else None
         answer = Answer(
             through=through,

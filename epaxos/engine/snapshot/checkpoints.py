@@ -12,7 +12,7 @@ or behind it at all replicas alike. The state behind its SCC is therefore the sa
    records are compacted later (`Delete`): consumers of the log may read them (`limits.log_bytes`), and a replica that
    is away will ask for them (`limits.away_bytes`).
 5. A replica that was away for longer fetches a snapshot that a majority holds (`fetch.py`, `send.py`).
-   Its peers retain that snapshot and the log after it meanwhile (`leases.py`).
+   Its peers retain that snapshot and the log after it meanwhile (`pins.py`).
 
 `Engine` asks when a checkpoint is due, `ProtocolRunner` reports its execution, and `SnapshotTransfer` passes in the
 announcements of peers. The log is never compacted beyond the oldest snapshot on this replica's own disk.
@@ -35,8 +35,8 @@ from epaxos.engine.epochs.segment import Base
 from epaxos.engine.snapshot.fetch import SnapshotFetcher
 from epaxos.engine.snapshot.holders import NO_STATE, SnapshotHolders, version_of
 from epaxos.engine.snapshot.install import head_records, voter_records
-from epaxos.engine.snapshot.leases import Leases
 from epaxos.engine.snapshot.pace import Pace
+from epaxos.engine.snapshot.pins import Pins
 from epaxos.engine.snapshot.store import Condition, Failure, Head, Snapshots, fetched_records
 from epaxos.engine.snapshot.verdicts import Comparison
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
@@ -60,8 +60,8 @@ LARGE_INTERVAL_BYTES: Final = 1 << 27
 """The bound on that longer interval. Neither applies if `limits.checkpoint_bytes` is below its default."""
 STALE_SHARE: Final = 8
 """A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`."""
-LEASED_BYTES: Final = 1 << 30
-"""A lease retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
+PINNED_BYTES: Final = 1 << 30
+"""A pin retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
 PACKED_SINCE: Final = 3
 """The cluster version from which on snapshots have packed parts, a checksum and a snapshot version."""
 DELETED_SINCE: Final = 2
@@ -114,10 +114,10 @@ class Checkpoints:
         """The free space of the disk, as the driver last reported it."""
         self.is_wanted = False
         """True if a checkpoint is due because a peer waits for a new snapshot."""
-        self.sent = Leases()
-        """The leases on the snapshots that peers or backups are fetching."""
-        self.retained = Leases()
-        """The leases on the log: each names the checkpoint after which a peer or a backup needs it."""
+        self.snapshot_pins = Pins()
+        """The pins of the snapshots that peers or backups are fetching."""
+        self.log_pins = Pins()
+        """The pins of the log: each names the checkpoint after which a peer or a backup needs it."""
         self.has_state = snapshots.condition is Condition.SOUND
         """False if the state has diverged or was discarded. Nothing is executed or served then."""
         self.failure: MachineError | None = None
@@ -351,8 +351,8 @@ class Checkpoints:
             return 0
         holders.take(self.peers.lanes.get(replica, self._me), kept)
         if version_of(kept) != NO_STATE:
-            self.sent.release(replica, kept.number)
-            self.retained.advance(replica, kept.number)
+            self.snapshot_pins.release(replica, kept.number)
+            self.log_pins.advance(replica, kept.number)
         self._compare(is_withdrawal=version_of(kept) == NO_STATE)
         differ = holders.differing(kept.number)
         if holders.is_outvoted(kept.number):
@@ -419,7 +419,11 @@ class Checkpoints:
         if not self.has_state:
             return
         heads, confirmed = self.snapshots.heads, self.confirmed()
-        if len(heads) > 1 and confirmed is heads[-1] and heads[0].number not in self._leased(self.sent, now_us):
+        if (
+            len(heads) > 1
+            and confirmed is heads[-1]
+            and heads[0].number not in self._pinned(self.snapshot_pins, now_us)
+        ):
             self.snapshots.drop(heads[0])
         common = self._holders.common()
         kept = [position for position in self.positions if position.number <= common]
@@ -428,7 +432,7 @@ class Checkpoints:
             yield Forget(floor=kept[-1].floor)
         if confirmed is None or self.version < DELETED_SINCE:
             return
-        position = self._deletable(kept, min([heads[0].number, *self._leased(self.retained, now_us)]))
+        position = self._deletable(kept, min([heads[0].number, *self._pinned(self.log_pins, now_us)]))
         if position is not None and position.number > self.deleted:
             self.deleted = position.number
             while self.positions[0].number < position.number:
@@ -437,17 +441,17 @@ class Checkpoints:
             if self._is_present(position):
                 yield Delete(floor=position.floor)
 
-    def _leased(self, leases: Leases, now_us: int) -> list[int]:
-        """Return the leased checkpoints that the disk can afford."""
-        leases.expire(now_us)
+    def _pinned(self, pins: Pins, now_us: int) -> list[int]:
+        """Return the pinned checkpoints that the disk can afford."""
+        pins.expire(now_us)
         if pressure(self.room, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
             return []
-        most_bytes = self._limits.away_bytes + max(LEASED_BYTES, 2 * self._snapshot_bytes())
+        most_bytes = self._limits.away_bytes + max(PINNED_BYTES, 2 * self._snapshot_bytes())
         logged_at = {0: 0} | {position.number: position.logged_bytes for position in self.positions}
         logged_bytes = self._applier.logged_bytes
         return [
             number
-            for number in leases.numbers()
+            for number in pins.numbers()
             if number >= self.deleted and logged_bytes - logged_at.get(number, logged_bytes) <= most_bytes
         ]
 

@@ -4,7 +4,7 @@ The log after a snapshot grows to the size of the state, and the peer would need
 has a new snapshot written. That is faster than sending and executing the log.
 
 `SnapshotTransfer` passes in each `Fetch`. Only a confirmed snapshot is offered, and a learner gets only one whose hash
-a majority has reported, unless it trusts this source (`FetchAny`). Each request for a part renews the peer's leases.
+a majority has reported, unless it trusts this source (`FetchAny`). Each request for a part renews the peer's pins.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ class SnapshotSender:
         if not message.number and self._withholds(head, now_us):
             checkpoints.pace.hurry_until_us = now_us + HURRY_US
             return Preparing(number=head.number)
-        if message.number or peer not in checkpoints.sent:  # a stalled transfer keeps its lease
-            checkpoints.sent.grant(peer, head.number, now_us)
-            checkpoints.retained.grant(peer, head.number, now_us)
+        if message.number or peer not in checkpoints.snapshot_pins:  # a stalled transfer keeps its pin
+            checkpoints.snapshot_pins.hold(peer, head.number, now_us)
+            checkpoints.log_pins.hold(peer, head.number, now_us)
         return self._part(head, message.part)
 
     def _lacks_offer(self, peer: PeerId, message: Fetch, head: Head | None) -> bool:

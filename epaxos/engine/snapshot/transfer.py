@@ -28,7 +28,7 @@ ITS_MESSAGES: Final = frozenset((Kept, KeptAs, Fetch, FetchAny, Part, Preparing,
 TIDY_US: Final = 1_000_000
 """The time between two attempts at compaction while commands execute."""
 REPORT_US: Final = 5_000_000
-"""The time after which a replica that catches up logs its progress and renews its leases again."""
+"""The time after which a replica that catches up logs its progress and renews its pins again."""
 REMIND_US: Final = 5_000_000
 """The time after which the snapshot is announced again to peers that may need it."""
 
@@ -80,7 +80,7 @@ class SnapshotTransfer:
         if isinstance(message, Kept):
             self._keeps(peer, message, now_us)
         elif isinstance(message, Retain):
-            self._checkpoints.retained.grant(peer, message.number, now_us)
+            self._checkpoints.log_pins.hold(peer, message.number, now_us)
         elif isinstance(message, Fetch):
             answer = self._sender.answer(peer, message, now_us) if self._checkpoints.has_state else None
             if answer is not None:
@@ -127,11 +127,11 @@ class SnapshotTransfer:
         self.seek(now_us)
 
     def tidy(self, now_us: int) -> None:
-        """Compact the log as it grows and as leases end. Ask peers to retain theirs while this replica lags."""
+        """Compact the log as it grows and as pins end. Ask peers to retain theirs while this replica lags."""
         self.tidy_us = now_us + TIDY_US
         self._compact(now_us)
         if self._current_us is None or not self._checkpoints.lags or self._fetcher.transfer is not None:
-            self._current_us = now_us  # a transfer has its own lease, which an older checkpoint must not replace
+            self._current_us = now_us  # a transfer has its own pin, which an older checkpoint must not replace
         elif now_us - self._current_us >= REPORT_US:
             self._current_us = now_us
             self._send(self._peers.others, Retain(number=self._checkpoints.number))

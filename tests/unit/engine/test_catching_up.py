@@ -1,4 +1,4 @@
-"""Snapshots through whole engines, by hand: their pace, their transfer under faults, leases, and divergence."""
+"""Snapshots through whole engines, by hand: their pace, their transfer under faults, pins, and divergence."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.snapshot.holders import SnapshotHolders
-from epaxos.engine.snapshot.leases import LEASE_US
+from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.store import HEADS, PARTS_END
 from epaxos.errors import MachineError, Rejected, StorageError
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
@@ -207,12 +207,12 @@ def test_another_source_replaces_a_dead_one(protocol: str) -> None:
 
 @PROTOCOLS
 @pytest.mark.parametrize("message", [Fetch(number=2, part=1), Retain(number=2)], ids=["Fetch", "Retain"])
-def test_the_lease_of_a_dead_peer_expires(protocol: str, message: Fetch | Retain) -> None:
+def test_the_pin_of_a_dead_peer_expires(protocol: str, message: Fetch | Retain) -> None:
     cluster = left_behind(protocol)
     cluster.turn(0, Receive(peer=2, message=message))
     checkpoint(cluster, 3)
     assert status(cluster, 0)["compacted"] == 2
-    cluster.heal(LEASE_US)
+    cluster.heal(PIN_US)
     checkpoint(cluster, 3)
     assert [status(cluster, i)["compacted"] for i in (0, 1)] == [8, 8]
 

@@ -171,17 +171,17 @@ def test_a_batch_larger_than_the_window_arrives_although_pieces_are_lost_swapped
     assert cluster.states()[D] == cluster.states()[A]
 
 
-def test_a_learner_that_restarts_during_a_fetch_frees_the_snapshot_that_it_had_leased() -> None:
-    """The leased snapshot would keep its source from writing one that both voters of the next epoch have."""
+def test_a_learner_that_restarts_during_a_fetch_frees_the_snapshot_that_it_had_pinned() -> None:
+    """The pinned snapshot would keep its source from writing one that both voters of the next epoch have."""
     cluster = cluster_of(spare=1)
-    sent = cluster.sites[A].engine.checkpoints.sent
+    pins = cluster.sites[A].engine.checkpoints.snapshot_pins
     pull = Pull(incarnation=1, request=1, epoch=0, checkpoint=0, executed=b"", after=0, offset=0, window=1 << 16)
     cluster.turn(A, Receive(peer=D, message=pull))
-    sent.grant(D, 1, cluster.now_us)
+    pins.hold(D, 1, cluster.now_us)
     cluster.turn(A, Receive(peer=D, message=replace(pull, request=2)))
-    assert list(sent.numbers()) == [1]
+    assert list(pins.numbers()) == [1]
     cluster.turn(A, Receive(peer=D, message=replace(pull, incarnation=2)))
-    assert list(sent.numbers()) == []
+    assert list(pins.numbers()) == []
 
 
 def test_a_source_does_not_scan_its_whole_log_for_a_missed_stop() -> None:

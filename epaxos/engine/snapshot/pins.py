@@ -1,6 +1,6 @@
-"""Leases, by which a replica retains data for peers that catch up: the snapshot that they fetch, and the log after it.
+"""Pins, by which a replica retains data for peers that catch up: the snapshot that they fetch, and the log after it.
 
-`Checkpoints` has one `Leases` for each of the two. A lease is held in memory only, and expires unless it is renewed, so
+`Checkpoints` has one `Pins` for each of the two. A pin is held in memory only, and expires unless it is renewed, so
 a dead peer cannot hold back compaction.
 """
 
@@ -10,12 +10,12 @@ from typing import Final
 
 from epaxos.ids import PeerId
 
-LEASE_US: Final = 60_000_000
-"""A lease ends after this time without a renewal."""
+PIN_US: Final = 60_000_000
+"""A pin ends after this time without a renewal."""
 
 
-class Leases:
-    """The leased checkpoint of each peer. A peer has at most one."""
+class Pins:
+    """The pinned checkpoint of each peer. A peer has at most one."""
 
     def __init__(self) -> None:
         self._held: dict[PeerId, tuple[int, int]] = {}
@@ -24,25 +24,25 @@ class Leases:
     def __contains__(self, peer: PeerId) -> bool:
         return peer in self._held
 
-    def grant(self, peer: PeerId, number: int, now_us: int, lasts_us: int = LEASE_US) -> None:
-        """Begin or renew the lease of `peer`."""
+    def hold(self, peer: PeerId, number: int, now_us: int, lasts_us: int = PIN_US) -> None:
+        """Begin or renew the pin of `peer`."""
         self._held[peer] = number, now_us + lasts_us
 
     def advance(self, peer: PeerId, number: int) -> None:
-        """Move the lease of `peer` forward to a checkpoint, if it has one."""
+        """Move the pin of `peer` forward to a checkpoint, if it has one."""
         if peer in self._held:
             held, until_us = self._held[peer]
             self._held[peer] = max(held, number), until_us
 
     def release(self, peer: PeerId, number: int) -> None:
-        """End the lease of `peer` if it is for this checkpoint or an earlier one."""
+        """End the pin of `peer` if it is for this checkpoint or an earlier one."""
         if peer in self._held and self._held[peer][0] <= number:
             del self._held[peer]
 
     def expire(self, now_us: int) -> None:
-        """End the leases that were not renewed."""
-        self._held = {peer: lease for peer, lease in self._held.items() if lease[1] > now_us}
+        """End the pins that were not renewed."""
+        self._held = {peer: pin for peer, pin in self._held.items() if pin[1] > now_us}
 
     def numbers(self) -> list[int]:
-        """Return the leased checkpoints."""
+        """Return the pinned checkpoints."""
         return [number for number, _ in self._held.values()]
