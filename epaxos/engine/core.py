@@ -146,6 +146,7 @@ class Engine:
         self.history = EpochLog(
             log, build, UNKNOWN if founding is None else Epoch(founding, self.peers.lane_in(founding))
         )
+        self.peers.enter(self.history.current.configuration, self.lane)
         self.applier = Applier(
             machine=machine,
             log=log,
@@ -198,17 +199,25 @@ class Engine:
 
     def _open_to_peers(self) -> None:
         """Build the parts that deal with other replicas."""
-        out, checkpoints = self._out, self.checkpoints
+        out, history, peers, checkpoints = self._out, self.history, self.peers, self.checkpoints
         self._cluster_version = FIRST_VERSION
         self._clock = ClusterClock(self.n)
-        self._cleaner = Cleaner(self.history, self.limits.internal.cleaner_bytes)
+        self._cleaner = Cleaner(history, self.limits.internal.cleaner_bytes)
         self.snapshot_transfer = SnapshotTransfer(
-            checkpoints=checkpoints, send=out.send, step=self._step, note=out.note, save=out.save
+            history=history,
+            peers=peers,
+            checkpoints=checkpoints,
+            send=out.send,
+            step=self._step,
+            note=out.note,
+            save=out.save,
         )
-        self.pull_server = PullServer(out, self.applier, checkpoints, self.freshness, self.limits)
+        self.pull_server = PullServer(out, history, peers, self.applier, checkpoints, self.freshness, self.limits)
         self._reconfiguration = Reconfiguration(
             out,
             self.incarnation,
+            history,
+            peers,
             self.admission,
             self.applier,
             checkpoints,

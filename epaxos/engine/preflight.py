@@ -26,6 +26,8 @@ from epaxos.engine.batching.pressure import MemoryPressure, Pressure, pressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration
 from epaxos.engine.epochs.fitness import LAG_MAX_US, REPORT_US, Fitness, Lag, PeerFitness, has_little_lag
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.learner.pull import PullClient
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
@@ -67,6 +69,8 @@ class Preflight:
     def __init__(
         self,
         out: Output,
+        history: EpochLog,
+        peers: Peers,
         applier: Applier,
         checkpoints: Checkpoints,
         pull_client: PullClient,
@@ -77,8 +81,8 @@ class Preflight:
         self._out = out
         self._applier = applier
         self._checkpoints = checkpoints
-        self._history = checkpoints.history
-        self._peers = checkpoints.peers
+        self._history = history
+        self._peers = peers
         self._pull_client = pull_client
         self._clock = clock
         self._memory = memory

@@ -18,7 +18,8 @@ from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
-from epaxos.engine.epochs.history import UNKNOWN, Epoch
+from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.segment import LogSegment
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.learner.pull import PullClient
@@ -69,6 +70,8 @@ class Reconfiguration:
         self,
         out: Output,
         incarnation: int,
+        history: EpochLog,
+        peers: Peers,
         admission: Admission,
         applier: Applier,
         checkpoints: Checkpoints,
@@ -83,12 +86,14 @@ class Reconfiguration:
         self._admission = admission
         self._applier = applier
         self._checkpoints = checkpoints
-        self._history = checkpoints.history
-        self._peers = checkpoints.peers
+        self._history = history
+        self._peers = peers
         self._freshness = freshness
         self._entered = entered
-        self.pull_client = PullClient(out, incarnation, checkpoints, admission.limits.internal)
-        self.preflight = Preflight(out, applier, checkpoints, self.pull_client, clock, memory, admission.limits)
+        self.pull_client = PullClient(out, incarnation, history, peers, checkpoints, admission.limits.internal)
+        self.preflight = Preflight(
+            out, history, peers, applier, checkpoints, self.pull_client, clock, memory, admission.limits
+        )
         self.is_due = True
         """True if the next turn must first call `begin`."""
         self._open()
@@ -107,7 +112,14 @@ class Reconfiguration:
 
     def _start_runner(self) -> None:
         self.runner = ProtocolRunner(
-            self._out, self._admission, self._applier, self._checkpoints, self._freshness, self._reconfigure
+            self._out,
+            self._history,
+            self._peers,
+            self._admission,
+            self._applier,
+            self._checkpoints,
+            self._freshness,
+            self._reconfigure,
         )
 
     @property
@@ -192,6 +204,7 @@ class Reconfiguration:
 
     def _enter(self, epoch: Epoch) -> None:
         self._history.enter(epoch)
+        self._peers.enter(epoch.configuration, epoch.lane)
         self._checkpoints.enter()
         self._open()
         self._admission.queue.reject(_lost(), is_stop)

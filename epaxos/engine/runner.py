@@ -20,9 +20,10 @@ from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.slices import ProposedBatch
 from epaxos.engine.epochs.configuration import is_stop
-from epaxos.engine.epochs.history import Epoch
+from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.keys import protocol_prefix, pulled_key
 from epaxos.engine.epochs.learner import Position
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.segment import LogSegment, bytes_of
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Timers
@@ -66,13 +67,15 @@ class ProtocolRunner:
     def __init__(
         self,
         out: Output,
+        history: EpochLog,
+        peers: Peers,
         admission: Admission,
         applier: Applier,
         checkpoints: Checkpoints,
         freshness: Freshness,
         reconfigure: Callable[[Reconfigure], None],
     ) -> None:
-        self._history = history = checkpoints.history
+        self._history = history
         self.protocol, self.executor = history.running, history.executor
         self.timers = Timers()
         self.is_dirty = False
@@ -88,7 +91,7 @@ class ProtocolRunner:
         self._answers = Answers(admission.queue, applier)
         self._checkpoints = checkpoints
         self._freshness = freshness
-        self._peers = peers = checkpoints.peers
+        self._peers = peers
         self._epoch = history.current.number
         self._translates = peers.voters != tuple(range(len(peers.voters)))
         """True if the lane of some voter differs from its `PeerId`."""

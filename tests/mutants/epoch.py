@@ -222,7 +222,11 @@ _ROWS: Final = (
         "reset-while-retired",
         "retired-without-a-state",
         "a retired voter never fetches",
-        ("epaxos.engine.snapshot.checkpoints", "self.has_state and self.history.is_leaving", "self.history.is_leaving"),
+        (
+            "epaxos.engine.snapshot.checkpoints",
+            "self.has_state and self._history.is_leaving",
+            "self._history.is_leaving",
+        ),
     ),
     (
         "unknown-is-not-requeued",

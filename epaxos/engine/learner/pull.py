@@ -16,8 +16,9 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.epochs.history import UNKNOWN
+from epaxos.engine.epochs.history import UNKNOWN, EpochLog
 from epaxos.engine.epochs.learner import Position
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.segment import LogSegment, decoding
 from epaxos.engine.learner.serve import HOLD_US, Answer
 from epaxos.engine.output import Output
@@ -62,13 +63,21 @@ class _Request:
 class PullClient:
     """Chooses a source, sends it `Pull`, and assembles the `Pulled` messages into a segment of the log."""
 
-    def __init__(self, out: Output, incarnation: int, checkpoints: Checkpoints, limits: InternalLimits) -> None:
+    def __init__(
+        self,
+        out: Output,
+        incarnation: int,
+        history: EpochLog,
+        peers: Peers,
+        checkpoints: Checkpoints,
+        limits: InternalLimits,
+    ) -> None:
         self._limits = limits
         self._out = out
         self._incarnation = incarnation
         self._checkpoints = checkpoints
-        self._history = checkpoints.history
-        self._peers = checkpoints.peers
+        self._history = history
+        self._peers = peers
         self._requests = 0
         self.behind = 0
         """The number of SCCs that the source had left to send after its last answer."""

@@ -20,7 +20,8 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.epochs.history import UNKNOWN, Epoch
+from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.position import executed_at
 from epaxos.engine.epochs.segment import LogSegment, Scc, bytes_of, decoding, frontier_of
 from epaxos.engine.freshness import Freshness
@@ -78,14 +79,22 @@ class PullServer:
     """Answers the pulls of peers from the applied log. Every replica has one, voter or not."""
 
     def __init__(
-        self, out: Output, applier: Applier, checkpoints: Checkpoints, freshness: Freshness, limits: Limits
+        self,
+        out: Output,
+        history: EpochLog,
+        peers: Peers,
+        applier: Applier,
+        checkpoints: Checkpoints,
+        freshness: Freshness,
+        limits: Limits,
     ) -> None:
         self._sccs_max = limits.pull_sccs
         self._limits = limits.internal
         self._out = out
         self._applier = applier
         self._checkpoints = checkpoints
-        self._history = checkpoints.history
+        self._history = history
+        self._peers = peers
         self._freshness = freshness
         self.held: dict[PeerId, _Held] = {}
         """The latest unanswered request of each peer."""
@@ -172,7 +181,7 @@ class PullServer:
             behind=behind,
             held_us=now.mono_us - held.since_us,
             age_ms=-1 if age_ms is None else age_ms,
-            configuration=b"" if pull.executed else checkpoints.peers.identified(held.epoch.configuration).encode(),
+            configuration=b"" if pull.executed else self._peers.identified(held.epoch.configuration).encode(),
             segment=LogSegment(pull.epoch, sccs).encode(),
         )
         data = cbor.dumps(answer)

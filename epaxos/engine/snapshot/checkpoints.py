@@ -89,8 +89,8 @@ class Checkpoints:
         note: Callable[[Note], None],
         snapshot_version: int = 0,
     ) -> None:
-        self.history = history
-        self.peers = peers
+        self._history = history
+        self._peers = peers
         self._limits = limits
         self._applier = applier
         self._note = note
@@ -127,15 +127,14 @@ class Checkpoints:
         self._count_voters()
 
     def _count_voters(self) -> None:
-        epoch = self.history.current
-        self.peers.enter(epoch.configuration, epoch.lane)
+        epoch = self._history.current
         self._me, self._n = epoch.lane, max(1, epoch.configuration.n)
         self._holders = SnapshotHolders(self._me, self._n)
         self.offering: set[PeerId] = set()
         """The peers that have answered a Pull with `Compacted`."""
 
     def enter(self) -> None:
-        """Begin the present epoch of the history. Its voters announce their snapshots again."""
+        """Begin the epoch that the history and the peers have entered. Its voters announce their snapshots again."""
         self._count_voters()
         self._count_own()
 
@@ -146,7 +145,7 @@ class Checkpoints:
 
     def _is_present(self, position: CheckpointPosition) -> bool:
         """True if a checkpoint is of the present epoch."""
-        return position.groups > self.history.current.after
+        return position.groups > self._history.current.after
 
     def ignore_snapshots(self) -> None:
         """Discard the snapshots, before `load`. Raises StorageError if the log cannot replace them."""
@@ -174,7 +173,7 @@ class Checkpoints:
         self.positions.extend(head.positions)
         self._applier.load(chunks, head.commands, head.positions[-1])
         if self._is_present(head.positions[-1]):
-            self.history.executor.resume(head.executed)
+            self._history.executor.resume(head.executed)
         self.deleted = max((position.number for position in head.positions if position.groups <= gone), default=0)
         if self.deleted:  # compaction needed a confirmed snapshot, and only a confirmed one replaces that
             self._confirm(heads[0])  # earlier releases store no verdict
@@ -189,7 +188,7 @@ class Checkpoints:
     @property
     def floor(self) -> Order | None:
         """The low watermark of the last checkpoint that has executed in the present epoch, or None if none has."""
-        return self._floor_in(self.history.current)
+        return self._floor_in(self._history.current)
 
     def _floor_in(self, epoch: Epoch) -> Order | None:
         return self.positions[-1].floor if self.positions and self.positions[-1].groups > epoch.after else None
@@ -256,17 +255,17 @@ class Checkpoints:
 
     def _executed_at(self, position: CheckpointPosition) -> Frontier:
         if self._is_present(position):
-            return self.history.executor.executed()
+            return self._history.executor.executed()
         _, groups, _ = next(self._applier.executed.groups(position.groups))
-        return executed_at(position.floor, groups[0], self.history.at(position.groups).configuration.n)
+        return executed_at(position.floor, groups[0], self._history.at(position.groups).configuration.n)
 
     def _recall_floor(self) -> Order:
         id_, scc = self._applier.checkpoint, self._applier.groups
         assert id_ is not None, "no checkpoint in that group"
-        if (base := self.history.pulled_base(scc)) is not None:
+        if (base := self._history.pulled_base(scc)) is not None:
             return base.floor
-        epoch = self.history.at(scc)
-        recalled = self.history.protocol(epoch).recall(id_)
+        epoch = self._history.at(scc)
+        recalled = self._history.protocol(epoch).recall(id_)
         assert recalled is not None, f"checkpoint {id_} has executed, and nothing is known of it"
         return floor_of(recalled[1], self._floor_in(epoch))
 
@@ -285,7 +284,7 @@ class Checkpoints:
             self.snapshots.drop(heads[-1])
         if self.snapshots.is_busy or self.fetcher.transfer is not None:
             return False
-        executed = self.history.executor.executed().without(id_ for group in later for id_ in group)
+        executed = self._history.executor.executed().without(id_ for group in later for id_ in group)
         try:
             frozen = self._applier.freeze()
         except Exception as error:  # noqa: BLE001  # from the code of the user; the log stays until it is corrected
@@ -347,9 +346,9 @@ class Checkpoints:
         """
         holders = self._holders
         self._held[replica] = max(self._held.get(replica, 0), kept.number)
-        if replica != self.peers.me and replica not in self.peers.lanes:
+        if replica != self._peers.me and replica not in self._peers.lanes:
             return 0
-        holders.take(self.peers.lanes.get(replica, self._me), kept)
+        holders.take(self._peers.lanes.get(replica, self._me), kept)
         if version_of(kept) != NO_STATE:
             self.snapshot_pins.release(replica, kept.number)
             self.log_pins.advance(replica, kept.number)
@@ -375,7 +374,7 @@ class Checkpoints:
 
     def left_behind(self) -> list[PeerId]:
         """Return the peers that may lack commands which are compacted here."""
-        return [peer for peer, lane in self.peers.lanes.items() if self._holders.numbers[lane] < self.deleted]
+        return [peer for peer, lane in self._peers.lanes.items() if self._holders.numbers[lane] < self.deleted]
 
     def confirmed(self) -> Head | None:
         """Return the newest snapshot that may replace the log, here and at a peer."""
@@ -395,8 +394,8 @@ class Checkpoints:
         """
         if self._is_present(head.positions[-1]):
             return head.number <= self._holders.common()
-        voters = self.peers.voters_of(self.history.at(head.positions[-1].groups).configuration)
-        holders = sum(voter == self.peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
+        voters = self._peers.voters_of(self._history.at(head.positions[-1].groups).configuration)
+        holders = sum(voter == self._peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
         is_disputed = self._holders.is_disputed() or self.snapshots.verdict(head).comparison is Comparison.DISPUTED
         return holders >= (len(voters) if is_disputed else quorums(len(voters)).majority)
 
@@ -470,12 +469,12 @@ class Checkpoints:
 
     def base(self, head: Head) -> Base:
         """Return the `Base` that a voter needs to continue from one of this replica's snapshots."""
-        return self.history.base(head.positions[-1], head.executed)
+        return self._history.base(head.positions[-1], head.executed)
 
     @property
     def _finishes_alone(self) -> bool:
         """True if this replica reaches the next epoch without a peer, so that no snapshot is installed meanwhile."""
-        return self.has_state and self.history.is_leaving
+        return self.has_state and self._history.is_leaving
 
     def sources(self) -> list[PeerId]:
         """Return the peers to ask for a snapshot, those of this machine's snapshot version first.
@@ -485,13 +484,13 @@ class Checkpoints:
         holders = self._holders
         if self._finishes_alone:
             return []
-        offering = sorted(self.offering) if self.has_state else self.peers.later(self.history.current.number)
-        if self._me is None and self.peers.source is not None and (offering or not self.has_state):
-            return [self.peers.source]
+        offering = sorted(self.offering) if self.has_state else self._peers.later(self._history.current.number)
+        if self._me is None and self._peers.source is not None and (offering or not self.has_state):
+            return [self._peers.source]
         if self.has_state and (self._me is None or max(holders.deleted) <= self.number):
             return offering
         least = min(self._frontiers, default=self.number + 1)
-        lanes = self.peers.lanes
+        lanes = self._peers.lanes
         peers = [peer for peer, lane in lanes.items() if holders.numbers[lane] >= least]
         peers.sort(key=lambda peer: holders.versions[lanes[peer]] != self.snapshot_version)
         return list(dict.fromkeys(peers + offering))
@@ -501,7 +500,7 @@ class Checkpoints:
 
         Any other would overwrite the parts of this replica's own.
         """
-        if self._finishes_alone or (head.configuration is None and self.history.current is UNKNOWN):
+        if self._finishes_alone or (head.configuration is None and self._history.current is UNKNOWN):
             return False
         return head.number > self.number or head.number in self._frontiers
 
@@ -511,11 +510,11 @@ class Checkpoints:
             positions = [position for position in self.positions if position.number <= head.number]
             own = head._replace(positions=positions, executed=self._frontiers[head.number], configuration=None)
             return None, fetched_records(own)
-        history, scc, floor = self.history, self._applier.groups + 1, head.positions[-1].floor
+        history, scc, floor = self._history, self._applier.groups + 1, head.positions[-1].floor
         records = head_records(head, scc, self._applier.logged_bytes)
         epoch, theirs, event = history.current, head.configuration, Install(floor=floor, memory=memory)
         if theirs is not None and (epoch is UNKNOWN or theirs.epoch > epoch.number):
-            epoch = Epoch(theirs, self.peers.lane_in(theirs) if theirs.epoch else None, scc - 1)
+            epoch = Epoch(theirs, self._peers.lane_in(theirs) if theirs.epoch else None, scc - 1)
             records |= history.leave(epoch)
         if not epoch.votes:
             return None, records | {pulled_key(scc): Base(floor, head.executed, memory).encode()}
@@ -526,7 +525,7 @@ class Checkpoints:
     def status(self) -> dict[str, object]:
         """Return the fields of `checkpoints` in the status."""
         transfer, (why, needs_bytes) = self.fetcher.transfer, self.snapshots.failure
-        names = self.history.current.configuration.names
+        names = self._history.current.configuration.names
         return {
             "executed": self.number,
             "kept": self._holders.own,

@@ -12,6 +12,8 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.parts import seal
 from epaxos.engine.snapshot.store import Head, heads_record
@@ -30,7 +32,9 @@ REST_US: Final = 60_000_000
 class SnapshotSender:
     """Answers each `Fetch` with an offer, a part, or the notice that a newer snapshot is being prepared."""
 
-    def __init__(self, checkpoints: Checkpoints) -> None:
+    def __init__(self, history: EpochLog, peers: Peers, checkpoints: Checkpoints) -> None:
+        self._history = history
+        self._peers = peers
         self._checkpoints = checkpoints
         self._extras: dict[int, tuple[bytes, bytes]] = {}
         """For each checkpoint: the encoded offer, and the bytes after the state. Both stay fixed during a transfer."""
@@ -65,9 +69,9 @@ class SnapshotSender:
         A learner that copied a damaged state would outvote the sound replica with it, after its promotion.
         """
         checkpoints = self._checkpoints
-        if peer not in checkpoints.peers.lanes and not isinstance(message, FetchAny):
+        if peer not in self._peers.lanes and not isinstance(message, FetchAny):
             return checkpoints.agreed() is None
-        return head is None and checkpoints.history.current.number > 0 and checkpoints.floor is None
+        return head is None and self._history.current.number > 0 and checkpoints.floor is None
 
     def _prepare(self, now_us: int) -> Preparing | None:
         """Have a snapshot written for a peer that can be offered none. Return `Preparing` while one is written."""
@@ -117,8 +121,8 @@ class SnapshotSender:
             _, executed, memory = checkpoints.base(head)
             offered = head._replace(positions=head.positions[-1:], executed=executed)
             if checkpoints.version >= EPOCHS_SINCE:
-                configuration = checkpoints.history.at(head.positions[-1].groups).configuration
-                offered = offered._replace(configuration=checkpoints.peers.identified(configuration))
+                configuration = self._history.at(head.positions[-1].groups).configuration
+                offered = offered._replace(configuration=self._peers.identified(configuration))
             offer = heads_record([offered])
             self._extras[head.number] = offer, memory if head.checksum is None else seal(offer, memory) + memory
         return self._extras[head.number]

@@ -14,6 +14,8 @@ from typing import Final
 
 import cbor2
 
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.fetch import UNSYNCED_BYTES, Requests, Transfer
 from epaxos.engine.snapshot.send import SnapshotSender
@@ -39,6 +41,8 @@ class SnapshotTransfer:
     def __init__(
         self,
         *,
+        history: EpochLog,
+        peers: Peers,
         checkpoints: Checkpoints,
         send: Callable[[tuple[PeerId, ...], Message], None],
         step: Callable[[Event], None],
@@ -46,10 +50,11 @@ class SnapshotTransfer:
         save: Callable[[Mapping[bytes, bytes | None]], None],
     ) -> None:
         """`step` gives the protocol an event, and `save` writes records with the others of this turn."""
-        self._peers = checkpoints.peers
+        self._history = history
+        self._peers = peers
         self._checkpoints = checkpoints
         self._fetcher = checkpoints.fetcher
-        self._sender = SnapshotSender(checkpoints)
+        self._sender = SnapshotSender(history, peers, checkpoints)
         self._send = send
         self._step = step
         self._note = note
@@ -67,7 +72,7 @@ class SnapshotTransfer:
 
     @property
     def _is_voter(self) -> bool:
-        return self._checkpoints.history.current.lane is not None
+        return self._history.current.lane is not None
 
     def enter(self, now_us: int) -> None:
         """Begin an epoch, with other voters and a new protocol."""

@@ -81,17 +81,21 @@ class ExecutingSite(Site):
         self.executor = GraphExecutor(self.n)
         epoch = Epoch(Configuration.founding("epaxos", map(str, range(self.n))), self.me)
         history = EpochLog(self.log, lambda *_: (self.protocol, self.executor), epoch)
+        peers = Peers(self.me)
+        peers.enter(epoch.configuration, epoch.lane)
         self._applier = Applier(machine=Kv(), log=self.log, recall=history.payload)
         self.checkpoints = Checkpoints(
             limits=LIMITS,
             applier=self._applier,
             history=history,
-            peers=Peers(self.me),
+            peers=peers,
             snapshots=Snapshots(self.log, LIMITS.snapshot_step_bytes),
             note=self._note,
         )
         self.checkpoints.version = NEWEST_VERSION
         self._exchange = SnapshotTransfer(
+            history=history,
+            peers=peers,
             checkpoints=self.checkpoints,
             send=self._send,
             step=self._step,
