@@ -84,7 +84,7 @@ class Replica:
     @property
     def session_table(self) -> Sessions:
         """The open sessions of the cluster, as far as this replica has executed."""
-        return self._driver.engine.applier.sessions
+        return self._driver.engine.applied.sessions
 
     def now_us(self) -> int:
         """The monotonic clock that deadlines are counted on."""
@@ -350,7 +350,8 @@ class Replica:
 
     def token_base(self) -> int:
         """Return the number above which fencing tokens continue since the last restore, or 0 if there was none."""
-        return self._driver.engine.history.current.configuration.token_base
+        configuration = self._driver.engine.configuration
+        return 0 if configuration is None else configuration.token_base
 
     def reset_stats(self) -> None:
         """Reset the latencies and the counts of commands."""

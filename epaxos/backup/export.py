@@ -11,17 +11,16 @@ from epaxos.backup.file import Manifest, Standing, belongs, encode
 from epaxos.backup.save import OFFSETS
 from epaxos.command import Batch
 from epaxos.config import Config
-from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.engine.core import Engine
+from epaxos.engine.snapshot.backups import BackupRange, BeginBackup, Pin, Unpin
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.store import Head
-from epaxos.engine.snapshot.verdicts import Comparison
-from epaxos.engine.submission import Submit
+from epaxos.engine.turn import Input
+from epaxos.engine.views import AppliedView
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import InstanceId, PeerId
 from epaxos.packing import barrier_run
 from epaxos.peers.hello import fingerprint
-from epaxos.protocols.interface import NEVER
 from epaxos.runtime.clock import now_us, wall_us
 from epaxos.storage.damage import damaged
 
@@ -34,12 +33,12 @@ HOLDERS: Final = range(-104, -100)
 """The ids under which backups hold pins, as if they were peers. Their number bounds the concurrent backups."""
 
 
-def executed_ids(log: ExecutedLog, after: int, last: int) -> Iterator[tuple[int, InstanceId]]:
+def executed_ids(log: AppliedView, after: int, last: int) -> Iterator[tuple[int, InstanceId]]:
     """Yield (SCC, id) for the durable SCCs in this range. No scan of the store is open between two items."""
     while after < last:
         _check_retained(log, after + 1)
         first, count = after + 1, min(SCAN_SCCS, last - after)
-        groups = list(islice((group for _, marked, _ in log.groups(first) for group in marked), count))
+        groups = list(islice(log.sccs_from(first), count))
         if not groups:
             raise damaged(f"the applied record {first} is missing")
         for after, group in enumerate(groups, first):
@@ -48,8 +47,8 @@ def executed_ids(log: ExecutedLog, after: int, last: int) -> Iterator[tuple[int,
                 yield after, id_
 
 
-def _check_retained(log: ExecutedLog, scc: int) -> None:
-    if scc <= log.gone.groups:
+def _check_retained(log: AppliedView, scc: int) -> None:
+    if scc <= log.compacted.groups:
         raise _overtaken()
 
 
@@ -60,7 +59,7 @@ def _overtaken() -> Refused:
 class Exports:
     """The backups that one incarnation is sending."""
 
-    def __init__(self, engine: Engine, config: Config, name: str, machine: str, put: Callable[[Submit], None]) -> None:
+    def __init__(self, engine: Engine, config: Config, name: str, machine: str, put: Callable[[Input], None]) -> None:
         self._engine = engine
         self._put = put
         self._timeout_us = config.limits.request_timeout_ms * 1_000
@@ -92,88 +91,73 @@ class Exports:
         if not free:
             raise Refused(f"{len(HOLDERS)} backups are in progress here: wait a minute, or ask another replica")
         handle = secrets.token_hex(8)
-        export = self._open[handle] = _Export(self._engine, min(free), {**self._origin, "created_us": wall_us()})
-        self._put(Submit(export, 0, barrier_run(), 1, now_us() + self._timeout_us))
+        origin = {**self._origin, "created_us": wall_us()}
+        export = self._open[handle] = _Export(self._engine, self._put, min(free), origin)
+        self._put(BeginBackup(export, 0, barrier_run(), 1, now_us() + self._timeout_us, export.holder, export.pinned))
         return handle
 
     def _end(self, handle: str) -> None:
         if export := self._open.pop(handle, None):
-            self._engine.checkpoints.snapshot_pins.release(export.holder, NEVER)
-            self._engine.checkpoints.log_pins.release(export.holder, NEVER)
+            self._put(Unpin(export.holder))
 
 
 class _Export:
     """One backup, and the `Waiter` of its Barrier."""
 
-    def __init__(self, engine: Engine, holder: PeerId, origin: dict[str, object]) -> None:
+    def __init__(self, engine: Engine, put: Callable[[Input], None], holder: PeerId, origin: dict[str, object]) -> None:
         self._engine = engine
+        self._put = put
         self.holder = holder
         self._origin = origin
         self.used_us = now_us()
         self._failure = ""
-        self._cursor: int | None = None
-        """The end of the backup in the log, once the Barrier has executed."""
-        self._checkpoint = self._offset = self._estimate_bytes = 0
+        self._content: BackupRange | None = None
+        """The snapshot and the log that the engine has pinned, once the Barrier has executed."""
+        self._offset = 0
         self._records: Iterator[bytes] = iter(())
         self._buffer = bytearray()
 
-    def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`. Every write that was acknowledged before the backup began has executed here."""
-        engine = self._engine
-        applier, checkpoints = engine.applier, engine.checkpoints
-        head, is_disputed = self._snapshot()
-        after, last = head.positions[-1].groups if head else 0, applier.groups
-        configuration = engine.history.current.configuration
-        origin = self._origin | {"complete": not is_disputed, "disputed_state": is_disputed}
-        manifest = Manifest.of(configuration, head, cluster_version=checkpoints.version, **origin)
-        self._records = encode(manifest, self._parts(head), self._batches(after, last))
-        self._cursor, self._checkpoint = applier.cursor, head.number if head else 0
-        self._estimate_bytes = applier.logged_bytes + (head.size_bytes - head.positions[-1].logged_bytes if head else 0)
-        self._retain()
+    def pinned(self, content: BackupRange) -> None:
+        """Prepare to read the content. The engine calls this when the Barrier has executed."""
+        self._content, self.used_us, head = content, now_us(), content.head
+        origin = self._origin | {"complete": not content.is_disputed, "disputed_state": content.is_disputed}
+        manifest = Manifest.of(content.configuration, head, cluster_version=content.cluster_version, **origin)
+        batches = self._batches(head.positions[-1].groups if head else 0, content.last_scc)
+        self._records = encode(manifest, self._parts(head), batches)
 
-    def _snapshot(self) -> tuple[Head | None, bool]:
-        """Return the snapshot to begin with, and whether it is disputed. The whole log is better than such a one."""
-        checkpoints = self._engine.checkpoints
-        head = checkpoints.confirmed()
-        if head is None or head.number < checkpoints.deleted:
-            head = checkpoints.snapshots.head
-        if head is None or checkpoints.snapshots.verdict(head).comparison is not Comparison.DISPUTED:
-            return head, False
-        return (head, True) if checkpoints.deleted else (None, False)
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`. The reply of a Barrier is empty."""
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
         self._failure = f"a backup needs a voter with a quorum ({error}). Without a quorum, see `epaxos recover`"
 
-    def _retain(self) -> None:
-        self.used_us = now_us()
-        self._engine.checkpoints.snapshot_pins.hold(self.holder, self._checkpoint, self.used_us)
-        self._engine.checkpoints.log_pins.hold(self.holder, self._checkpoint, self.used_us)
-
     def read(self, delivered: int) -> bytes:
         if self._failure:
             raise Refused(self._failure)
-        if self._cursor is None or delivered < self._cursor:
+        if self._content is None or delivered < self._content.cursor:
             return b""
-        self._retain()
+        self.used_us = now_us()
+        self._put(Pin(self.holder, self._content.checkpoint))
         for _ in range(PIECE_RECORDS):
             if len(self._buffer) < PIECE_BYTES:
                 self._buffer += next(self._records, b"")
-        piece = OFFSETS.pack(self._offset, self._estimate_bytes) + self._buffer[:PIECE_BYTES]
+        piece = OFFSETS.pack(self._offset, self._content.size_bytes) + self._buffer[:PIECE_BYTES]
         del self._buffer[:PIECE_BYTES]
         self._offset += len(piece) - OFFSETS.size
         return piece
 
     def _parts(self, head: Head | None) -> Iterator[bytes]:
-        snapshots = self._engine.checkpoints.snapshots
-        for index in range(head.parts if head else 0):
-            if head not in snapshots.heads or (part := snapshots.part(self._checkpoint, index)) is None:
+        if head is None:
+            return
+        for index in range(head.parts):
+            if (part := self._engine.snapshots.part(head, index)) is None:
                 raise _overtaken()
             yield part
 
     def _batches(self, after: int, last: int) -> Iterator[tuple[Standing, Batch] | None]:
         """Yield an item for each instance, so that `PIECE_RECORDS` bounds a run of NOPs and Barriers too."""
-        log = self._engine.applier.executed
+        log = self._engine.applied
         for scc, id_ in executed_ids(log, after, last):
             batch = log.payload(scc, id_)
             yield (Standing.APPLIED, batch) if isinstance(batch, Batch) and belongs(batch) else None

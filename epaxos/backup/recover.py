@@ -106,7 +106,7 @@ class Recovery:
 
     def _logs(self, first: int) -> list[Copy]:
         """Return the copies that have executed a checkpoint, in the order in which their logs after it begin."""
-        copies = (each for each in self._rerun.copies if each.engine.checkpoints.number >= first)
+        copies = (each for each in self._rerun.copies if each.engine.snapshots.checkpoint >= first)
         return sorted(copies, key=lambda each: _log_start(each, first))
 
     def _has_gap(self, first: int) -> bool:
@@ -115,7 +115,7 @@ class Recovery:
         for copy in self._logs(first):
             if _log_start(copy, first)[0] > reached:
                 return True
-            reached = max(reached, copy.engine.checkpoints.number)
+            reached = max(reached, copy.engine.snapshots.checkpoint)
         return False
 
     def _named(self, *doubts: Doubt) -> list[str]:
@@ -128,10 +128,10 @@ class Recovery:
     def _merge(self) -> None:
         first = self._head.number if self._head else 0
         for copy in self._logs(first):
-            (_, after), applier = _log_start(copy, first), copy.engine.applier
+            (_, after), applied = _log_start(copy, first), copy.engine.applied
             with blaming(copy.survivor.name):
-                for scc, id_ in executed_ids(applier.executed, after, applier.groups):
-                    if isinstance(batch := applier.executed.payload(scc, id_), Batch) and belongs(batch):
+                for scc, id_ in executed_ids(applied, after, applied.last_scc):
+                    if isinstance(batch := applied.payload(scc, id_), Batch) and belongs(batch):
                         self._executed.setdefault(batch.name, (copy, scc, id_))
                         if scc <= copy.applied:
                             self._applied.add(batch.name)
@@ -142,7 +142,7 @@ class Recovery:
         if not voters:
             return
         voters.sort(key=lambda each: -sum(each.engine.executor.executed().watermark))
-        (protocol, executor), *others = (each.engine.history.build(each.engine.history.current) for each in voters)
+        (protocol, executor), *others = (each.engine.reload_protocol() for each in voters)
         start, executed = _executed(voters), _executed(present)
         guesses = {each.id: each for each in protocol.salvage([other for other, _ in others], start)}
         executor.resume(start)
@@ -202,7 +202,7 @@ class Recovery:
 
     def _batches(self) -> Iterator[tuple[Standing, Batch]]:
         for name, (copy, scc, id_) in self._executed.items():
-            batch = copy.engine.applier.executed.payload(scc, id_)
+            batch = copy.engine.applied.payload(scc, id_)
             assert isinstance(batch, Batch)
             yield Standing.APPLIED if name in self._applied else Standing.DECIDED, batch
         yield from self._salvaged.values()
@@ -210,8 +210,8 @@ class Recovery:
 
 def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:
     """Return the first checkpoint from this one on after which a copy has its whole log, and that checkpoint's SCC."""
-    places = [(0, 0), *((position.number, position.groups) for position in copy.engine.checkpoints.positions)]
-    gone = copy.engine.applier.executed.gone.groups
+    places = [(0, 0), *((position.number, position.groups) for position in copy.engine.snapshots.positions)]
+    gone = copy.engine.applied.compacted.groups
     return next((number, scc) for number, scc in places if number >= checkpoint and scc >= gone)
 
 

@@ -14,7 +14,7 @@ from epaxos.backup.file import Progress
 from epaxos.backup.survivors import Survivor, blaming
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration, Member
-from epaxos.engine.epochs.history import builder
+from epaxos.engine.epochs.history import UNKNOWN, builder
 from epaxos.engine.snapshot.parts import checksum, plain_parts
 from epaxos.engine.snapshot.store import HEADS, PARTS_END, heads_record, part_key, read_heads
 from epaxos.engine.submission import DEFAULT_LIMITS, PeerEpoch, Submit, Version
@@ -83,7 +83,7 @@ class Copy:
         with blaming(self.survivor.name):
             self.disk = _Disk(self.survivor.log)
             self.start()
-        self.applied = self.engine.applier.groups
+        self.applied = self.engine.applied.last_scc
         """The SCCs that the replica itself had recorded as applied."""
 
     def start(self) -> None:
@@ -125,12 +125,12 @@ class Rerun:
         self._running = {each.me: each for each in self.copies if each.survivor.is_current}
         self._progress = progress
         self._now_us = self._active_us = 0
-        self._wall_us = 1_000 * max(each.engine.applier.newest_ms for each in self.copies)
+        self._wall_us = 1_000 * max(each.engine.applied.newest_ms for each in self.copies)
 
     @property
     def configuration(self) -> Configuration:
         """The configuration of the last epoch that a survivor knows."""
-        known = (each.engine.history.current.configuration for each in self.copies)
+        known = (each.engine.configuration or UNKNOWN.configuration for each in self.copies)
         return max(known, key=lambda each: (each.epoch, each.n))
 
     @property
@@ -178,7 +178,7 @@ class Rerun:
             self._link(copy)
         if turn.ends or turn.groups:
             self._active_us = self._now_us
-            self._progress(f"ordering at {copy.survivor.name}: {copy.engine.applier.commands:,} commands")
+            self._progress(f"ordering at {copy.survivor.name}: {copy.engine.applied.commands:,} commands")
         for peers, message in turn.sends:
             for peer in self._running.keys() & set(peers):
                 self._running[peer].inputs.append(Receive(peer=copy.me, message=message, epoch=turn.epoch))

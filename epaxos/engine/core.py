@@ -11,7 +11,7 @@ It returns no message or decision before the records that it depends on are dura
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
 from typing import Any, Final
 
@@ -35,6 +35,7 @@ from epaxos.engine.learner.cleaner import Cleaner
 from epaxos.engine.learner.serve import PullServer
 from epaxos.engine.output import Output
 from epaxos.engine.reconfiguration import Reconfiguration, no_voter
+from epaxos.engine.snapshot.backups import Backups, BeginBackup, Pin, Unpin
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Condition, Snapshots, no_state
 from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
@@ -45,14 +46,17 @@ from epaxos.engine.submission import (
     Cancel,
     Change,
     Clock,
+    HurrySnapshot,
     Limits,
     PeerEpoch,
+    PullFrom,
     StaleRead,
     Submit,
     SubmitSingly,
     Version,
 )
 from epaxos.engine.turn import Input, Turn
+from epaxos.engine.views import AppliedView, SnapshotView
 from epaxos.errors import Rejected, StorageError
 from epaxos.execution.interface import Executor
 from epaxos.ids import Lane, PeerId
@@ -91,15 +95,17 @@ class Engine:
     """The deterministic core of one replica.
 
     A driver exhausts `replay`, calls `turn` for as long as the replica runs, and ends with `shut`. Commands, messages
-    and acknowledgements of the disk all arrive as inputs of `turn`. The public parts serve the status, backups and
-    changes of members.
+    and acknowledgements of the disk all arrive as inputs of `turn`. Between two turns, the shell reads the state
+    through `applied`, `snapshots`, the checks of `preflight`, and the views at the end of this class. The other public
+    parts are for the simulator's invariants to read.
     """
 
     __slots__ = (
-        "admission", "applier", "checkpoints", "epoch", "freshness", "history", "incarnation", "limits", "me", "peers",
-        "preflight", "pull_server", "snapshot_transfer", "_active_expiry", "_backlog_percent", "_cancelled", "_cleaner",
-        "_clock", "_cluster_version", "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_reconfiguration",
-        "_session_numbers", "_since", "_stale", "_takes", "_timed", "__weakref__",
+        "admission", "applied", "applier", "checkpoints", "epoch", "freshness", "history", "incarnation", "limits",
+        "me", "peers", "preflight", "pull_server", "snapshot_transfer", "snapshots",
+        "_active_expiry", "_backlog_percent", "_backups", "_cancelled", "_cleaner", "_clock", "_cluster_version",
+        "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_reconfiguration", "_session_numbers", "_since",
+        "_stale", "_takes", "_timed", "__weakref__",
     )  # fmt: skip
 
     def __init__(
@@ -118,6 +124,7 @@ class Engine:
         peer_of: Callable[[Member], PeerId] = by_member_id,
         identify: Callable[[Member], Member] = unchanged,
         source: PeerId | None = None,
+        linked: Iterable[PeerId] = (),
     ) -> None:
         """Build the parts on the records in `log`. No command is applied before `replay`.
 
@@ -127,7 +134,8 @@ class Engine:
         `ignore_snapshot` the stored snapshots are discarded, and the whole log is replayed.
 
         `peer_of` names the replica that has a member's disk. `identify` adds the disk id to a founder. A learner with a
-        `source` copies only that peer, whether a majority has the same state or not.
+        `source` copies only that peer, whether a majority has the same state or not. The links to the `linked`
+        peers are up from the start, without a `PeerUp`.
         """
         snapshots = Snapshots(log, limits.snapshot_step_bytes)
         snapshot_version = getattr(machine, "snapshot_version", 0)  # a compiled machine inherits nothing
@@ -142,7 +150,7 @@ class Engine:
         self.limits = limits
         self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
         self._out = Output(self._gate)
-        self.peers = Peers(me, peer_of, identify, source)
+        self.peers = Peers(me, peer_of, identify, source, linked)
         self.history = EpochLog(
             log, build, UNKNOWN if founding is None else Epoch(founding, self.peers.lane_in(founding))
         )
@@ -166,6 +174,8 @@ class Engine:
         )
         if ignore_snapshot:
             self.checkpoints.ignore_snapshots()
+        self.applied = AppliedView(self.applier, self.checkpoints)
+        self.snapshots = SnapshotView(self.checkpoints)
         self._open_to_clients(machine, secret)
         self._open_to_peers()
         self._takes = self._handlers()
@@ -186,6 +196,7 @@ class Engine:
         self.admission.telling = bytes(machine.telling())
         self.freshness = Freshness(limits.freshness_ms * 1_000)
         self._stale = StaleReads(self._out, self.admission, self.applier, self.freshness, self._stale_time_ms)
+        self._backups = Backups(self.history, self.applier, self.checkpoints, lambda: self._out.now.mono_us)
         self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self._queue)
         self._active_expiry = ActiveExpiry(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
         self._memory = MemoryPressure(machine, self._queue)
@@ -236,6 +247,11 @@ class Engine:
             SubmitSingly: self._request,
             StaleRead: self._request,
             Cancel: self._cancelled.append,
+            BeginBackup: lambda begin: self._request(self._backups.barrier(begin)),
+            Pin: self._backups.pin,
+            Unpin: self._backups.unpin,
+            HurrySnapshot: self.checkpoints.pace.hurry,
+            PullFrom: self.peers.pull_from,
             PeerUp: self._peer_up,
             PeerDown: self._peer_down,
             PeerEpoch: self._peer_epoch,
@@ -431,7 +447,7 @@ class Engine:
     # -- sessions
 
     def new_session(self) -> SessionId:
-        """Return a name for a session to open. No replica ever gives it again."""
+        """Return a name for a session to open. No replica ever gives it again, and no turn reads the counter."""
         number = self.history.current.configuration.base + next(self._session_numbers)
         return SessionId(self._reconfiguration.member, self.incarnation, number)
 
@@ -542,13 +558,26 @@ class Engine:
         """The executor of the present epoch."""
         return self.history.executor
 
+    @property
+    def has_work(self) -> bool:
+        """True if a batch of this replica is undecided, or a decided one waits for its execution."""
+        return bool(self.admission.in_flight.undecided or self.executor.waiting())
+
     def lag_us(self, now_us: int) -> int | None:
         """Return the time since this learner was last level with its source. None if it never was, or is a voter."""
         return self.preflight.fitness(now_us).lag_us
 
+    def state_age_ms(self, now: Now) -> int | None:
+        """Return the age of the state that a stale read would see, or None if it is unknown."""
+        return self.freshness.age_ms(now)
+
     def entries(self, after: int, limit: int) -> list[LogEntry]:
         """Return at most `limit` executed commands after the cursor `after` from the durable log, oldest first."""
         return self.applier.executed.entries(after, limit, self.checkpoints.positions)
+
+    def reload_protocol(self) -> tuple[Protocol, Executor]:
+        """Return a second protocol and executor on this voter's records, which the caller may use as it likes."""
+        return self.history.build(self.history.current)
 
     def timers(self) -> list[tuple[int, Timer]]:
         """Return (due time, name) of every timer of the protocol, the next one first."""
@@ -559,6 +588,7 @@ class Engine:
         return {
             "protocol": dict(self.protocol.status()),
             "executed": self.applier.commands,
+            "unlogged_reads": self.applier.reads,
             "behind": self.executor.waiting(),
             "in_flight": self.admission.in_flight.undecided,
             "pending": self._queue.commands,

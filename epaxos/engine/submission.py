@@ -124,6 +124,20 @@ class PeerEpoch:
 
 
 @dataclass(frozen=True, slots=True)
+class PullFrom:
+    """An input: from now on this learner copies only `peer`, as with the argument `source` of `Engine`."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
+class HurrySnapshot:
+    """An input: until this monotonic time, snapshots are written at the speed of the disk even while commands run."""
+
+    until_us: int
+
+
+@dataclass(frozen=True, slots=True)
 class Backlog:
     """An input: the size of the writes that wait for the disk, in percent of the backlog at which the store fails."""
 

@@ -8,12 +8,15 @@ from epaxos.accel import quick
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.snapshot.backups import Pin, Unpin
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
     Change,
     Clock,
+    HurrySnapshot,
     PeerEpoch,
+    PullFrom,
     Submit,
     Version,
 )
@@ -45,6 +48,10 @@ Input = (
     | Change
     | PeerEpoch
     | PeerFitness
+    | PullFrom
+    | HurrySnapshot
+    | Pin
+    | Unpin
 )
 """An event that a driver passes to `Engine.turn`. `Engine._handlers` names the handler of each type."""
 

@@ -108,7 +108,7 @@ class Changes:
     def __init__(self, membership: Membership, put: Callable[[Change], None]) -> None:
         self._membership = membership
         self._roster = membership.roster
-        self._preflight = membership.engine.preflight
+        self._engine = membership.engine
         self._put = put
         self.active: Job | None = None
         """The job in progress, if any. Dry runs and the empty plan are never active."""
@@ -170,7 +170,7 @@ class Changes:
 
         The empty plan is repeated too: the Stop that it loses to may be an old one, which this replica had missed.
         """
-        await self._overcome(job, lambda: self._preflight.own_obstacle(self._roster.me.name))
+        await self._overcome(job, lambda: self._engine.preflight.own_obstacle(self._roster.me.name))
         job.plan.check(self._current.names)
         changes = self._membership.changes
 
@@ -285,8 +285,8 @@ class Changes:
         """Return the obstacle to the plan, if any: a missing learner, or the result of the engine's preflight check."""
         for name in job.plan.add:
             if found := self._learner_obstacle(job, name):
-                return self._preflight.present_obstacle() or found
-        return self._preflight.obstacle(self._following(job.plan), job.asked_us)
+                return self._engine.preflight.present_obstacle() or found
+        return self._engine.preflight.obstacle(self._following(job.plan), job.asked_us)
 
     def _candidates(self, plan: Plan, name: str) -> list[Peer]:
         """Return the learners that a name may mean. A repeated `replace` must not bring the old disk back."""

@@ -14,7 +14,8 @@ from typing import Final
 import trio
 
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
-from epaxos.engine.submission import NO_CLIENT, Submit
+from epaxos.engine.submission import NO_CLIENT, HurrySnapshot, Submit
+from epaxos.engine.turn import Input
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.membership.changes import Changes, Job
 from epaxos.membership.plan import Plan
@@ -31,7 +32,7 @@ TELL_EVERY_S: Final = 10.0
 """The shortest interval between two progress lines in the event log."""
 
 
-async def apply_backup(membership: Membership, put: Callable[[Submit], None], log: Log) -> None:
+async def apply_backup(membership: Membership, put: Callable[[Input], None], log: Log) -> None:
     """Wait until the backup is applied and a snapshot of it is written. Peers may connect after that.
 
     Peers then copy the snapshot, and never meet a command that only this host can apply.
@@ -41,19 +42,19 @@ async def apply_backup(membership: Membership, put: Callable[[Submit], None], lo
     if not membership.is_restoring:
         return
     engine, file = membership.engine, membership.roster.file
-    if file.n > 1 and not file.cluster_id:
+    if file.n > 1 and not file.cluster_id and (restored := engine.configuration):
         raise ConfigError(
             "a restored cluster needs its id: start all replicas with the file that `epaxos restore` printed, which "
-            f'has cluster_id = "{engine.history.current.configuration.cluster_id}"'
+            f'has cluster_id = "{restored.cluster_id}"'
         )
     log.event("restoring", membership.restore_step)
-    checkpoints, progress, asked_us = engine.checkpoints, Progress(log, "replaying", "commands"), -math.inf
-    number = checkpoints.number
-    while checkpoints.number == number or checkpoints.snapshots.is_writing:
-        checkpoints.pace.hurry_until_us = now_us() + RETRY_US
+    snapshots, progress, asked_us = engine.snapshots, Progress(log, "replaying", "commands"), -math.inf
+    number = snapshots.checkpoint
+    while snapshots.checkpoint == number or snapshots.is_writing:
+        put(HurrySnapshot(now_us() + RETRY_US))
         if not membership.is_voter:
-            progress.at(engine.applier.commands)
-        elif checkpoints.number == number and now_us() > asked_us + RETRY_US:
+            progress.at(engine.applied.commands)
+        elif snapshots.checkpoint == number and now_us() > asked_us + RETRY_US:
             asked_us = now_us()
             put(Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us() + RETRY_US))
         await trio.sleep(STEP_S)

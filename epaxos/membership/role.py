@@ -8,7 +8,7 @@ the roster. This module never decides which replicas vote.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -17,12 +17,13 @@ import trio
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.fitness import Fitness, PeerFitness, has_little_lag
+from epaxos.engine.submission import PullFrom
 from epaxos.membership.settings import SharedSettings
 from epaxos.observe.health import RESTORING
 from epaxos.observe.log import Log
 from epaxos.peers.report import Report
 from epaxos.peers.rollback_check import RollbackCheck
-from epaxos.peers.roster import Peer
+from epaxos.peers.roster import NOBODY, Peer
 from epaxos.protocols.registry import spec_of
 from epaxos.runtime.clock import now_us
 
@@ -51,11 +52,16 @@ class Joining(NamedTuple):
 class Membership:
     """Tracks this replica's role through the epochs of one incarnation."""
 
-    def __init__(self, engine: Engine, rollback_check: RollbackCheck, joining: Joining, log: Log) -> None:
+    def __init__(
+        self, engine: Engine, rollback_check: RollbackCheck, joining: Joining, log: Log, put: Callable[[PullFrom], None]
+    ) -> None:
         self.engine = engine
         self.roster = rollback_check.roster
         self.rollback_check = rollback_check
         self._joining = joining
+        self._put = put
+        self._source = NOBODY
+        """The peer that the engine was last told to copy, if `Joining.source` names one."""
         self._log = log
         self._settings = SharedSettings(self.roster.file)
         self._configuration = engine.configuration
@@ -88,8 +94,8 @@ class Membership:
     @property
     def is_restoring(self) -> bool:
         """True at the first replica of a restored cluster, until it has promoted the others (`restored.py`)."""
-        found = self.engine.history.current.configuration
-        return found.restored and found.voters[0].disk == self.roster.me.disk
+        found = self.engine.configuration
+        return found is not None and found.restored and found.voters[0].disk == self.roster.me.disk
 
     @property
     def role(self) -> str:
@@ -228,9 +234,11 @@ class Membership:
     def look(self) -> None:
         """React to a new epoch or report: wake the tasks in `wait`, and resolve the name `Joining.source`."""
         self._waiting.unpark_all()
-        for peer in (*self.roster.learners(), *self.roster.others()) if self._joining.source else ():
-            if peer.name == self._joining.source:
-                self.engine.peers.source = peer.id
+        peers = (*self.roster.learners(), *self.roster.others()) if self._joining.source else ()
+        named = [peer.id for peer in peers if peer.name == self._joining.source]
+        if named and named[-1] != self._source:  # a voter comes before a learner of the same name
+            self._source = named[-1]
+            self._put(PullFrom(self._source))
 
     def report(self) -> Report:
         """Return the current report of this replica, which the links send to its peers."""

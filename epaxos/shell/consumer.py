@@ -40,15 +40,15 @@ async def read_snapshot(running: Running) -> Snapshot:
         driver = await running()
         if driver is None:
             raise Rejected("closed", "the replica has shut down")
-        snapshots = driver.engine.checkpoints.snapshots
-        head = snapshots.head
+        snapshots = driver.engine.snapshots
+        head = snapshots.newest
         if head is None:
             return Snapshot(0, [])
         chunks = []
-        for chunk in snapshots.load():
+        for chunk in snapshots.chunks():
             chunks.append(chunk)
             await trio.lowlevel.checkpoint()
-            if driver.is_closed or snapshots.head != head:
+            if driver.is_closed or snapshots.newest != head:
                 break
         else:
             return Snapshot(head.number, chunks[1:])  # the first one is the session table
@@ -87,13 +87,11 @@ class LogReader:
         """Return the next entries as soon as there are any, or none when the replica has ended."""
         while driver := await self._running():
             if self._is_foreign or (
-                not driver.rollback_check.me.is_founder and self._given > driver.engine.applier.cursor
+                not driver.rollback_check.me.is_founder and self._given > driver.engine.applied.cursor
             ):
-                raise LogTruncated(self._given, driver.engine.applier.executed.gone.cursor, is_foreign=True)
+                raise LogTruncated(self._given, driver.engine.applied.compacted.cursor, is_foreign=True)
             if self._after is None:
-                self._after = driver.engine.applier.executed.cursor_of(
-                    self._checkpoint, driver.engine.checkpoints.positions
-                )
+                self._after = driver.engine.applied.cursor_of(self._checkpoint)
             found = [] if self._after is None else driver.engine.entries(self._after, LOG_CHUNK)
             if not found:
                 readers = driver.readers

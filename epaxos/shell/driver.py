@@ -101,45 +101,23 @@ class Driver:
         self.tls = Tls(config, name, log)
         self.metrics = Metrics(config.secret, config.observe.keys)
         self.recent = Recent(self.metrics)
-        limits = config.limits
-        hello = _hello(config, mounted)
+        limits, hello = config.limits, _hello(config, mounted)
         roster = Roster(config, hello, mounted.peer_records, queue_bytes=limits.link_queue_bytes, delays_us=delays_us)
-        self.engine = _engine(config, roster, machine, mounted, log, rng, ignore_snapshot=ignore_snapshot)
-        self.engine.peers.source = None if joining.source is None else NOBODY
+        self.engine = _engine(config, roster, machine, mounted, log, rng, joining, ignore_snapshot=ignore_snapshot)
         roster.enter(self.engine.configuration)
-        can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing())
-        self.memory = MemoryLimit(limits.memory_bytes, log, has_default=can_delete)
-        machine_name = getattr(machine, "machine_name", BatchMachine.machine_name)
-        self.exports = Exports(self.engine, config, name, machine_name, self.put)
-        self.loop = Loop()
-        self.pools = Coalescer(config, self.cancel, self.loop.wake)
-        self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
-        self.rollback_check = RollbackCheck(
-            hello=hello,
-            names=mounted.owner.members if hello.is_founder else (),
-            roster=roster,
-            past=mounted.past,
-            reached=lambda: mounted.store.reached,
-            peer_records=mounted.peer_records,
-            has_records=any(key != LIVES for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
-        )
-        self.links = Links(
-            rollback_check=self.rollback_check,
-            limits=_link_limits(config, network),
-            inbox=self._inbox,
-            log=log,
-            dial=lambda peer: self.tls.call(lambda: network.dial(peer)),
-            jitter=rng,
-            carry=self.loop.carry,
-        )
-        self.membership = Membership(self.engine, self.rollback_check, joining, log)
-        self.links.report, self.links.reported = self.membership.report, self.membership.look
-        self.links.pinged = lambda peer: self._inbox.put(self.membership.fitness_of(peer))
-        self.changes = Changes(self.membership, self._inbox.put)
+        self._open_inbox()
+        self._open_to_clients()
+        self._open_to_peers(_rollback_check(hello, roster, mounted), joining, rng)
         self.readiness = Readiness(config, self.engine, self.membership, self.store, log)
         self._wall_us = WALL.get()
         self.clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
+
+    def _open_inbox(self) -> None:
+        """Build the loop and the inbox, and set the state that one turn leaves for the next."""
+        limits = self.config.limits
+        self.loop = Loop()
+        self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
         self.is_closed = False
         self.is_busy = False
         """True if commands wait for the next turn, or for the next round."""
@@ -157,8 +135,34 @@ class Driver:
         """The sequence number (`WriteBatch.mark`) of the last write batch that the engine was told is durable."""
         self._delivered = 0
         """The highest durable cursor of the applied log."""
+
+    def _open_to_clients(self) -> None:
+        """Build the parts that serve clients: the memory limit, the coalescer of commands, and backups."""
+        config, machine = self.config, self.machine
+        can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing())
+        self.memory = MemoryLimit(config.limits.memory_bytes, self.log, has_default=can_delete)
+        self.pools = Coalescer(config, self.cancel, self.loop.wake)
+        machine_name = getattr(machine, "machine_name", BatchMachine.machine_name)
+        self.exports = Exports(self.engine, config, self.name, machine_name, self.post)
         self.readers = trio.lowlevel.ParkingLot()
         """The tasks that wait for the log to grow."""
+
+    def _open_to_peers(self, rollback_check: RollbackCheck, joining: Joining, rng: random.Random) -> None:
+        """Build the parts that deal with other replicas: the links, this replica's role, and changes of members."""
+        self.rollback_check = rollback_check
+        self.links = Links(
+            rollback_check=rollback_check,
+            limits=_link_limits(self.config, self._network),
+            inbox=self._inbox,
+            log=self.log,
+            dial=lambda peer: self.tls.call(lambda: self._network.dial(peer)),
+            jitter=rng,
+            carry=self.loop.carry,
+        )
+        self.membership = Membership(self.engine, rollback_check, joining, self.log, self.post)
+        self.links.report, self.links.reported = self.membership.report, self.membership.look
+        self.links.pinged = lambda peer: self._inbox.put(self.membership.fitness_of(peer))
+        self.changes = Changes(self.membership, self._inbox.put)
 
     def now_us(self) -> int:
         """Return the time of the monotonic clock on which deadlines are counted, in microseconds."""
@@ -174,8 +178,14 @@ class Driver:
 
     def cancel(self, waiter: Waiter, number: int | None = None) -> None:
         """Withdraw the commands of a client that has gone, unless they are proposed. See `submission.Cancel`."""
-        if not self.is_closed:
-            self._inbox.put(Cancel(waiter, number))
+        self.post(Cancel(waiter, number))
+
+    def post(self, item: Input) -> None:
+        """Queue any input for the next turn. After the replica has closed, commands are rejected and others dropped."""
+        if isinstance(item, Submit):
+            self.put(item)
+        elif not self.is_closed:
+            self._inbox.put(item)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -345,7 +355,7 @@ class Driver:
         async with AsyncExitStack() as unused:
             for listener in listeners:
                 await unused.enter_async_context(listener)
-            await apply_backup(self.membership, self.put, self.log)
+            await apply_backup(self.membership, self.post, self.log)
             unused.pop_all()
         for listener in listeners:
             nursery.start_soon(self._accept, listener, nursery)
@@ -399,6 +409,19 @@ def _hello(config: Config, mounted: Mounted) -> Hello:
     )
 
 
+def _rollback_check(hello: Hello, roster: Roster, mounted: Mounted) -> RollbackCheck:
+    """Build the rollback check on the records of the mounted volume."""
+    return RollbackCheck(
+        hello=hello,
+        names=mounted.owner.members if hello.is_founder else (),
+        roster=roster,
+        past=mounted.past,
+        reached=lambda: mounted.store.reached,
+        peer_records=mounted.peer_records,
+        has_records=any(key != LIVES for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
+    )
+
+
 def _engine(
     config: Config,
     roster: Roster,
@@ -406,10 +429,11 @@ def _engine(
     mounted: Mounted,
     log: Log,
     rng: random.Random,
+    joining: Joining,
     *,
     ignore_snapshot: bool,
 ) -> Engine:
-    """Build the engine on the records of the mounted volume."""
+    """Build the engine on the records of the mounted volume. A learner with a source waits for `PullFrom`."""
     limits, owner = config.limits, mounted.owner
     preferred = None if config.preferred is None else config.names[config.preferred]
     build = builder(limits.engine(), limits.retry_us, rng, preferred)
@@ -428,4 +452,5 @@ def _engine(
         limits=limits.engine(),
         secret=config.secret,
         ignore_snapshot=ignore_snapshot,
+        source=None if joining.source is None else NOBODY,
     )

@@ -107,7 +107,7 @@ async def open_incarnation(
                     yield driver
                     nursery.cancel_scope.cancel()
             except StateFetched as error:
-                if has_served or driver.engine.applier.groups:
+                if has_served or driver.engine.applied.last_scc:
                     raise
                 log_restart(log, error)
                 ignore_snapshot = False

@@ -65,11 +65,10 @@ class Readiness:
             return why
         if not self.has_quorum:
             return self._why_no_quorum()
-        if self._engine.checkpoints.needs_snapshot:
-            transfer = self._engine.checkpoints.fetcher.transfer
-            if transfer is None and not self._engine.checkpoints.has_state:
+        if (snapshots := self._engine.snapshots).needs_fetch:
+            if not snapshots.fetch_progress and not snapshots.has_state:
                 return f"its state was reset, and no peer sends it a snapshot yet: {UNDO}"
-            return "it is fetching a snapshot" + ("" if transfer is None else f": {transfer.progress}")
+            return "it is fetching a snapshot" + (snapshots.fetch_progress and f": {snapshots.fetch_progress}")
         is_starting = not self.not_ready_s and trio.current_time() < self._membership.entered_s + NEW_EPOCH_S
         if self._membership.is_voter and not is_starting and (obstacle := self._protocol_obstacle()):
             return obstacle
@@ -89,11 +88,11 @@ class Readiness:
 
     def _protocol_obstacle(self) -> str:
         """Return why a voter's commands wait although it has links to a majority, or an empty text."""
-        roster, protocol = self._membership.roster, self._engine.protocol
-        lane, voters = protocol.status().get("leader"), roster.voters(self._engine.configuration)
+        roster, engine = self._membership.roster, self._engine
+        lane, voters = engine.protocol.status().get("leader"), roster.voters(engine.configuration)
         if isinstance(lane, int) and voters[lane] is not roster.me and not voters[lane].is_linked:
             return f"its link to the leader {voters[lane].name} is down"
-        return protocol.obstacle()
+        return engine.protocol.obstacle()
 
     async def run(self) -> None:
         """Take a sample every second until cancelled, and log when the replica stops or resumes being ready."""
@@ -108,8 +107,7 @@ class Readiness:
                 self._log.event("not_ready", why)
 
     def _sample(self) -> None:
-        store, engine = self._store, self._engine
+        store = self._store
         self._disk_stall_s = self._disk_stall_s + 1 if store.backlog_bytes and store.durable == self._durable else 0
-        has_work = engine.admission.in_flight.undecided or engine.executor.waiting()
-        self._stall_s = self._stall_s + 1 if has_work and not self.has_executed else 0
+        self._stall_s = self._stall_s + 1 if self._engine.has_work and not self.has_executed else 0
         self._durable, self.has_executed = store.durable, False

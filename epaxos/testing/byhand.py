@@ -189,7 +189,6 @@ class ByHand:
         founders = range(self.founding.n)
         self.sites = [self._site(i, MemoryDisk(), int(i in founders)) for i in range(n)]
         for i in founders:
-            self.sites[i].engine.peers.linked.update(peer for peer in founders if peer != i)
             self.turn(i, Version(NEWEST_VERSION))
 
     def _site(self, i: ReplicaId, disk: MemoryDisk, incarnation: int) -> Site:
@@ -217,6 +216,7 @@ class ByHand:
             ignore_snapshot=self.ignores_snapshot[i],
             peer_of=site_of,
             source=self.sources.get(i),
+            linked=set(range(self.founding.n)) - {i} if i < self.founding.n and incarnation == 1 else (),
         )
         return Site(engine, disk, machine, incarnation, up=incarnation > 0, groups=groups)
 

@@ -18,6 +18,7 @@ from epaxos.backup.recover import Recovery
 from epaxos.backup.save import save
 from epaxos.backup.survivors import Survivor
 from epaxos.config import Config
+from epaxos.engine.snapshot.backups import Backups
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.virtual.cluster import open_cluster
@@ -60,7 +61,7 @@ async def test_a_lagging_replica_backs_up_what_others_have_acknowledged(autojump
 async def test_compaction_waits_for_a_slow_backup(autojump_clock, cluster_text, tmp_path, monkeypatch, retains):
     monkeypatch.setattr(export, "PIECE_RECORDS", 1)
     if not retains:
-        monkeypatch.setattr(export._Export, "_retain", lambda self: None)
+        monkeypatch.setattr(Backups, "pin", lambda self, item: None)
     async with open_cluster(Config.parse(cluster_text(3, extra=COMPACTING)), History) as cluster:
         set_world(cluster)
         await cluster.start()

@@ -71,8 +71,8 @@ MUTANTS = {
     "a-backup-without-a-barrier": (
         "backup lagging_replica",
         "backup.export",
-        "self._put(Submit(export, 0, barrier_run(), 1, now_us() + self._timeout_us))",
-        "export.reply(0, 1, b'')",
+        "self._put(BeginBackup(",
+        "(lambda *_: export.pinned(self._engine._backups.choose()))((",
     ),
     "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[end, stop]", "[stop]"),
     "session-numbers-start-over": ("restore m10", "backup.restore", " base=base,", ""),
@@ -110,7 +110,7 @@ MUTANTS = {
     "complete-despite-a-dispute": ("recovery one_side", "backup.recover", " and not is_disputed", ""),
     "an-overwritten-snapshot": ("recovery overwritten", "backup.recover", " and each.is_intact()", ""),
     "a-gap-in-the-log": ("recovery before_a_gap", "backup.recover", "[0] > reached", "[0] < 0"),
-    "the-log-begins-late": ("recovery gives_way", "backup.recover", "executed, after,", "executed, after + 1,"),
+    "the-log-begins-late": ("recovery gives_way", "backup.recover", "applied, after,", "applied, after + 1,"),
     "a-quorum-without-a-barrier": (
         "recovery only_voted",
         "backup.rerun",
@@ -122,7 +122,12 @@ MUTANTS = {
     "strangers-are-merged": ("recovery founded_again", "backup.survivors", "return is_informed and", "return 0 and"),
     "an-empty-founder-votes": ("recovery met_no_peer", "backup.survivors", "return False  # a founder", "pass  #"),
     "the-arguments-decide": ("recovery order_of", "backup.survivors", "lambda each: each.rank", "lambda each: 0"),
-    "a-disputed-backup": ("backup avoids_a_disputed", "backup.export", "else (None, False)", "else (head, False)"),
+    "a-disputed-backup": (
+        "backup avoids_a_disputed",
+        "engine.snapshot.backups",
+        "else (None, False)",
+        "else (head, False)",
+    ),
     "a-sole-founder-is-deaf": (
         "founding has_grown",
         "peers.rollback_check",

@@ -6,9 +6,10 @@ while a lane is valid in one epoch only.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from epaxos.engine.epochs.configuration import Configuration, Member
+from epaxos.engine.submission import PullFrom
 from epaxos.ids import Lane, PeerId
 
 
@@ -31,13 +32,14 @@ class Peers:
         peer_of: Callable[[Member], PeerId] = by_member_id,
         identify: Callable[[Member], Member] = unchanged,
         source: PeerId | None = None,
+        linked: Iterable[PeerId] = (),
     ) -> None:
         self.me = me
         self._peer_of = peer_of
         self._identify = identify
         self.source = source
-        """The only peer that this learner copies, or None if it may copy any. The shell sets it directly."""
-        self.linked: set[PeerId] = set()
+        """The only peer that this learner copies, or None if it may copy any."""
+        self.linked = set(linked)
         """The peers whose link is up."""
         self.epochs: dict[PeerId, int] = {}
         """The highest epoch that each peer has announced. A missing peer counts as being in epoch 0."""
@@ -52,6 +54,10 @@ class Peers:
         """Begin an epoch in which this replica has that lane."""
         self.voters = self.voters_of(configuration)
         self.lanes = {peer: at for at, peer in enumerate(self.voters) if at != lane and peer != self.me}
+
+    def pull_from(self, item: PullFrom) -> None:
+        """Make a peer the only one that this learner copies."""
+        self.source = item.peer
 
     def voters_of(self, configuration: Configuration) -> tuple[PeerId, ...]:
         """Return the voters of any epoch, by lane."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from epaxos.engine.submission import HurrySnapshot
 from epaxos.protocols.interface import NEVER
 
 STEP_US: Final = 4_000
@@ -32,7 +33,7 @@ class Pace:
         self.wake_us = NEVER
         """The time of the next step."""
         self.hurry_until_us = 0
-        """The time until which a peer waits for the snapshot, so that it is written at disk speed under load too."""
+        """The time until which a peer or a restore waits for the snapshot, which is then written at disk speed."""
         self.is_fast = False
         """True if the last step was at disk speed, so that its records wait for no others."""
         self._step_bytes = step_bytes
@@ -44,6 +45,10 @@ class Pace:
     def begin(self, logged_bytes: int) -> None:
         """Begin a snapshot at this size of the log."""
         self._logged_bytes, self._owed_bytes, self.wake_us = logged_bytes, 0, NEVER
+
+    def hurry(self, item: HurrySnapshot) -> None:
+        """Write at the speed of the disk until the given time."""
+        self.hurry_until_us = item.until_us
 
     def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool) -> int:
         """Return how many bytes to write in this turn. `is_active` says that commands ran in it."""

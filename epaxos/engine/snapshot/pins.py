@@ -1,4 +1,4 @@
-"""Pins, by which a replica retains data for peers that catch up: the snapshot that they fetch, and the log after it.
+"""Pins, by which a replica retains data for backups and for peers that catch up: a snapshot, and the log after it.
 
 `Checkpoints` has one `Pins` for each of the two. A pin is held in memory only, and expires unless it is renewed, so
 a dead peer cannot hold back compaction.

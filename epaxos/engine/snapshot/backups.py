@@ -1,0 +1,137 @@
+"""The engine's side of a backup: it chooses a snapshot and a range of the log, and pins both while they are read.
+
+`backup/export.py` sends the inputs of this module, and reads the records through `engine/views.py`. The choice and the
+pin happen in the step in which the backup's Barrier executes, so no compaction can come between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import Head
+from epaxos.engine.snapshot.verdicts import Comparison
+from epaxos.engine.submission import Submit
+from epaxos.errors import Rejected, Unknown
+from epaxos.ids import PeerId
+from epaxos.protocols.interface import NEVER
+
+
+class BackupRange(NamedTuple):
+    """The content of a backup. It has every write that was acknowledged before the backup began."""
+
+    configuration: Configuration
+    cluster_version: int
+    head: Head | None
+    """The snapshot with which the backup begins, or None if it has the whole log."""
+    is_disputed: bool
+    """True if another voter has reported a different state for that snapshot, and no majority has decided."""
+    last_scc: int
+    """The number of the SCC with which the backup ends."""
+    cursor: int
+    """The cursor of that SCC. The log can be read once `Turn.delivered` has reached it."""
+    size_bytes: int
+    """An estimate of the size of the snapshot and the log together."""
+
+    @property
+    def checkpoint(self) -> int:
+        """The number of the snapshot's checkpoint, or 0."""
+        return self.head.number if self.head else 0
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class BeginBackup(Submit):
+    """An input: a Barrier. Where it executes, the engine pins the content of a backup for `holder`."""
+
+    holder: PeerId
+    """The id under which the pins are held. No peer has it."""
+    pinned: Callable[[BackupRange], None]
+    """Called before the reply, with the content that is pinned."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pin:
+    """An input: renew the pins of a backup, on the snapshot of this checkpoint and on the log after it."""
+
+    holder: PeerId
+    checkpoint: int
+
+
+@dataclass(frozen=True, slots=True)
+class Unpin:
+    """An input: a backup has ended, and its pins end with it."""
+
+    holder: PeerId
+
+
+class Backups:
+    """Handles `BeginBackup`, `Pin` and `Unpin`. `now_us` returns the monotonic time of the present turn."""
+
+    def __init__(
+        self, history: EpochLog, applier: Applier, checkpoints: Checkpoints, now_us: Callable[[], int]
+    ) -> None:
+        self._history = history
+        self._applier = applier
+        self._checkpoints = checkpoints
+        self._now_us = now_us
+
+    def barrier(self, begin: BeginBackup) -> Submit:
+        """Return the submission to queue for a backup."""
+        return Submit(_Barrier(self, begin), begin.stream, begin.run, begin.count, begin.deadline_us)
+
+    def pin(self, item: Pin) -> None:
+        """Begin or renew the pins of a backup."""
+        self._checkpoints.snapshot_pins.hold(item.holder, item.checkpoint, self._now_us())
+        self._checkpoints.log_pins.hold(item.holder, item.checkpoint, self._now_us())
+
+    def unpin(self, item: Unpin) -> None:
+        """End the pins of a backup."""
+        self._checkpoints.snapshot_pins.release(item.holder, NEVER)
+        self._checkpoints.log_pins.release(item.holder, NEVER)
+
+    def choose(self) -> BackupRange:
+        """Return the content of a backup that ends with the SCC that has executed last."""
+        applier, (head, is_disputed) = self._applier, self._snapshot()
+        return BackupRange(
+            configuration=self._history.current.configuration,
+            cluster_version=self._checkpoints.version,
+            head=head,
+            is_disputed=is_disputed,
+            last_scc=applier.groups,
+            cursor=applier.cursor,
+            size_bytes=applier.logged_bytes + (head.size_bytes - head.positions[-1].logged_bytes if head else 0),
+        )
+
+    def _snapshot(self) -> tuple[Head | None, bool]:
+        """Return the snapshot to begin with, and whether it is disputed. The whole log is better than such a one."""
+        checkpoints = self._checkpoints
+        head = checkpoints.confirmed()
+        if head is None or head.number < checkpoints.deleted:
+            head = checkpoints.snapshots.head
+        if head is None or checkpoints.snapshots.verdict(head).comparison is not Comparison.DISPUTED:
+            return head, False
+        return (head, True) if checkpoints.deleted else (None, False)
+
+
+class _Barrier:
+    """The `Waiter` of a backup's Barrier. It pins the content, and passes the outcome on."""
+
+    def __init__(self, backups: Backups, begin: BeginBackup) -> None:
+        self._backups = backups
+        self._begin = begin
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`."""
+        content = self._backups.choose()
+        self._backups.pin(Pin(self._begin.holder, content.checkpoint))
+        self._begin.pinned(content)
+        self._begin.waiter.reply(first, count, data)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self._begin.waiter.fail(first, count, error)

@@ -1,0 +1,125 @@
+"""Read-only views of the engine, for the status, the readiness check, backups and the readers of the log.
+
+Code outside `engine/` reads the state through `Engine.applied` and `Engine.snapshots`, and changes it only through
+`Engine.turn`. No method here changes any state, so a call between two turns cannot alter what the next turn does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from epaxos.command import Payload
+from epaxos.engine.apply.applied_log import Gone
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.epochs.position import CheckpointPosition
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import Head
+from epaxos.execution.interface import SccIds
+from epaxos.ids import InstanceId
+from epaxos.sessions.table import Sessions
+
+
+class AppliedView:
+    """The commands that have executed at this replica, and the log that records them."""
+
+    def __init__(self, applier: Applier, checkpoints: Checkpoints) -> None:
+        self._applier = applier
+        self._checkpoints = checkpoints
+
+    @property
+    def commands(self) -> int:
+        """The number of commands that have executed."""
+        return self._applier.commands
+
+    @property
+    def last_scc(self) -> int:
+        """The number of the SCC that has executed last, or 0."""
+        return self._applier.groups
+
+    @property
+    def cursor(self) -> int:
+        """The cursor of the last command that has executed. It need not be durable yet."""
+        return self._applier.cursor
+
+    @property
+    def newest_ms(self) -> int:
+        """The highest cluster time that an executed batch has carried."""
+        return self._applier.newest_ms
+
+    @property
+    def sessions(self) -> Sessions:
+        """The table of the open sessions. The caller must not change it."""
+        return self._applier.sessions
+
+    @property
+    def compacted(self) -> Gone:
+        """The SCC and the cursor up to which the log is compacted."""
+        return self._applier.executed.gone
+
+    def cursor_of(self, checkpoint: int) -> int | None:
+        """Return the cursor of a checkpoint, or None if it has not executed here. Raises LogTruncated."""
+        return self._applier.executed.cursor_of(checkpoint, self._checkpoints.positions)
+
+    def sccs_from(self, first: int) -> Iterator[SccIds]:
+        """Yield the ids of each durable SCC from number `first` on. Raises StorageError at a gap."""
+        return (scc for _, sccs, _ in self._applier.executed.groups(first) for scc in sccs)
+
+    def payload(self, scc: int, id_: InstanceId) -> Payload:
+        """Return the decided payload of an instance in that SCC. Raises StorageError if the log lacks it."""
+        return self._applier.executed.payload(scc, id_)
+
+
+class SnapshotView:
+    """The checkpoints of this replica, the snapshots on its disk, and the fetch of a peer's snapshot."""
+
+    def __init__(self, checkpoints: Checkpoints) -> None:
+        self._checkpoints = checkpoints
+
+    @property
+    def checkpoint(self) -> int:
+        """The number of the last checkpoint that has executed here, or 0."""
+        return self._checkpoints.number
+
+    @property
+    def positions(self) -> Sequence[CheckpointPosition]:
+        """The executed checkpoints from the point of compaction on, oldest first."""
+        return tuple(self._checkpoints.positions)
+
+    @property
+    def newest(self) -> Head | None:
+        """The head of the newest complete snapshot, or None."""
+        return self._checkpoints.snapshots.head
+
+    @property
+    def is_writing(self) -> bool:
+        """True from the start of a snapshot until it is durable."""
+        return self._checkpoints.snapshots.is_writing
+
+    @property
+    def has_state(self) -> bool:
+        """False if the state has diverged or was discarded."""
+        return self._checkpoints.has_state
+
+    @property
+    def needs_fetch(self) -> bool:
+        """True while this replica cannot serve before it has fetched a snapshot."""
+        return self._checkpoints.needs_snapshot
+
+    @property
+    def fetch_progress(self) -> str:
+        """The progress of the transfer of a peer's snapshot, for people. It is empty while none is under way."""
+        transfer = self._checkpoints.fetcher.transfer
+        return "" if transfer is None else transfer.progress
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the chunks of the newest snapshot. The first one is the table of sessions."""
+        return self._checkpoints.snapshots.load()
+
+    def part(self, head: Head, index: int) -> bytes | None:
+        """Return a part of a snapshot as it is on the disk, or None if that snapshot has been deleted."""
+        snapshots = self._checkpoints.snapshots
+        return snapshots.part(head.number, index) if head in snapshots.heads else None
+
+    def status(self) -> dict[str, object]:
+        """Return the fields of `checkpoints` in the status."""
+        return self._checkpoints.status()
