@@ -18,6 +18,7 @@ from epaxos.backup.recover import Recovery
 from epaxos.backup.save import save
 from epaxos.backup.survivors import Survivor
 from epaxos.config import Config
+from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.engine.snapshot.backups import Backups
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.testing.byhand import ByHand, append
@@ -175,8 +176,8 @@ async def test_a_log_of_lone_commands_is_read_in_few_scans(autojump_clock, clust
     ca, commands = cluster.replicas["CA"], [b"%d" % number for number in range(20)]
     for command in commands:
         await ca.propose(command, writes=[b"k"])
-    scans, groups = [], export.ExecutedLog.groups
-    monkeypatch.setattr(export.ExecutedLog, "groups", lambda log, first: scans.append(first) or groups(log, first))
+    scans, groups = [], ExecutedLog.groups
+    monkeypatch.setattr(ExecutedLog, "groups", lambda log, first: scans.append(first) or groups(log, first))
     monkeypatch.setattr(export, "SCAN_SCCS", 8)
     await ca.backup(tmp_path / "file")
     assert scans == [1, 9, 17]
@@ -184,7 +185,7 @@ async def test_a_log_of_lone_commands_is_read_in_few_scans(autojump_clock, clust
 
 
 async def test_a_log_of_barriers_is_read_piece_by_piece(autojump_clock, cluster, tmp_path, monkeypatch):
-    ca, reads, payload = cluster.replicas["CA"], [], export.ExecutedLog.payload
+    ca, reads, payload = cluster.replicas["CA"], [], ExecutedLog.payload
     for _ in range(20):
         await ca.barrier()
     await ca.propose(b"one")
@@ -195,7 +196,7 @@ async def test_a_log_of_barriers_is_read_piece_by_piece(autojump_clock, cluster,
         assert len(reads) <= 4
         return reply
 
-    monkeypatch.setattr(export.ExecutedLog, "payload", lambda *args: reads.append(args) or payload(*args))
+    monkeypatch.setattr(ExecutedLog, "payload", lambda *args: reads.append(args) or payload(*args))
     monkeypatch.setattr(export, "PIECE_RECORDS", 4)
     assert (await save(tmp_path / "file", ask))["commands"]["applied"] == 1
 
