@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from epaxos.client.foreign import AsyncioClient, SyncClient
     from epaxos.config import Config
     from epaxos.embedding.foreign import SyncReplica
-    from epaxos.embedding.machine import Call, calls_of, state_of
+    from epaxos.embedding.machine import Call, calls_of
     from epaxos.embedding.opening import open_replica
     from epaxos.embedding.proxy import replica_of, replicate
     from epaxos.embedding.replicated import Replicated, reads, writes
+    from epaxos.embedding.state import state_of
     from epaxos.engine.apply.applied_log import LogEntry
     from epaxos.errors import (
         ConfigError,
@@ -122,7 +123,7 @@ _HOMES: Final = {
     "replica_of": "epaxos.embedding.proxy",
     "replicate": "epaxos.embedding.proxy",
     "restore": "epaxos.backup.restore",
-    "state_of": "epaxos.embedding.machine",
+    "state_of": "epaxos.embedding.state",
     "writes": "epaxos.embedding.replicated",
 }
 

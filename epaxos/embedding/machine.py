@@ -1,28 +1,28 @@
 """The state machine of a replicated object.
 
-A command is a CBOR array of calls (`schema.py`), and its reply an array of their outcomes. An outcome is the result, or
-an exception under the tag `_RAISED`. A snapshot has one chunk for each attribute, `[name, value]`.
+A command is a CBOR array of calls (`method.py`), and its reply an array of their outcomes. An outcome is the result, or
+an exception under the tag `_RAISED`. Snapshots are the job of `state.py`.
 """
 
 from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple
 
 import cbor2
 
 from epaxos import cbor
+from epaxos.embedding.method import SIMPLE, Method
 from epaxos.embedding.replicated import Replicated
-from epaxos.embedding.schema import SIMPLE, Method, Schema, schema_of
+from epaxos.embedding.schema import Schema, schema_of
+from epaxos.embedding.state import ObjectState
 from epaxos.embedding.values import SCALARS, Codec
 from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.errors import MachineError, Refused, Rejected, Unknown
 from epaxos.machines.interface import StateMachine
-
-T = TypeVar("T", bound=Replicated)
 
 HOST_ERRORS: Final = (MemoryError, OSError, RecursionError, ImportError, SystemError)
 """Exceptions that another host may not raise. Going on after one would let the replicas diverge."""
@@ -39,12 +39,16 @@ def array_of(items: Sequence[bytes]) -> bytes:
 class ObjectMachine(StateMachine):
     """Applies calls to an instance of a replicated class."""
 
-    def __init__(self, cls: type[Replicated]) -> None:
-        """Raises TypeError or ValueError if a new instance cannot be saved."""
-        self._schema = schema_of(cls)
-        self.state = cls()
-        vars(self).update(machine_name=cls.machine_name or cls.__name__, snapshot_version=cls.snapshot_version)
-        self.save()
+    def __init__(self, make: Callable[[], Replicated]) -> None:
+        """`make` is as for `ObjectState`. Raises TypeError or ValueError if a new instance cannot be saved."""
+        self._schema = schema_of(make)
+        self.stored = ObjectState(make)
+        self.state = self.stored.object
+        vars(self).update(machine_name=self.stored.name)
+
+    @property
+    def snapshot_version(self) -> int:  # type: ignore[override]  # it depends on the format that is in use
+        return self.stored.snapshot_version
 
     def apply(self, command: bytes) -> bytes:
         if not (calls := _calls_in(command)):
@@ -63,23 +67,19 @@ class ObjectMachine(StateMachine):
             method.bind(args, kwargs)  # raises for the call of a release with other parameters, which may apply it
             return _raised(self._schema.codec, error)
         try:
-            return cbor.dumps(result) if type(result) in SIMPLE else self._schema.codec.dumps(result)
+            return cbor.dumps(result) if type(result) in SIMPLE else self._schema.codec.dumps_legacy(result)
         except (TypeError, ValueError, AttributeError) as error:
             return _raised(self._schema.codec, TypeError(f"{method.name} was applied, but has no result: {error}"))
 
     def save(self) -> Iterable[bytes]:
-        chunks, seen = [], set[int]()
-        for name, value in sorted(vars(self.state).items()):
-            try:
-                chunks.append(array_of([cbor.dumps(name), self._schema.codec.dumps(value, seen)]))
-            except (TypeError, ValueError) as error:
-                raise TypeError(f"{type(self.state).__name__}.{name}: {error}") from None
-        return chunks
+        return self.frozen_view()
+
+    def frozen_view(self) -> Iterable[bytes]:
+        return self.stored.freeze()
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Attributes that the snapshot lacks keep the value that `__init__` gives them."""
-        self.state = self._schema.cls()
-        vars(self.state).update(map(self._schema.codec.loads, chunks))
+        self.stored.load(chunks)
+        self.state = self.stored.object
 
 
 def _calls_in(command: bytes) -> list[list[Any]]:
@@ -108,7 +108,7 @@ def _raised(codec: Codec, error: Exception) -> bytes:
     with suppress(Exception):  # `__str__` is code of the program, and may depend on the arguments
         text = str(error).encode(errors="backslashreplace").decode()
     with suppress(TypeError, ValueError, AttributeError):
-        content = codec.dumps([error.args, vars(error)])
+        content = codec.dumps_legacy([error.args, vars(error)])
     return cbor2.dumps(cbor2.CBORTag(_RAISED, [classes, text, content]))
 
 
@@ -152,10 +152,3 @@ def calls_of(cls: type[Replicated], entry: LogEntry) -> list[Call]:
         bound.apply_defaults()
         calls.append(Call(f"{entry.id}.{number}", method.name, dict(bound.arguments)))
     return calls
-
-
-def state_of(cls: type[T], chunks: Iterable[bytes]) -> T:
-    """Return a plain, local instance with the state in the `chunks` of a `Snapshot`."""
-    machine = ObjectMachine(cls)
-    machine.load(chunks)
-    return cast(T, machine.state)

@@ -15,9 +15,10 @@ from epaxos.embedding.context import Opening
 from epaxos.embedding.foreign import SyncReplica, asyncio_replica
 from epaxos.embedding.grouping import Grouping
 from epaxos.embedding.machine import ObjectMachine, result_of
+from epaxos.embedding.method import Method
 from epaxos.embedding.opening import open_replica
 from epaxos.embedding.replicated import Replicated
-from epaxos.embedding.schema import Method, Schema, schema_of
+from epaxos.embedding.schema import Schema, schema_of
 from epaxos.embedding.values import SCALARS
 from epaxos.membership.role import READ_REPLICA
 from epaxos.net.tcp import Network

@@ -1,124 +1,16 @@
-"""The methods and types of a replicated class, and a call of one method as bytes with keys.
-
-A call is the CBOR array `[method, [argument, …]]`, with a map of keyword arguments as a third item if there are any.
-"""
+"""The methods and types of a replicated class."""
 
 from __future__ import annotations
 
-import enum
 import functools
 import inspect
-import types
 import typing
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any, Final
-from uuid import UUID
 
-from epaxos import cbor
-from epaxos.embedding.replicated import Access, Replicated, access_of
-from epaxos.embedding.values import SCALARS, Codec, is_record
-
-KEY_BYTES_MAX: Final = 256
-"""Longer keys are cut. Two that begin alike then conflict, which is slower and never wrong."""
-KEYS_MAX: Final = 256
-"""A call with more keys conflicts with every other."""
-SIMPLE: Final = SCALARS - {float}
-"""The types whose only encoding is the canonical one, so that the compiled encoder can write them."""
-
-
-class Method:
-    """One replicated method."""
-
-    def __init__(self, name: str, function: Callable[..., Any], access: Access, codec: Codec) -> None:
-        self.name = name
-        self.function = function
-        self.writes = access.writes
-        self._keys = access.keys
-        self._codec = codec
-        parameters = list(inspect.signature(function).parameters.values())[1:]
-        self._signature = inspect.Signature(parameters)
-        hints = _hints(function)
-        self._classes = {
-            each.name: (object,) if each.kind.name.startswith("VAR") else _classes(hints.get(each.name, object))
-            for each in parameters
-        }
-        is_plain = all(each.kind <= each.POSITIONAL_OR_KEYWORD for each in parameters)
-        self._arity = len(parameters) if is_plain else -1
-        """A call with this many positional arguments needs no binding."""
-        self._places = [list(self._classes).index(key) for key in self._keys]
-
-    def bind(self, args: Iterable[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-        """Match arguments with parameters. Raises TypeError."""
-        try:
-            return self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"{self.function.__qualname__}(): {error}") from None
-
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, list[bytes]]:
-        """Return a call and its keys, or no keys for the whole state. Raises TypeError or ValueError."""
-        values = args
-        if kwargs or len(args) != self._arity or not all(map(isinstance, args, self._classes.values())):
-            values = self._checked(args, kwargs)
-        if not kwargs and SIMPLE.issuperset(map(type, args)):
-            data = cbor.dumps((self.name, args))
-        else:
-            data = self._codec.dumps([self.name, list(args), kwargs] if kwargs else [self.name, list(args)])
-        keys: list[bytes] = []
-        for place in self._places:
-            _add_keys(values[place], keys)
-        return data, keys if len(keys) <= KEYS_MAX else []
-
-    def _checked(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
-        """Return the value of each parameter. Raises TypeError if the arguments do not fit."""
-        bound = self.bind(args, kwargs)
-        for name, value in bound.arguments.items():
-            if not isinstance(value, self._classes[name]):
-                wanted = " or ".join(each.__name__ for each in self._classes[name])
-                raise TypeError(f"{self.function.__qualname__}(): {name} is {wanted}, not {type(value).__name__}")
-        bound.apply_defaults()
-        return tuple(bound.arguments.values())
-
-
-def _add_keys(value: Any, keys: list[bytes]) -> None:
-    """Append the keys of an argument. Values that are equal, such as 1 and 1.0, must give equal keys."""
-    if isinstance(value, str):
-        keys.append(value.encode()[:KEY_BYTES_MAX])
-    elif isinstance(value, bytes):
-        keys.append(value[:KEY_BYTES_MAX])
-    elif isinstance(value, enum.Enum):
-        _add_keys(value.value, keys)
-    elif isinstance(value, int) or (isinstance(value, float) and value.is_integer()):
-        _add_keys(str(int(value)), keys)
-    elif value is None or isinstance(value, UUID | float):
-        _add_keys(str(value), keys)
-    elif isinstance(value, list | tuple | set | frozenset | dict):
-        for item in value:
-            _add_keys(item, keys)
-        if not value:
-            keys.append(b"")
-    else:
-        raise TypeError(
-            f"a key is a str, bytes, number, UUID, enum or a collection of them, not {type(value).__name__}"
-        )
-
-
-def _hints(owner: object) -> dict[str, Any]:
-    """Return the annotations of a function or class, or none if they cannot be evaluated at run time."""
-    with suppress(NameError, TypeError, AttributeError):
-        return typing.get_type_hints(owner)
-    return {}
-
-
-def _classes(hint: Any) -> tuple[type, ...]:
-    """Return the classes that an annotation allows. The items of a collection are not looked at."""
-    origin = typing.get_origin(hint) or hint
-    if origin in (typing.Union, types.UnionType):
-        return tuple(each for option in typing.get_args(hint) for each in _classes(option))
-    with suppress(TypeError):
-        isinstance(None, origin)  # raises for Any, Literal, TypedDict and the like
-        return (float, int) if origin is float else (origin,)
-    return (object,)
+from epaxos.embedding.method import Method, hints_of
+from epaxos.embedding.replicated import Replicated, access_of
+from epaxos.embedding.values import Codec, is_record
 
 
 def _records(candidates: Iterable[Any], seen: set[type]) -> Iterator[type]:
@@ -127,7 +19,7 @@ def _records(candidates: Iterable[Any], seen: set[type]) -> Iterator[type]:
         if is_record(each) and each not in seen:
             seen.add(each)
             yield each
-            yield from _records(_hints(each).values(), seen)
+            yield from _records(hints_of(each).values(), seen)
         elif origin := typing.get_origin(each):
             yield from _records((origin, *typing.get_args(each)), seen)
 
@@ -141,7 +33,7 @@ class Schema:
         marked = [(name, each, access) for name, each in members if (access := access_of(each))]
         if not marked:
             raise TypeError(f"{cls.__name__} has no method that is marked with `@epaxos.writes` or `@epaxos.reads`")
-        candidates = [hint for owner in (cls, *(each for _, each, _ in marked)) for hint in _hints(owner).values()]
+        candidates = [hint for owner in (cls, *(each for _, each, _ in marked)) for hint in hints_of(owner).values()]
         candidates += [each for _, each in members]
         for _, function, _ in marked:
             candidates += [each for each in inspect.unwrap(function).__globals__.values() if isinstance(each, type)]
@@ -152,7 +44,7 @@ class Schema:
 _schema: Final[Callable[..., Schema]] = functools.cache(Schema)
 
 
-def schema_of(cls: type[Replicated]) -> Schema:
+def schema_of(cls: Callable[[], Replicated]) -> Schema:
     """Return the schema of a class. Raises TypeError if it is no replicated one."""
     if not (isinstance(cls, type) and issubclass(cls, Replicated)):
         raise TypeError(f"expected a class that derives from epaxos.Replicated, not {cls!r}")

@@ -22,6 +22,8 @@ import cbor2
 DEPTH_MAX: Final = 64
 """The deepest nesting of a value."""
 SCALARS: Final = frozenset({str, bytes, int, bool, float, type(None)})
+VALUES_SINCE: Final = 4
+"""The cluster version from which on values and snapshots have their present format."""
 _TAG: Final = 27
 _UNUSED: Final = "?"
 """Ends the name of a field that has its default. A release that lacks the field may drop it."""
@@ -162,6 +164,8 @@ class Codec:
         With `seen`, a mutable object that occurs twice is refused: it would come back as two.
         """
         return _canonical(self._plain(value, DEPTH_MAX, seen))
+
+    dumps_legacy = dumps
 
     def loads(self, data: bytes) -> Any:
         """Return the value of an encoding. Raises UnknownType."""

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeVar, cast
 
 from epaxos.embedding.machine import ObjectMachine, array_of
+from epaxos.embedding.method import Method
 from epaxos.embedding.replicated import Replicated
-from epaxos.embedding.schema import Method, schema_of
+from epaxos.embedding.schema import schema_of
 from epaxos.testing.machines import COUNT, MachineFault, MachineReport, Make, check_machine
 
 T = TypeVar("T", bound=Replicated)
@@ -24,9 +25,9 @@ _ORDER: Final = "The order of a dict or a set differs between replicas: sort its
 
 
 class _Checked(ObjectMachine):
-    def save(self) -> Iterable[bytes]:
+    def frozen_view(self) -> Iterable[bytes]:
         try:
-            return super().save()
+            return list(super().frozen_view())
         except TypeError as error:
             raise MachineFault("save", str(error)) from None
 
