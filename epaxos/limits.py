@@ -37,6 +37,16 @@ class InternalLimits(NamedTuple):
     staged_bytes: int = 1 << 20
     """The largest record of the SCCs that a voter stages on its disk."""
 
+    # -- read leases
+
+    return_leases: int = 10
+    """A holder that has given up returns after it has been well for this many lengths of a lease."""
+    return_epoch_us: int = 60_000_000
+    """The age that an epoch must have before a returning holder ends it. The core is repaired only in an epoch that
+    lasts for over 30 s."""
+    unexecuted_writes: int = 1 << 16
+    """The most unexecuted ids for which a voter keeps `Seen` or dirty keys. A holder that needs more gives up."""
+
     # -- EPaxos
 
     recover_slots: int = 1_024

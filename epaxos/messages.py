@@ -336,6 +336,35 @@ class Compacted(Message):
     request: int = wire(NUMBER)
 
 
+@message(202, since=4)
+class Seen(Message):
+    """A leaseholder to all voters: it reads no key of these writes locally until their ids have executed there. A write
+    is its id and the name of its batch."""
+
+    writes: bytes = wire(DATA)
+
+
+@message(203, since=4)
+class Unseen(Message):
+    """A voter to all others: these decided writes still wait for a Seen. A holder that wants to return sends it without
+    writes."""
+
+    writes: bytes = wire(DATA)
+
+
+@message(204, since=4)
+class UnseenOK(Message):
+    """The answer to Unseen, and a Seen for all its `writes`. Those in `executed` have executed at the sender. `revoked`
+    has a byte for each lane, the cause of its revocation or 0. `linked` is the bitmap of the sender and the voters that
+    it has links to. `age_us` is a time for which the epoch has lasted at least."""
+
+    writes: bytes = wire(DATA)
+    executed: bytes = wire(DATA)
+    revoked: bytes = wire(DATA)
+    linked: int = wire(NUMBER)
+    age_us: int = wire(NUMBER)
+
+
 # ------------------------------------------------------------------------------------------------------ the codec
 
 

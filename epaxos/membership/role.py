@@ -80,7 +80,7 @@ class Membership:
         """The current step of a restore, as a text for the status and the event log."""
         self.changes = 0
         """The number of epochs entered in this incarnation, without those that a protocol began to change its
-        options."""
+        options, or a leaseholder to return."""
         self.roster.me.report = self.roster.me.report._replace(is_read_replica=joining.read_replica)
         self._follow()
 
@@ -318,7 +318,12 @@ class Membership:
 
 
 def _is_automatic(before: Configuration, after: Configuration) -> bool:
-    """True if only the protocol's options have changed. Quorum sizes are the choice of an operator."""
+    """True if a leaseholder has returned, or only the protocol's options have changed.
+
+    Quorum sizes are the choice of an operator.
+    """
+    if after.is_automatic:
+        return True
     if spec_of(after.protocol).is_flexible:
         return False
     has_same_voters = [each.id for each in before.voters] == [each.id for each in after.voters]

@@ -27,6 +27,8 @@ by their lanes, 0 … n-1. A *mark* is the sequence number that the protocol giv
 4. Every batch proposed here is answered: by a `Decide` that carries it, or by `Settle`.
 5. Every message that matters is sent again until it is answered, since links lose messages.
 6. `recall` and `memory` also work without `Start`, for executed ids: the engine reads closed epochs that way.
+7. The `Serve` of a freshness probe covers every id for which any replica emitted `Decide` before the probe began. Read
+   leases rest on this (rule C2). For their speed, it should name no id that the asker cannot learn.
 """
 
 from __future__ import annotations
@@ -56,6 +58,8 @@ class Now(NamedTuple):
     """The median of the replicas' wall clocks, as far as they are known; it may jump too. The engine fills it in."""
     version: int = 1
     """The cluster version in use. The engine fills it in."""
+    device_us: int = 0
+    """A clock that runs on while the whole machine is paused, or always 0 without one. Only read leases look at it."""
 
 
 NEVER: Final = 1 << 63
@@ -305,7 +309,7 @@ class Send:
 
 @value
 class Learn:
-    """Tell the executor which keys this undecided id touches."""
+    """Tell the engine which keys this undecided id touches. Under a leader, the id may get another batch later."""
 
     id: InstanceId
     batch: Batch
@@ -443,6 +447,8 @@ class ProtocolConfig(NamedTuple):
     hold_us: int = 400_000
     """The longest time for which a contended batch is held. With 0 this replica schedules none."""
     limits: InternalLimits = INTERNAL_LIMITS
+    learns: bool = False
+    """True if the engine wants a `Learn` as soon as the protocol has a batch, even if its executor needs none."""
 
 
 class Evidence(enum.Enum):

@@ -29,7 +29,10 @@ from epaxos.messages import (
     Pull,
     Pulled,
     Retain,
+    Seen,
     SlotRange,
+    Unseen,
+    UnseenOK,
     decode,
     kinds,
 )
@@ -116,6 +119,9 @@ MESSAGES: tuple[Message, ...] = (
     Pull(incarnation=5, request=7, epoch=2, checkpoint=12, executed=b"ids", after=900, offset=0, window=60_001),
     Pulled(incarnation=5, request=7, checksum=0x0102030405060708, size=4, offset=0, data=b"sccs"),
     Compacted(incarnation=5, request=7),
+    Seen(writes=b"ids"),
+    Unseen(writes=b"ids"),
+    UnseenOK(writes=b"ids", executed=b"id", revoked=b"\0\1\0", linked=5, age_us=70_000),
 )
 MORE_FORMS: dict[str, Message] = {
     "Forward with a time": Forward(payload=Batch.of(BATCH.name, BATCH.run, 0, 1_800_000_000_123)),

@@ -14,6 +14,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import ENTRY, HEADER, RUN_HEADER, Batch, is_barrier
+from epaxos.engine.epochs.lease_table import LeaseTable
 from epaxos.errors import ProtocolError
 from epaxos.ids import Lane
 from epaxos.packing import barrier_run
@@ -71,6 +72,13 @@ class Configuration(NamedTuple):
     """True if a restore began this epoch."""
     first: Lane | None = None
     """See `ProtocolConfig.first`. The engine sets it when it proposes the Stop."""
+    leases: LeaseTable | None = None
+    """The prefixes that are read locally, or None if there are none."""
+
+    @property
+    def is_automatic(self) -> bool:
+        """True if the Stop before this epoch changed nothing, and only let a leaseholder return."""
+        return self.leases is not None and self.leases.is_automatic
 
     @classmethod
     def founding(cls, protocol: str, names: Iterable[str], options: bytes = b"") -> Configuration:
@@ -93,7 +101,7 @@ class Configuration(NamedTuple):
     ) -> Configuration:
         """Return the configuration of the next epoch. Voters with the id `NO_MEMBER` get new ids.
 
-        Unless `options` are given, a change of the voters or the protocol empties them.
+        Unless `options` are given, a change of the voters or the protocol empties them. The lease table stays.
         """
         numbers = count(self.next_id)
         chosen = self.voters if voters is None else voters
@@ -112,6 +120,7 @@ class Configuration(NamedTuple):
             past=(*self.past, *removed)[-PAST_MAX:],
             restored=False,
             first=None,
+            leases=None if self.leases is None else self.leases.declared,
         )
 
     def refusal_reason(self, before: Configuration) -> str:
@@ -127,6 +136,8 @@ class Configuration(NamedTuple):
         for voter in self.voters:
             if voter.id < before.next_id and known.get(voter.id) not in ("", voter.disk):
                 return f"member id {voter.id} is used up: {voter.name} needs a new one"
+        if self.leases is not None and (reason := self.leases.refusal_reason(self.names, before.leases)):
+            return reason
         if len(self.encode()) > CONFIGURATION_BYTES:
             return f"the configuration is larger than {CONFIGURATION_BYTES} bytes"
         return ""
@@ -143,11 +154,12 @@ class Configuration(NamedTuple):
             options=self.options,
             origins=tuple(voter.id for voter in self.voters),
             first=self.first if leader is None or self.first is None else leader,
+            learns=self.leases is not None,
         )
 
     def encode(self) -> bytes:
-        """Return the fields as a CBOR array."""
-        return cbor.dumps(self)
+        """Return the fields as a CBOR array. Without a lease table it is the array that release 0.2.0 reads."""
+        return cbor.dumps(self[:-1] if self.leases is None else self)
 
     @classmethod
     def decode(cls, data: bytes) -> Configuration:
@@ -155,7 +167,8 @@ class Configuration(NamedTuple):
         try:
             raw = cls(*cbor2.loads(data))
             voters = tuple(Member(*row) for row in raw.voters)
-            found = raw._replace(voters=voters, past=tuple((id_, disk) for id_, disk in raw.past))
+            leases = None if raw.leases is None else LeaseTable.load(raw.leases)
+            found = raw._replace(voters=voters, past=tuple((id_, disk) for id_, disk in raw.past), leases=leases)
         except (cbor2.CBORDecodeError, TypeError, ValueError) as error:
             raise ProtocolError(f"an unreadable configuration: {error}") from None
         rows = (*voters, *found.past, (found.epoch, found.protocol), (found.next_id, found.cluster_id))

@@ -1,0 +1,77 @@
+"""The lease table as a field of the configuration: its encoding, and the tables that are refused."""
+
+from __future__ import annotations
+
+import cbor2
+import pytest
+
+from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member
+from epaxos.engine.epochs.lease_table import (
+    LEASE_MAX_US,
+    PREFIXES_MAX,
+    SILENT,
+    LeasedPrefix,
+    LeaseTable,
+    default_lease_us,
+    shortest_lease_us,
+)
+from epaxos.errors import ProtocolError
+
+FOUNDING = Configuration.founding("raft", "ABC")
+TABLE = LeaseTable((LeasedPrefix(b"eu:", ("A", "C")), LeasedPrefix(b"flags:")), 2_000_000)
+
+
+def test_a_configuration_without_a_table_has_the_released_encoding() -> None:
+    released = [0, "raft", [[at, name, "", "", ""] for at, name in enumerate("ABC")], 3, "", b"", [], 0, 0, False, None]
+    assert FOUNDING.encode() == cbor2.dumps(released)
+
+
+def test_a_table_is_decoded_as_it_was_encoded() -> None:
+    configuration = FOUNDING._replace(leases=TABLE._replace(revoked=(("C", SILENT),), is_automatic=True))
+    decoded = Configuration.decode(configuration.encode())
+    assert decoded == configuration
+    assert decoded.is_automatic
+    assert decoded.successor().leases == TABLE
+
+
+@pytest.mark.parametrize(
+    "table",
+    [7, [[], 10**6, [], False], [[["k", []]], 10**6, [], False], [[[b"k", []]], 0, [], False],
+     [[[b"k", []]], 10**6, [["A", "bored"]], False]],
+)  # fmt: skip
+def test_a_malformed_table_is_not_decoded(table: object) -> None:
+    with pytest.raises(ProtocolError):
+        Configuration.decode(cbor2.dumps([*cbor2.loads(FOUNDING.encode()), table]))
+
+
+@pytest.mark.parametrize(
+    ("table", "cause"),
+    [
+        (LeaseTable((LeasedPrefix(b"k", ("D",)),)), "'D' is no voter"),
+        (LeaseTable((LeasedPrefix(b"k"), LeasedPrefix(b"k", ("A",)))), "named twice"),
+        (LeaseTable((LeasedPrefix(bytes(257)),)), "at most 256 bytes"),
+        (LeaseTable(tuple(LeasedPrefix(b"%d:" % at) for at in range(PREFIXES_MAX + 1))), "1 to 64 prefixes, not 65"),
+        (TABLE._replace(lease_us=49_000), "50 to 60000 ms, not 49"),
+        (TABLE._replace(lease_us=LEASE_MAX_US + 1), "50 to 60000 ms"),
+    ],
+)
+def test_a_bad_table_is_refused_with_its_cause(table: LeaseTable, cause: str) -> None:
+    assert cause in FOUNDING.successor()._replace(leases=table).refusal_reason(FOUNDING)
+
+
+def test_the_name_of_a_removed_holder_stays_for_its_replacement() -> None:
+    before = FOUNDING._replace(leases=TABLE)
+    without = before.successor(voters=before.voters[:2])
+    replaced = without.successor(voters=(*without.voters, Member(NO_MEMBER, "C")))
+    assert (without.refusal_reason(before), replaced.refusal_reason(without)) == ("", "")
+    assert replaced.leases == TABLE
+
+
+def test_the_order_of_rows_and_names_makes_no_other_table() -> None:
+    assert LeaseTable.of([LeasedPrefix(b"flags:"), LeasedPrefix(b"eu:", ("C", "A", "C"))], 2_000_000) == TABLE
+    assert LeaseTable.of([]) is None
+
+
+def test_the_length_of_a_lease_follows_the_longest_round_trip() -> None:
+    assert [default_lease_us(us) for us in (0, 220_000, 300_000)] == [1_000_000, 1_000_000, 1_350_000]
+    assert [shortest_lease_us(us) for us in (500, 220_000)] == [50_000, 880_000]
