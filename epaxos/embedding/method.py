@@ -105,7 +105,7 @@ def _add_keys(value: Any, keys: list[bytes]) -> None:
 def hints_of(owner: object) -> dict[str, Any]:
     """Return the annotations of a function or class, or none if they cannot be evaluated at run time."""
     with suppress(NameError, TypeError, AttributeError):
-        return typing.get_typehints_of(owner)
+        return typing.get_type_hints(owner)
     return {}
 
 
