@@ -21,10 +21,10 @@ from epaxos.backup.load import load_state
 from epaxos.backup.recover import recover as recover_directories
 from epaxos.backup.restore import restore as restore_directory
 from epaxos.backup.save import save
-from epaxos.cli.do import first_ready
+from epaxos.cli.do import ANY_SIZE, first_ready
 from epaxos.client import Client, ResponseError
 from epaxos.client.link import failure
-from epaxos.command import LAST_VERSION, MAX_KEY_BYTES, MAX_RUN_BYTES, Batch, writing
+from epaxos.command import LAST_VERSION, Batch, writing
 from epaxos.config import Config
 from epaxos.config.writing import has_comments, rewritten
 from epaxos.errors import ConfigError, Refused, Unknown
@@ -191,7 +191,7 @@ def restore(path: Path, config_path: str, config: Config, console: Console, name
 def read(path: Path, words: Sequence[str], console: Console) -> Any:
     """Return the reply of a backup or a stopped directory to a command that reads, at the time of its last write."""
     arguments = list(map(os.fsencode, words))
-    command = plan(arguments, items.ParseLimits(MAX_KEY_BYTES, MAX_RUN_BYTES, 1, MAX_RUN_BYTES))
+    command = plan(arguments, ANY_SIZE)
     if isinstance(command, items.Refused):
         return _decoded(command.reply)
     name = arguments[0].lower()

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import trio
 
 from epaxos.client import Client
 from epaxos.client.failover import PATIENCE_S, ROLE, serves
+from epaxos.command import MAX_KEY_BYTES, MAX_RUN_BYTES
 from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError, Unknown
+from epaxos.kv.parse.commands import plan
+from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+
+ANY_SIZE: Final = ParseLimits(MAX_KEY_BYTES, MAX_RUN_BYTES, 1, MAX_RUN_BYTES)
+"""The limits for a command that this process parses itself."""
 
 
 def ask(config: Config, at: str | None, words: tuple[str, ...], *, timeout_s: float) -> Any:
@@ -43,6 +49,13 @@ async def first_ready(config: Config) -> str | None:
                 if serves(await client.execute(*ROLE)):
                     return name
     return None
+
+
+def keys_of(words: tuple[str, ...]) -> list[str]:
+    """Return the keys of a replicated command. A malformed one has none."""
+    planned = plan(list(map(os.fsencode, words)), ANY_SIZE)
+    command = planned.first if isinstance(planned, Blocking) else planned
+    return [] if isinstance(command, Refused | Local | Foreign) else [os.fsdecode(entry.key) for entry in command]
 
 
 def as_text(reply: Any) -> Any:

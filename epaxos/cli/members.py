@@ -6,6 +6,7 @@ import json
 import secrets
 import signal
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import click
@@ -71,7 +72,7 @@ async def find(config: Config, plan: Plan | None = None, earlier: View | None = 
     others = await _ask([config.only(name, Address.parse(text)) for text, name in more.items()], {})
     views += [view for view in others if any(row["disk"] == view.said["seen_by"] for row in rows)]
     if not views:
-        raise _no_answer(errors)
+        raise _no_answer(config, errors)
 
     def fitness(view: View) -> tuple[int, ...]:
         up = sum(row["up"] for row in view.voters.values())
@@ -102,6 +103,37 @@ async def locate(config: Config, name: str) -> Config:
     return at
 
 
+async def discover(config: Config, within_s: float) -> Config:
+    """Return a configuration of endpoints with the names of their replicas, and with the other members that answer.
+
+    A member has the address that the cluster advertises if it answers there, since an endpoint may be a load balancer.
+    Raises Rejected if no endpoint answers, at once or `within_s`, and ConfigError for those of several clusters.
+    """
+    deadline_s, errors = trio.current_time() + within_s, dict[str, EpaxosError]()
+    while not (views := await _ask([config.only(name) for name in config.names], errors)):
+        if trio.current_time() >= deadline_s:
+            raise _no_answer(config, errors)
+        await trio.sleep(POLL_S)
+    said = max((view.said for view in views), key=lambda each: each["epoch"])
+    if any(view.said["cluster_id"] != said["cluster_id"] for view in views):
+        found = ", ".join(f"{view.at.names[0]} to {view.said['cluster_id']!r}" for view in views)
+        raise ConfigError(f"the endpoints belong to different clusters: {found}")
+    config = replace(config, cluster=said.get("cluster", config.cluster), cluster_id=said["cluster_id"])
+    rows = [row for row in said["members"] if row["up"] and row["client"]]
+    with trio.move_on_after(ANSWER_WITHIN_S / 2):
+        views += await _ask([config.only(row["name"], Address.parse(row["client"])) for row in rows], {})
+    disks = {row["disk"] for row in said["members"]}
+    replicas = {
+        view.own["name"]: replace(
+            view.at.replicas[0], name=view.own["name"], read_replica=view.own["role"] == "read replica"
+        )
+        for view in sorted(views, key=lambda view: view.own["role"] == "voter")  # a learner may have a voter's name
+        if view.own["disk"] in disks or view.at.replicas[0].is_endpoint
+    }
+    names = dict.fromkeys((*(row["name"] for row in said["members"]), *replicas))
+    return replace(config, replicas=tuple(replicas[name] for name in names if name in replicas))
+
+
 async def _ask(places: list[Config], errors: dict[str, EpaxosError]) -> list[View]:
     found: dict[int, View] = {}
 
@@ -123,13 +155,15 @@ async def _ask(places: list[Config], errors: dict[str, EpaxosError]) -> list[Vie
     return [found[row] for row in sorted(found)]
 
 
-def _no_answer(errors: dict[str, EpaxosError]) -> EpaxosError:
+def _no_answer(config: Config, errors: dict[str, EpaxosError]) -> EpaxosError:
     for name, error in errors.items():
         if "unknown subcommand" in str(error):
             return Rejected("too_new", f"{name} runs an earlier release: upgrade, then run `epaxos finish-upgrade`")
         if isinstance(error, WrongReplica) or not isinstance(error, Rejected | Unknown):
             return error
     why = "".join(f" ({error.detail})" for error in list(errors.values())[:1] if isinstance(error, Rejected))
+    if config.is_of_endpoints:
+        return Rejected("closed", f"no endpoint answers{why}: start its replica, or name another")
     return Rejected("closed", f"no replica of the file answers{why}: start one, or add a current member to the file")
 
 
@@ -244,7 +278,7 @@ async def change(config: Config, plan: Plan, timeout_s: float, console: Console)
         console.say(f"Commits need a majority again. `{again}` chooses a quorum for the new voters.")
     peers = {name: row["peer"] for name, row in after.voters.items()}
     listed = {name: str(config.replica(name).peer) for name in config.voters}
-    if (peers, after.said["protocol"]) != (listed, config.protocol):
+    if not config.is_of_endpoints and (peers, after.said["protocol"]) != (listed, config.protocol):
         console.say("`epaxos members --toml` prints the new cluster.toml.")
 
 

@@ -3,23 +3,48 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import os
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from epaxos.config import Config
+from epaxos.config.endpoints import of_endpoints
+
+ENDPOINTS: Final = "EPAXOS_ENDPOINTS"
+F = TypeVar("F", bound=Callable[..., Any])
 
 
-def config_with(at: str | None, path: str, overrides: Sequence[str]) -> Config:
-    """Return a configuration that has the replica of `--at`. The cluster is asked for one that the file lacks."""
-    config = Config.load(path, overrides)
-    if at is None or at in config.names:
-        return config
+def config_with(
+    at: str | None, path: str, overrides: Sequence[str], *, by_name: bool = False, wait_s: float | None = None
+) -> Config:
+    """Return the configuration of a command that connects: that of its file, or of its endpoints.
+
+    It has the replica of `--at`: the cluster is asked for one that the file lacks. A command that asks the replicas
+    `by_name` gets the names behind its endpoints, for which it waits up to `wait_s`.
+    """
     import trio
 
-    from epaxos.cli.members import locate
+    from epaxos.cli.members import discover, locate
 
-    return trio.run(locate, config, at)
+    context = click.get_current_context()
+    endpoints = context.meta.get("endpoints")
+    if context.get_parameter_source("config_path") is not ParameterSource.COMMANDLINE:
+        endpoints = endpoints or os.environ.get(ENDPOINTS)
+    elif endpoints:
+        raise click.UsageError("choose one of --config and --endpoint")
+    config = of_endpoints(endpoints, overrides) if endpoints else Config.load(path, overrides)
+    if endpoints and (by_name or at is not None):
+        config = trio.run(discover, config, wait_s or 0)
+    return config if at is None or at in config.names else trio.run(locate, config, at)
+
+
+def _remember_endpoints(context: click.Context, option: click.Parameter, endpoints: tuple[str, ...]) -> None:
+    if "" in endpoints:
+        raise click.BadParameter("it is empty")  # an unset shell variable must not select the cluster of the file
+    context.meta["endpoints"] = ",".join(endpoints)
 
 
 def _remember_user(context: click.Context, option: click.Parameter, name: str | None) -> None:
@@ -47,7 +72,7 @@ set_option = click.option(
     callback=_with_user,
     help="Override a setting, such as limits.window=512.",
 )
-user_option = click.option(
+_user_option = click.option(
     "--user",
     metavar="NAME",
     is_eager=True,
@@ -55,4 +80,17 @@ user_option = click.option(
     callback=_remember_user,
     help="Log in as this user (default: EPAXOS_USER). The password is EPAXOS_PASSWORD, or the user's in the file.",
 )
-"""For commands that connect. It reaches them as one of the overrides of `set_option`."""
+"""It reaches a command as one of the overrides of `set_option`."""
+_endpoint_option = click.option(
+    "--endpoint",
+    multiple=True,
+    metavar="HOST:PORT|URL",
+    expose_value=False,
+    callback=_remember_endpoints,
+    help=f"Find the cluster at this address, without a file (default: {ENDPOINTS}, unless --config is given).",
+)
+
+
+def client_options(command: F) -> F:
+    """Add the options of a command that connects, which `config_with` reads."""
+    return config_option(_endpoint_option(set_option(_user_option(command))))

@@ -12,7 +12,7 @@ import click
 
 from epaxos.cli.app import cli
 from epaxos.cli.commands.words import STRING_COMMANDS
-from epaxos.cli.options import config_option, json_option, set_option, user_option
+from epaxos.cli.options import client_options, json_option
 from epaxos.config.keys import key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages
 
@@ -80,9 +80,7 @@ _OPTIONS_HEAD: Final = "| option | default | |\n|---|---|---|"
 
 
 @click.command()
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def _shared() -> None:
     """Hold the options that the page explains once."""

@@ -99,6 +99,9 @@ class Client(Commands):
     ) -> None:
         """`config` is the cluster or the path of its file. `near` names the replica to prefer, by default the first.
 
+        In the place of a path `config` takes endpoints: `HOST:PORT`, a `redis://` or `rediss://` URL, or several of
+        these between commas. The client learns the other members from there.
+
         The client retries a command for up to `retry_ms` while its outcome is unknown, or while replicas are busy
         or refuse it for reasons of their own. Then it raises `Unknown` or `Rejected`. With 0 it opens no session, sends
         nothing twice and raises at once. A replica has `connect_timeout_ms` to accept a connection and name itself.

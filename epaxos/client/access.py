@@ -11,6 +11,7 @@ import trio
 
 from epaxos.client.link import encode
 from epaxos.config import Config
+from epaxos.config.endpoints import client_config
 from epaxos.config.security import DEFAULT_USER, LoginConfig, Secret
 from epaxos.errors import ConfigError
 from epaxos.security import handshake
@@ -19,7 +20,7 @@ from epaxos.security.certificates import client_context
 
 def as_user(config: Config | str | Path, user: str | None, password: str | bytes | None) -> Config:
     """Return the configuration with these arguments of a client in the place of `[login]`."""
-    found = Config.of(config)
+    found = client_config(config)
     if password is None and user in (None, found.login.user):
         return found
     secret = None if password is None else Secret(password.encode() if isinstance(password, str) else password)
@@ -50,15 +51,17 @@ class Encryption:
     """Encrypts the connections of a client, if its configuration requires that. Raises ConfigError."""
 
     def __init__(self, config: Config) -> None:
-        self._cluster = config.cluster
         self._tls = config.tls if config.tls is not None and config.tls.clients in ("required", "mutual") else None
         if self._tls is not None:
-            self._context = client_context(self._tls)
+            self._context = client_context(self._tls, checks_host=not config.cluster)
 
-    async def secure(self, under: trio.abc.Stream, host: str) -> trio.abc.Stream:
-        """Return the stream for a new connection, or close it. Raises OSError."""
+    async def secure(self, under: trio.abc.Stream, host: str, cluster: str) -> trio.abc.Stream:
+        """Return the stream for a new connection, or close it. Raises OSError.
+
+        The certificate must name a replica of the cluster, or the host while the name of the cluster is not known.
+        """
         if self._tls is None:
             return under
         with suppress(ConfigError):  # the files may be half replaced
-            self._context = client_context(self._tls)
-        return await handshake.call(under, self._context, self._cluster, host)
+            self._context = client_context(self._tls, checks_host=not cluster)
+        return await handshake.call(under, self._context, cluster, host)

@@ -27,6 +27,8 @@ class Places:
         self.addresses = [replica.client for replica in config.replicas]
         self.discovered: list[int] = []
         """The current members whose addresses the file lacks."""
+        self.cluster = config.cluster
+        """The name of the cluster. With endpoints it is empty until the first replica has passed `check`."""
         self.known: Identity | None = None
         """The newest account of the members that a replica of the cluster has given."""
         self._config = config
@@ -64,8 +66,8 @@ class Places:
         config, address = self._config, self.addresses[at]
         if found is None:
             raise Stranger(f"the server at {address} is no replica of epaxos. {_CORRECT}")
-        if found.cluster not in ("", config.cluster):
-            raise Stranger(f"{address} belongs to cluster {found.cluster!r}, not to {config.cluster!r}. {_CORRECT}")
+        if self.cluster and found.cluster not in ("", self.cluster):
+            raise Stranger(f"{address} belongs to cluster {found.cluster!r}, not to {self.cluster!r}. {_CORRECT}")
         # A release without ids has only clusters that were never restored. A new learner has no id yet, and no data.
         cluster_id = found.cluster_id or (config.cluster_id if found.cluster else config.cluster)
         if config.cluster_id not in ("", cluster_id):
@@ -83,13 +85,16 @@ class Places:
                 f"the replica at {address} is {found.name}, not {config.names[at]}. {_CORRECT}. "
                 "A command that asks one certain replica cannot go through a load balancer"
             )
+        self.cluster = self.cluster or found.cluster
 
     def _may_stand_in(self, at: int, found: Identity) -> bool:
         """True if any replica will do, and the file is not mistaken about this address.
 
-        That holds for a load balancer, whose address is no member's. It also holds if the client has seen this replica
-        take over the address from a member that was removed.
+        That holds for an endpoint, and for a load balancer, whose address is no member's. It also holds if the client
+        has seen this replica take over the address from a member that was removed.
         """
+        if self._config.replicas[at].is_endpoint:
+            return True
         if self._config.is_pinned:
             return False
         address = self.addresses[at]

@@ -220,7 +220,8 @@ class Route:
         text = "; ".join(f"{self._places.names[at]}: {error}" for at, error in failures.items())
         strangers = sum(isinstance(error, Stranger) and at < self._config.n for at, error in failures.items())
         if strangers == self._config.n or (strangers and not self._has_met):
-            return WrongReplica("closed", f"the file does not match the servers ({text})")
+            given = "an endpoint" if self._config.is_of_endpoints else "the file"
+            return WrongReplica("closed", f"{given} does not match the servers ({text})")
         if any(isinstance(error, _NotServing) for error in failures.values()):
             return NotYet("closed", f"no replica serves ({text})")
         return Rejected("closed", f"no replica can be reached ({text})")
@@ -229,7 +230,7 @@ class Route:
         """Return a connection to this replica that is ready for commands. Raises OSError and ResponseError."""
         address, silence = self._places.addresses[at], OSError("no answer")
         with trio.move_on_after(self._timeout_s):
-            stream = await self._encryption.secure(await self._connect(address), address.host)
+            stream = await self._encryption.secure(await self._connect(address), address.host, self._places.cluster)
             silence = _NotServing("no answer")
             try:
                 await self._shake_hands(at, stream)

@@ -108,6 +108,11 @@ class ReplicaConfig:
     read_replica: bool = False
     """True if it serves stale reads and never votes."""
 
+    @property
+    def is_endpoint(self) -> bool:
+        """True if it goes by its address, since its name is not known. Any replica may answer there."""
+        return self.name == str(self.client)
+
     def addresses(self) -> str:
         """Return both addresses for people, with the ones to listen on if they differ."""
         ways = (("peers", self.peer, self.peer_listen), ("clients", self.client, self.client_listen))
@@ -154,9 +159,11 @@ class Config:
     """The id of an existing cluster. With it a replica on an empty directory joins, and never founds a cluster."""
     is_pinned: bool = field(default=False, repr=False)
     """True if a client uses only these replicas, and does not follow changes of the members. `only` sets it."""
+    is_of_endpoints: bool = field(default=False, repr=False)
+    """True if a client was given addresses in the place of a file. Then `cluster` is empty if it is not known."""
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.cluster):
+        if not _NAME.fullmatch(self.cluster) and (self.cluster or not self.is_of_endpoints):
             raise BadValue(("cluster",), self.cluster, _NAME_ALLOWED)
         if self.cluster_id and not _NAME.fullmatch(self.cluster_id):
             raise BadValue(("cluster_id",), self.cluster_id, "the id that `epaxos members --toml` prints")
@@ -164,10 +171,12 @@ class Config:
             raise BadValue(
                 ("protocol",), self.protocol, f"one of: {', '.join(PROTOCOLS)} (others are not in this release)"
             )
-        if not (self.is_pinned and self.replicas) and not 1 <= len(self.voters) <= MAX_REPLICAS:
+        is_partial = self.is_pinned or self.is_of_endpoints
+        if not (is_partial and self.replicas) and not 1 <= len(self.voters) <= MAX_REPLICAS:
             beside = " beside its read replicas" if len(self.voters) < self.n else ""
             raise ConfigError(f"{self.n} [[replica]] tables: a cluster has 1 to {MAX_REPLICAS} replicas{beside}")
-        _check_replicas(self.replicas)
+        if not self.is_of_endpoints:
+            _check_replicas(self.replicas)
         object.__setattr__(self, "replicas", tuple(sorted(self.replicas, key=lambda each: each.read_replica)))
         _check_users(self.users, has_default=self.password is not None)
         if self.login.user:
@@ -239,6 +248,8 @@ class Config:
     def id_of(self, name: str) -> ReplicaId:
         """Return the id of a replica. Raises ConfigError with the nearest match."""
         if name not in self.names:
+            if self.replicas[0].is_endpoint:
+                raise ConfigError(f"{name!r} is none of the endpoints: put the address of the nearest replica first")
             raise ConfigError(f"no replica {name!r} in cluster {self.cluster!r}{nearest(name, self.names)}")
         return self.names.index(name)
 

@@ -155,7 +155,7 @@ def _renew_at_s(path: Sequence[Certificate]) -> int:
     )
 
 
-def client_context(tls: TlsConfig) -> ssl.SSLContext:
+def client_context(tls: TlsConfig, *, checks_host: bool = False) -> ssl.SSLContext:
     """Return the context of a client, for the files as they are now. Raises ConfigError."""
     pair = tls.pair(None)
     try:
@@ -164,12 +164,14 @@ def client_context(tls: TlsConfig) -> ssl.SSLContext:
         if tls.clients == "mutual":
             raise
         contents = ()
-    return _client_context(tls.ca_path, pair if contents else None, (read(tls.ca_path), *contents))
+    return _client_context(tls.ca_path, pair if contents else None, checks_host, (read(tls.ca_path), *contents))
 
 
 @lru_cache(maxsize=8)
-def _client_context(ca: Path, pair: tuple[Path, Path] | None, _contents: object) -> ssl.SSLContext:
-    return _context(ca, pair, is_server=False)
+def _client_context(ca: Path, pair: tuple[Path, Path] | None, checks_host: bool, _contents: object) -> ssl.SSLContext:
+    context = _context(ca, pair, is_server=False)
+    context.check_hostname = checks_host
+    return context
 
 
 def _context(ca: Path | None, pair: tuple[Path, Path] | None, *, is_server: bool) -> ssl.SSLContext:

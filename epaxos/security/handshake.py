@@ -63,7 +63,10 @@ class Pace:
 
 
 async def call(under: trio.abc.Stream, context: ssl.SSLContext, cluster: str, host: str | None = None) -> TlsStream:
-    """Encrypt a new connection to a replica of the cluster, or close it. Raises OSError. Sets no time limit."""
+    """Encrypt a new connection to a replica of the cluster, or close it. Raises OSError. Sets no time limit.
+
+    If the context checks the host's name, that takes the place of the cluster's.
+    """
     stream = TlsStream(under)
     try:
         cipher = Cipher(context, host)
@@ -75,7 +78,8 @@ async def call(under: trio.abc.Stream, context: ssl.SSLContext, cluster: str, ho
         while not await _step(under, cipher, cipher.shake, data):
             data = await receive(under)
         stream.cipher = cipher
-        identify(stream, cluster)
+        if not context.check_hostname:
+            identify(stream, cluster)
     except BaseException as error:
         await trio.aclose_forcefully(under)
         if isinstance(error, trio.BrokenResourceError):

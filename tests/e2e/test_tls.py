@@ -48,6 +48,8 @@ def test_five_commands_start_a_cluster_that_all_clients_reach(repository: Path, 
     reads = [f"python -c {shlex.quote(program)}" for program in (page["python"].text, NATIVE)]
     if shutil.which("node") and NODE_MODULES.is_dir():
         reads.append(f"NODE_PATH={NODE_MODULES} node -e {shlex.quote(page['js'].text)}")
+    url = "rediss://localhost:6401?ssl_ca_certs=certs/ca.crt"
+    reads.append(f"epaxos get greeting --at IR --endpoint '{url}'")
     reads.append("kill -HUP $(jobs -p); epaxos get greeting")
     moved = other_ports([7401, 6401], count=3)
     lines = [*start, *reads, "redis-cli -p 6401 get greeting; kill $(jobs -p); wait"]

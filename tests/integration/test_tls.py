@@ -172,6 +172,16 @@ async def test_a_refused_client_learns_why(
     assert cause in said(cluster, "CA", "tls_refused")
 
 
+async def test_a_client_without_a_file_checks_the_host_name(autojump_clock: MockClock, port: Port) -> None:
+    tls = port.config.tls
+    files = "ssl_ca_certs={}&ssl_certfile={}&ssl_keyfile={}".format(tls.ca_path, *tls.pair(None))
+    async with Client(f"rediss://localhost?{files}", connect=port.connect) as kv:
+        await kv.set("a", "1")
+    async with Client(f"rediss://other.example?{files}", connect=port.connect) as kv:
+        with pytest.raises(Rejected, match=r"other\.example:6379: TLS.*(name|other\.example)"):
+            await kv.set("a", "2")
+
+
 async def test_the_status_allows_for_the_round_trips_of_tls(
     autojump_clock: MockClock, port: Port, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:

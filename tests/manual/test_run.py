@@ -125,6 +125,7 @@ def test_an_example_succeeds(example: str, files: Path, tmp_path: Path) -> None:
     if re.match(r"epaxos certs (?!new( |$))", example):
         Authority(Config.load(tmp_path / "cluster.toml", ["tls.dir=certs"])).create(days=1)
     port = Config.load(files / "cluster.toml").replica("CA").client.port
+    example = example.replace("10.0.0.1:6379", f"127.0.0.1:{port}") if "--endpoint" in example else example
     run(re.sub(r"redis-cli( -[hp] \S+)*", f"redis-cli -e -h 127.0.0.1 -p {port}", smaller(example)), tmp_path)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
+from epaxos.cli.options import client_options, config_option, config_with, json_option, set_option
 from epaxos.config import Config
 from epaxos.terminal.console import Console
 
@@ -18,9 +18,7 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.command()
 @click.argument("path", type=_FILE, metavar="FILE")
 @click.option("--at", metavar="NAME", help="Copy from this replica, best a near one. Default: the first that is ready.")
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def backup(path: Path, at: str | None, config_path: str, overrides: Sequence[str], as_json: bool) -> None:
     """Write a backup of a running cluster. It has every write that was acknowledged before the command began.

@@ -6,16 +6,13 @@ from collections.abc import Sequence
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.console import Console
 
 
 @click.command()
 @click.option("--without", multiple=True, metavar="NAME", help="Do not wait for this member, which is down.")
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def finish_upgrade(without: Sequence[str], config_path: str, overrides: Sequence[str], as_json: bool) -> None:
     """Enable the features of a new release, once a rolling upgrade has reached every replica.
@@ -29,7 +26,7 @@ def finish_upgrade(without: Sequence[str], config_path: str, overrides: Sequence
 
     from epaxos.cli import upgrade
 
-    trio.run(upgrade.finish, Config.load(config_path, overrides), without, Console(as_json))
+    trio.run(upgrade.finish, config_with(None, config_path, overrides, by_name=True), without, Console(as_json))
 
 
 COMMANDS = (finish_upgrade,)

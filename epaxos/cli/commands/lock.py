@@ -7,8 +7,7 @@ from functools import partial
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.amount import LIFETIME, NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -19,9 +18,7 @@ from epaxos.terminal.console import Console
 @click.option("--ttl", type=LIFETIME, default=10.0, show_default=True, help="The lock's TTL, in seconds.")
 @click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="How long to wait; 0 tries once.")
 @click.option("--near", metavar="NAME", help="Prefer this replica.")
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def lock(
     name: str,
@@ -46,7 +43,7 @@ def lock(
 
     from epaxos.cli import lock as module
 
-    config, console = Config.load(config_path, overrides), Console(as_json)
+    config, console = config_with(None, config_path, overrides, by_name=near is not None), Console(as_json)
     return trio.run(partial(module.run, config, near, name, command, ttl=ttl, wait_s=wait_s, console=console))
 
 

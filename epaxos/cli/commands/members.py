@@ -7,8 +7,7 @@ from typing import Any
 
 import click
 
-from epaxos.cli.options import config_option, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.membership.plan import TIMEOUT_S, Plan
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.terminal.amount import POSITIVE
@@ -31,7 +30,7 @@ dry_run_option = click.option(
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:
-    return config_option(set_option(user_option(json_option(command))))
+    return client_options(json_option(command))
 
 
 def _change(
@@ -47,7 +46,7 @@ def _change(
     from epaxos.cli import members as module
 
     run = module.check if dry_run else module.change
-    trio.run(run, Config.load(config_path, overrides), plan, timeout_s, Console(as_json))
+    trio.run(run, config_with(None, config_path, overrides, by_name=True), plan, timeout_s, Console(as_json))
 
 
 @click.group(invoke_without_command=True)
@@ -76,7 +75,9 @@ def members(context: click.Context, /, as_toml: bool, settle: bool, **options: A
         from epaxos.cli import members as module
 
         path = options["config_path"]
-        config = Config.load(path, options["overrides"])
+        config = config_with(None, path, options["overrides"], by_name=True)
+        if as_toml and config.is_of_endpoints:
+            raise click.UsageError("--toml rewrites a file: name it with --config")
         trio.run(module.show, config, path if as_toml else None, Console(options["as_json"]))
 
 

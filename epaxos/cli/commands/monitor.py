@@ -7,8 +7,7 @@ from functools import partial
 
 import click
 
-from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
-from epaxos.config import Config
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -22,9 +21,7 @@ from epaxos.terminal.console import Console
     help="Exit 0 only if the cluster would serve reads and writes without this replica.",
 )
 @click.option("--wait", "wait_s", type=NOT_NEGATIVE, metavar="SECONDS", help="Ask again until the exit code is 0.")
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def health(
     at: str | None,
@@ -49,7 +46,7 @@ def health(
 
     if without and at is not None:
         raise click.UsageError("--without needs the answers of all replicas: leave out --at")
-    config, console = config_with(at, config_path, overrides), Console(as_json)
+    config, console = config_with(at, config_path, overrides, by_name=True, wait_s=wait_s), Console(as_json)
     if without:
         return trio.run(partial(module.show_without, config, console, without, within_s=wait_s or 0))
     return trio.run(partial(module.show, config, console, at=at, within_s=wait_s or 0))
@@ -57,9 +54,7 @@ def health(
 
 @click.command()
 @click.option("--once", is_flag=True, help="Print one table and exit, as with a pipe or --json.")
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def top(once: bool, config_path: str, overrides: Sequence[str], as_json: bool) -> int:
     """Show all replicas live: rate, latency beside its optimum, fast path, round trips, lag, disk and memory.
@@ -71,7 +66,7 @@ def top(once: bool, config_path: str, overrides: Sequence[str], as_json: bool) -
     """
     from epaxos.cli import top as module
 
-    return module.run(Config.load(config_path, overrides), Console(as_json), once=once)
+    return module.run(config_with(None, config_path, overrides, by_name=True), Console(as_json), once=once)
 
 
 COMMANDS = (health, top)

@@ -7,15 +7,13 @@ from functools import partial
 
 import click
 
-from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
 
 @click.command()
-@config_option
-@set_option
-@user_option
+@client_options
 @click.option("--watch", is_flag=True, help="Repeat every second until interrupted.")
 @click.option(
     "--wait",
@@ -46,7 +44,7 @@ def status(
 
     from epaxos.cli import status as module
 
-    found, console = config_with(at, config_path, overrides), Console(as_json)
+    found, console = config_with(at, config_path, overrides, by_name=True, wait_s=wait_s), Console(as_json)
     if prometheus:
         if at is None or watch or wait_s is not None:
             raise click.UsageError("--prometheus prints the metrics of one replica, once: name it with --at")

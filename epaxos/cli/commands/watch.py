@@ -6,16 +6,14 @@ from collections.abc import Sequence
 
 import click
 
-from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.console import Console
 
 
 @click.command()
 @click.argument("prefix", default="")
 @click.option("--at", metavar="NAME", help="Watch at this replica only.")
-@config_option
-@set_option
-@user_option
+@client_options
 @json_option
 def watch(prefix: str, at: str | None, config_path: str, overrides: Sequence[str], as_json: bool) -> None:
     """Print each change of a key that begins with PREFIX, until interrupted.

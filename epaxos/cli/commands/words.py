@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from epaxos.cli.options import config_option, config_with, json_option, set_option, user_option
+from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -39,16 +39,22 @@ _LIKELY_OPTIONS: Final = ("--dry-run", "--stale", "--from")
 
 
 class _WordsCommand(click.Command):
-    """A command whose arguments may begin with a dash, unless they look like a mistaken option."""
+    """A command whose arguments may begin with a dash, unless a key looks like a mistaken option."""
 
     ignore_unknown_options = True
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         own = [name for param in self.get_params(ctx) for name in param.opts]
-        for name in (word.partition("=")[0] for word in takewhile("--".__ne__, args) if word.startswith("--")):
+        dashed = [word for word in takewhile("--".__ne__, args) if word.startswith("--")]
+        rest = super().parse_args(ctx, args)
+        for word in dashed:
+            name = word.partition("=")[0]
             if name not in own and get_close_matches(name, [*own, *_LIKELY_OPTIONS], cutoff=0.85):
-                ctx.fail(f"no such option: {name}. If it is a key or a value, put `--` before the arguments")
-        return super().parse_args(ctx, args)
+                from epaxos.cli.do import keys_of
+
+                if word in keys_of((*([] if self.name == "do" else [str(self.name)]), *ctx.params["arguments"])):
+                    ctx.fail(f"no such option: {name}. If it is a key, put `--` before the arguments")
+        return rest
 
 
 def _from_option(name: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -69,9 +75,7 @@ def _command(name: str, words: str, about: str, example: str, *, begin: tuple[st
         "--timeout", type=NOT_NEGATIVE, default=15.0, show_default=True, help="Seconds to wait for the reply."
     )
     @_from_option(name)
-    @config_option
-    @set_option
-    @user_option
+    @client_options
     @json_option
     def command(
         arguments: tuple[str, ...],

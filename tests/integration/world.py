@@ -1,0 +1,67 @@
+"""The command `epaxos` and its replicas as virtual processes, as the random test of operations runs them."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import wraps
+from inspect import signature
+from typing import Any
+
+import trio
+from trio.testing import MockClock
+
+from epaxos.cli.app import run
+from epaxos.testing.operations.hosts import Host
+from epaxos.testing.operations.system import virtual_system
+from epaxos.testing.operations.world import World
+
+
+def in_a_world(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run a test with a `World` as its first argument. It has no hosts yet, and its files will have no password."""
+
+    async def main(fixtures: dict[str, Any]) -> None:
+        story: list[str] = []
+        with ExitStack() as stack:
+            stack.callback(lambda: print("\n".join(story)))
+            async with trio.open_nursery() as nursery:
+                world = World(run, 0, nursery, story, trace=True)
+                world.protocol, world.has_password = "epaxos", False
+                stack.enter_context(virtual_system(world.network, random.Random(0)))
+                nursery.start_soon(world.network.agenda.run)
+                try:
+                    with trio.fail_after(600):
+                        await test(world, **fixtures)
+                finally:
+                    for host in world.hosts:
+                        world.kill(host)
+                    nursery.cancel_scope.cancel()
+
+    @wraps(test)
+    def call(**fixtures: Any) -> None:
+        trio.run(main, fixtures, clock=MockClock(autojump_threshold=0))
+
+    call.__signature__ = signature(test).replace(parameters=list(signature(test).parameters.values())[1:])
+    del call.__wrapped__
+    return call
+
+
+async def result(world: World, *words: object) -> Any:
+    """Return the JSON of a command that must succeed."""
+    process = await world.run(*words)
+    assert process.code == 0, process.last_words
+    return process.result
+
+
+async def failure(world: World, code: int, *words: object) -> str:
+    """Return the messages of a command that must exit with this code."""
+    process = await world.run(*words)
+    assert process.code == code, process.last_words
+    return process.stderr.getvalue()
+
+
+def events(host: Host, *names: str) -> list[dict[str, Any]]:
+    """Return the events of these names in the log of a replica."""
+    return [each for each in map(json.loads, host.replica.stderr.getvalue().splitlines()) if each["event"] in names]
