@@ -260,10 +260,16 @@ class CatchUp:
 
     def _measure(self) -> None:
         now_us = self.state.now.mono_us
-        took_us = now_us - self._rate_us
-        if took_us >= RATE_US:
-            self._per_s = self._count * RATE_US // took_us
+        if now_us - self._rate_us >= RATE_US:
+            self._per_s = self._rate()
             self._rate_us, self._count = now_us, 0
+
+    def _rate(self) -> int:
+        """Return the ids learned per second in the last full interval. It is 0 if none has followed for another."""
+        took_us = self.state.now.mono_us - self._rate_us
+        if took_us < RATE_US:
+            return self._per_s
+        return self._count * RATE_US // took_us if took_us < 2 * RATE_US else 0
 
     def status(self) -> dict[str, int]:
         """Return the counters of the status.
@@ -273,8 +279,7 @@ class CatchUp:
         """
         state = self.state
         missing = sum(state.decided.lacks(lane, state.highest[lane]) for lane in range(state.n))
-        self._measure()
-        return {"missing": missing, "per_s": self._per_s}
+        return {"missing": missing, "per_s": self._rate()}
 
 
 def ranges(slots: Iterable[tuple[Lane, int]]) -> list[SlotRange]:

@@ -1,0 +1,148 @@
+"""Nothing outside `engine/` changes the engine's state, except through `Engine.turn`.
+
+One test reads the source, and finds any use of the engine beyond its views. Another runs whole replicas, and compares
+everything that an engine holds at the end of each turn with what it holds at the start of the next.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections import deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.config import Config
+from epaxos.engine.core import Engine
+from tests.integration.members import join, put, running, until
+
+ROOT: Final = Path(epaxos.__file__).parent
+EXEMPT: Final = ("testing", "bench")
+"""The simulator's invariants and the benchmarks read every part. They may assign to none."""
+DRIVING: Final = {"replay", "turn", "shut"}
+VIEWS: Final = {
+    *("applied", "snapshots", "configuration", "epoch", "lane", "me", "n", "has_work"),
+    *("entries", "lag_us", "new_session", "reload_protocol", "state_age_ms", "status"),
+    *("executor.executed", "protocol.obstacle", "protocol.status"),
+    *("preflight.fitness", "preflight.obstacle", "preflight.own_obstacle", "preflight.present_obstacle"),
+}
+"""The ways to read an engine. A new one must change nothing that a turn reads."""
+PARTS: Final = ("epaxos.engine.", "epaxos.protocols.", "epaxos.execution.", "epaxos.sessions.")
+COMPACTING: Final = "[limits]\ncheckpoint_bytes = 65536\nlog_bytes = 0\naway_bytes = 0\n"
+
+
+def chain_of(node: ast.expr) -> list[str]:
+    """Return the names of `a.b.c`. If `a` is a call or another expression, only the attributes are returned."""
+    if isinstance(node, ast.Attribute):
+        return [*chain_of(node.value), node.attr]
+    return [node.id] if isinstance(node, ast.Name) else []
+
+
+def trespasses(source: str, *, may_read_all: bool = False) -> Iterator[str]:
+    """Yield the uses of an `engine` in the source that assign to it, or that go past its views."""
+    attributes = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Attribute)]
+    for node in set(attributes) - {node.value for node in attributes}:
+        names = ["engine" if name == "_engine" else name for name in chain_of(node)]
+        if "engine" in names[:-1]:
+            used = names[names.index("engine") + 1 :]
+            is_allowed = may_read_all or {used[0], ".".join(used[:2])} & (DRIVING | VIEWS)
+            if not is_allowed or not isinstance(node.ctx, ast.Load):
+                yield ".".join(used)
+
+
+def test_the_source_uses_an_engine_only_through_turn_and_the_views() -> None:
+    found = {
+        str(path.relative_to(ROOT)): list(trespasses(source, may_read_all=top.name in EXEMPT))
+        for top in ROOT.iterdir()
+        if top.name != "engine"
+        for path in (top.rglob("*.py") if top.is_dir() else [top] * (top.suffix == ".py"))
+        if "engine." in (source := path.read_text())
+    }
+    assert {"shell/driver.py", "replica.py", "bench/harness/virtual.py"} <= found.keys()
+    assert {path: each for path, each in found.items() if each} == {}, "add an input, or a view in engine/views.py"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "self.engine.epoch = 1",
+        "self._engine.checkpoints.confirmed()",
+        "x = engine.preflight",
+        "engine.protocol.step(e)",
+    ],
+)
+def test_a_trespass_in_the_source_is_noticed(line: str) -> None:
+    assert list(trespasses(line))
+
+
+def contents(engine: Engine) -> dict[str, object]:
+    """Return every value that the engine's parts hold, by its path. An object of any other code counts by identity."""
+    found: dict[str, object] = {}
+    seen, left = set(), deque([("engine", engine)])
+    while left:
+        path, value = left.popleft()
+        if value is None or isinstance(value, int | float | str | bytes):
+            found[path] = value
+        elif id(value) in seen:
+            found[path] = id(value)
+        elif isinstance(value, dict):
+            left += ((f"{path}[{key!r}]", each) for key, each in value.items())
+        elif isinstance(value, set | frozenset):
+            found[path] = frozenset(value)
+        elif isinstance(value, list | tuple | deque):
+            left += ((f"{path}[{index}]", each) for index, each in enumerate(value))
+        elif type(value).__module__.startswith(PARTS):
+            seen.add(id(value))
+            slots = (name for base in type(value).__mro__ for name in getattr(base, "__slots__", ()))
+            names = {*slots, *getattr(value, "__dict__", ())} - {"__weakref__", "_takes", "_perform"}
+            left += ((f"{path}.{name}", getattr(value, name, None)) for name in sorted(names))
+        else:
+            found[path] = id(value)
+    return found
+
+
+@pytest.fixture
+def changed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The paths of the values that have changed between two turns, in any engine."""
+    paths: set[str] = set()
+    after: dict[Engine, dict[str, object]] = {}
+    turn = Engine.turn
+
+    def watched(engine, now, inputs):
+        if engine in after:
+            paths.update(path for path, _ in after[engine].items() ^ contents(engine).items())
+        result = turn(engine, now, inputs)
+        after[engine] = contents(engine)
+        return result
+
+    monkeypatch.setattr(Engine, "turn", watched)
+    return paths
+
+
+@pytest.mark.trio
+async def test_a_running_replica_changes_its_engine_only_in_turns(autojump_clock, cluster_text, changed) -> None:
+    async with running(Config.parse(cluster_text(1, extra=COMPACTING))) as cluster:
+        ca = cluster.replicas["CA"]
+        while not ca.status()["checkpoints"]["kept"]:
+            await put(cluster, "CA", bytes(40_000))
+        handle = ca.export("BEGIN").decode()
+        while not ca.export("READ", handle):
+            await trio.sleep(0.1)
+        ca.export("END", handle)
+        await put(cluster, "CA")
+        await anext(ca.log(checkpoint=(await ca.snapshot()).checkpoint))
+        join(cluster, "VA", source="CA")
+        await ca.add_members("VA")
+        await until(lambda: "VA" in cluster.replicas)
+        await put(cluster, "VA")
+        assert cluster.replicas["VA"].status()["ready"]
+        await put(cluster, "VA")
+        assert changed == set()
+
+        ca._driver.engine.checkpoints.pace.hurry_until_us = 1
+        await put(cluster, "CA")
+        assert changed == {"engine.checkpoints.pace.hurry_until_us"}, "the test notices a change"
