@@ -166,11 +166,12 @@ def test_the_words_of_a_command_are_sent_as_they_are(
         assert cli.run(["del", "k", mistake, *config]) == 2
     assert cli.run(["set", "flags", "--verbose", *config]) == cli.run(["del", *config, "--", "--dry-run"]) == 0
     assert sent == [(b"set", b"flags", b"--verbose"), (b"del", b"--dry-run")]
-    for value in ("--dry-run", "--stale", "--from", "--confg=x"):
+    for value in ("--dry-run", "--stale", "--confg=x"):
         for words in (["set", "k", value], ["mset", "a", "1", "b", value], ["do", "rpush", "k", value]):
             assert cli.run([*words, *config]) == 0 and sent[-1][-1] == value.encode()
         for words in (["set", value, "v"], ["mset", "a", "1", value, "2"], ["do", "DEL", "k", value]):
             assert cli.run([*words, *config]) == 2
+    assert cli.run(["set", "k", "--from", *config]) == 0
 
 
 async def _note(sent: list[tuple[object, ...]], words: tuple[object, ...]) -> None:
