@@ -142,6 +142,13 @@ REACHABLE = {
         + nop("nop_decisive x 1 y", "BC"),
         "nop",
     ),
+    "K7": Reachable(
+        U3,
+        "submit x; preaccept A x -; pick_own_answer A x 1 -; join C x 1; validate AC x 1 -; join A x 1;"
+        "pick_candidate x 1 AC -; keep x 1 -; vote_in AC x 1 -",
+        "-",
+    ),
+    "K1, after a join": Reachable(U3, "submit x; preaccept AB x -; join AC x 1; decide_unanimous A x -", "-"),
     "K5": Reachable(
         "5 BCD, x A outsider",
         "submit x; preaccept E x -; join BCE x 1;" + nop("nop_too_few_members x 1 BCE BC", "BCE"),
@@ -357,6 +364,30 @@ UNSAFE = [
         "3 AB, x C unanimous, y C unanimous",
         "submit x; preaccept AB x y; decide_unanimous A x y;" + kept("x", "BC"),
         "agreement",
+    ),
+    Unsafe(
+        Guard("pick_own_answer", "K7: its own answer"),
+        UU5,
+        "submit x; submit y; preaccept ABC x -; decide_unanimous A x -; pick_own_answer B y 1 -; validate D y 1 -;"
+        + validated("x", "CDE")
+        + nop("nop_decisive x 1 y", "CDE"),
+        "agreement",
+    ),
+    Unsafe(
+        Guard("pick_own_answer", "K7: only a member"),
+        UU5,
+        "submit x; submit y; preaccept ABC x -; decide_unanimous A x -; preaccept D y -; pick_own_answer D y 1 -;"
+        "validate D y 1 -;" + validated("x", "CDE") + nop("nop_decisive x 1 y", "CDE"),
+        "agreement",
+    ),
+    Unsafe(
+        Guard("pick_candidate", "one candidate"),
+        UU5,
+        DIFFER
+        + "preaccept B x y; preaccept A y x; pick_own_answer B x 1 y;"
+        + kept("y", "BDE")
+        + "validate ADE x 1 y; join ADE x 1; pick_candidate x 1 ADE -; keep x 1 -; vote_in ADE x 1 -",
+        "visibility",
     ),
     Unsafe(
         Edit("tried[r, x, v] = True", "tried[r, x, v] = False"),

@@ -122,17 +122,21 @@ def noticed(r, x, b, y):
 
 @invariant("replies", "answers", "votes")
 def candidates(x: Instance, b: Ballot, v: Value):
-    """A ballot has one candidate, which follows from the answers of Q."""
+    """A ballot has one candidate: the answer of a member, or initDep. Once there is a Q, its answers support that."""
     return implies(
         candidate(x, b, v),
         all(v == w for w in Value if candidate(x, b, w))
-        and heard(quorum(x, b), x, b)
-        and no_votes(quorum(x, b), x, b)
         and submitted(x)
         and v != NOP
         and has_init(x, v)
-        and implies(immediate(x), coordinator(x) not in quorum(x, b))
-        and (members_gave(v, quorum(x, b), x, b) if unanimous(x) else v == init(x)),
+        and (any(answer(m, x, v) for m in Replica if m in core) if unanimous(x) else v == init(x) and has_quorum(x, b))
+        and implies(unanimous(x) and has_quorum(x, b), members_gave(v, quorum(x, b), x, b)),
+    ) and implies(
+        has_quorum(x, b),
+        any(candidate(x, b, w) for w in Value)
+        and heard(quorum(x, b), x, b)
+        and no_votes(quorum(x, b), x, b)
+        and implies(immediate(x), coordinator(x) not in quorum(x, b)),
     )
 
 
@@ -198,7 +202,7 @@ def keeps(x: Instance, b: Ballot):
     """A candidate is proposed only after all of Q have validated it and all competitors have yielded."""
     return implies(
         kept(x, b),
-        any(candidate(x, b, v) for v in Value)
+        has_quorum(x, b)
         and all(validated(r, x, b) for r in Replica if r in quorum(x, b))
         and all(yields(y, x) for y in Instance if competitor(x, b, y)),
     )

@@ -110,15 +110,30 @@ def nop_members_differ(x: Instance, b: Ballot, Q: Set):
 
 
 @action
-def pick_candidate(x: Instance, b: Ballot, Q: Set, v: Value):
-    """A recovery sends Validate for the value that may have been decided without votes (R3, K2)."""
+def pick_own_answer(m: Replica, x: Instance, b: Ballot, v: Value):
+    """A member sends Validate for its own answer with Recover, before any replica has joined the ballot (K7)."""
     assert not any(candidate(x, b, w) for w in Value), "one candidate"
+    assert unanimous(x), "K7: only if unanimous"
+    assert m in core, "K7: only a member"
+    assert answer(m, x, v), "K7: its own answer"
+    candidate[x, b, v] = True
+
+
+@action
+def pick_candidate(x: Instance, b: Ballot, Q: Set, v: Value):
+    """A recovery sends Validate for the value that may have been decided without votes (R3, K2).
+
+    It may have sent Validate for the same value before (K7). The answers to that one count.
+    """
+    assert not has_quorum(x, b), "one Q"
+    assert all(w == v for w in Value if candidate(x, b, w)), "one candidate"
     assert heard(Q, x, b), "a slow quorum has joined"
     assert no_votes(Q, x, b), "R1 comes first"
     assert implies(immediate(x), coordinator(x) not in Q), "R2 comes first"
     assert unanimous(x) or (v == init(x) and any(reply_answer(r, x, b, v) for r in Replica if r in Q)), "R3: initDep"
     assert implies(unanimous(x), members_gave(v, Q, x, b)), "K2: the members agree"
     candidate[x, b, v] = True
+    has_quorum[x, b] = True
     quorum[x, b] = Q
 
 
@@ -212,6 +227,7 @@ def keep(x: Instance, b: Ballot, v: Value):
     """A recovery proposes its candidate (V1, W2)."""
     assert unused(x, b), "I6: once"
     assert candidate(x, b, v), "it is the candidate"
+    assert has_quorum(x, b), "K7: the verdict needs Q"
     assert all(validated(r, x, b) for r in Replica if r in quorum(x, b)), "R4: all of Q have validated"
     assert all(any(decided(y, w) and (w == NOP or x in w) for w in Value) for y in Instance if competitor(x, b, y)), (
         "W2: all competitors yield"
@@ -223,7 +239,7 @@ def keep(x: Instance, b: Ballot, v: Value):
 def drop_candidate(x, b, y):
     """Propose NOP because of the competitor y."""
     assert unused(x, b), "I6: once"
-    assert competitor(x, b, y), "it is a competitor"
+    assert has_quorum(x, b) and competitor(x, b, y), "it is a competitor in Q"
     propose(x, b, NOP)
 
 
