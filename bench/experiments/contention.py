@@ -51,6 +51,15 @@ def _slow_disk(lab: VirtualBench, victim: int) -> None:
     lab.nodes[victim].lag_us = SECOND_US
 
 
+def _slow_disks(lab: VirtualBench, victim: int) -> None:
+    for node in lab.nodes:
+        node.lag_us = 80_000
+
+
+def _stalls(lab: VirtualBench, victim: int) -> None:
+    lab.stuck = 0.002
+
+
 class Load(NamedTuple):
     """The commands of a run, and its fault. Commands that the fields leave over write keys of their own."""
 
@@ -72,6 +81,7 @@ class Load(NamedTuple):
 
 LOADS: Final = {
     "cold": Load("no conflict", 0.0),
+    "rare": Load("2 % on one key", 0.02),
     "quarter": Load("25 % on one key", 0.25),
     "hot": Load("100 % on one key"),
     "flood": Load("the same, ten times the rate", factor=10),
@@ -86,6 +96,8 @@ LOADS: Final = {
         loses_site=True,
     ),
     "slow-disk": Load("50 %, a member's syncs take 1 s", 0.5, fault=_slow_disk, loses_site=True),
+    "slow-disks": Load("50 %, all syncs take 80 ms", 0.5, fault=_slow_disks, fault_us=BEGIN_US),
+    "stalls": Load("50 %, 1 in 500 syncs stalls", 0.5, fault=_stalls, fault_us=BEGIN_US + WARMUP_US),
     "skew": Load("100 %, clocks 0.4 s apart", fault=_skew, fault_us=0),
     "jump": Load("100 %, a clock jumps 1 h ahead", fault=lambda lab, at: lab.nodes[at].jump(3_600 * SECOND_US)),
     "jump-back": Load("100 %, a clock jumps 1 h back", fault=lambda lab, at: lab.nodes[at].jump(-3_600 * SECOND_US)),
@@ -269,7 +281,7 @@ def _names(option: str, text: str, known: dict[str, Any]) -> tuple[str, ...]:
 def contention(loads: str, systems: str, **chosen: Any) -> ContentionOptions:
     """Compare latency on hot keys with classic EPaxos and the best Raft leader, in virtual time.
 
-    Some loads have a fault: a member of the core dies, freezes or is slow, or clocks are wrong.
+    Some loads have a fault: a member of the core dies, freezes or is slow, disks stall, or clocks are wrong.
 
     \b
     Example: epaxos bench contention --loads hot --rate 10 --seconds 2

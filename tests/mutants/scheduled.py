@@ -117,7 +117,7 @@ _BUGS: Final = {
         (
             "votes-after-joining",
             "a replica votes at ballot 0 after it has joined another (L4)",
-            ("scheduled", "if instance.bal or instance.phase", "if instance.phase"),
+            ("scheduled", "if not instance.bal and instance.phase", "if instance.phase"),
         ),
     ],
     "h14-a-floor-in-answers-only": [
@@ -208,7 +208,7 @@ _BUGS: Final = {
         (
             "asks-the-silent-again",
             "a silent member stays in the order quorum (L5)",
-            ("coordinator", "state.peers.avoid(peer, state.now.mono_us, state.limits.avoid_us)", "pass"),
+            ("peers", " and not self.is_avoided(peer, now_us)", ""),
         ),
         (
             "a-core-of-its-own",
@@ -265,6 +265,81 @@ _BUGS: Final = {
                 "decide it\n        return NOP, state.zero",
                 "decide it\n        return next((r.payload, r.init_dep) for r in replies.values() if r.registered)",
             ),
+        ),
+    ],
+    "h28-validate-behind-recover": [
+        (
+            "early-for-another-value",
+            "an early Validate names more than the member's answer (K7)",
+            ("recovery.recover", "dep=answer,", "dep=tuple(slot + 1 for slot in answer),"),
+        ),
+        (
+            "early-answers-are-dropped",
+            "an answer to an early Validate counts only once Q is known (K7)",
+            ("recovery.recover", "(instance.recovery.is_early and not instance.recovery.quorum)", "False"),
+        ),
+        (
+            "undecided-after-joining",
+            "equal answers of the core decide nothing after a join (K1)",
+            (
+                "scheduled",
+                "if instance.phase is Phase.COM or len(",
+                "if instance.bal or instance.phase is Phase.COM or len(",
+            ),
+        ),
+    ],
+    "h29-a-late-member": [
+        (
+            "never-late",
+            "a member that misses its time is not avoided (L7)",
+            ("peers", "self._late[peer] = until_us", "pass"),
+        ),
+        ("late-for-good", "a punctual member stays avoided (L7)", ("peers", "self._late.pop(peer, None)", "pass")),
+        (
+            "all-members-recover",
+            "every punctual member recovers the instances that wait (L7)",
+            ("lateness", "well[0] == state.me and ", ""),
+        ),
+    ],
+    "h30-false-alarms": [
+        (
+            "late-after-a-pause",
+            "a replica takes its own pause for the lateness of a member (L7)",
+            ("lateness", "if has_paused:", "if False:"),
+        ),
+        (
+            "all-are-late",
+            "a replica avoids more than f peers as late (L7)",
+            ("lateness", " and others < state.quorums.f", ""),
+        ),
+    ],
+    "h31-a-slow-disk": [
+        (
+            "timed-before-the-sync",
+            "a scheduled batch gets its time when it is submitted (L1)",
+            ("contention", "oq, UNTIMED)", "oq, self.time_us(oq))"),
+        ),
+        (
+            "waits-for-its-own-disk",
+            "a replica with a slow disk stays in its own order quorums (L8)",
+            ("contention", "not state.disk.is_slow(2 * state.retry_us, state.now.mono_us)", "True"),
+        ),
+        (
+            "one-stall-is-slow",
+            "one slow sync counts as a slow disk (L8)",
+            ("disk", "min(took_us, self._last_us)", "took_us"),
+        ),
+    ],
+    "h32-scheduled-twice": [
+        (
+            "never-scheduled-again",
+            "a unanimous batch that became a NOP is proposed again as immediate (L5)",
+            ("coordinator", "self._replanned.add(instance.batch.name)", "pass"),
+        ),
+        (
+            "scheduled-for-ever",
+            "a batch is scheduled again after each NOP (L5)",
+            ("coordinator", "self._replanned.remove(instance.batch.name)", "pass"),
         ),
     ],
     "a-crash-loop": [

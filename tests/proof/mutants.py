@@ -14,7 +14,7 @@ from epaxos.testing.mutants import MUTANTS, Mutant
 from tests.mutants.table import TOLD
 from tests.proof.runs import TWO_CORES
 
-_OTHER_SUBJECTS: Final = ("catchup", "freshness", "query", "reads", "salvage", "trigger")
+_OTHER_SUBJECTS: Final = ("catchup", "disk", "freshness", "lateness", "query", "reads", "salvage", "trigger")
 """The modules of EPaxos without a rule of commit or recovery. They read, ask for decisions, or choose a time."""
 
 
@@ -50,6 +50,7 @@ _REASONS: Final = {
         "commit-of-another-ballot",
         "deaf-to-late-members",
         "defers-for-ever",
+        "early-answers-are-dropped",
         "given-up-for-good",
         "named-in-vain",
         "never-asks",
@@ -57,6 +58,7 @@ _REASONS: Final = {
         "restart-forgets-other-lanes",
         "silent-about-many",
         "thrifty-for-ever",
+        "undecided-after-joining",
         "waits-for-ever",
         "waits-for-the-silent",
         "waits-for-what-is-decided",
@@ -67,12 +69,18 @@ _REASONS: Final = {
         "held-without-a-bound",
         "in-the-order-of-timers",
         "never-held",
+        "never-late",
+        "timed-before-the-sync",
     ),
     "It changes what is submitted. The specification allows any batch, with any kind and any order quorum.": (
         "asks-the-silent-again",
         "cold-keys-are-held",
+        "late-for-good",
+        "never-scheduled-again",
         "no-window",
         "resubmission-after-deadline",
+        "scheduled-for-ever",
+        "waits-for-its-own-disk",
     ),
     "It drops a part of K5 that only makes recoveries end. The proof holds without that part.": (
         "recovered-without-the-core",

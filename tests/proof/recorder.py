@@ -170,7 +170,8 @@ class _Recorder:
         real(lead, batch, deadline_us, plan)
         state = lead.state
         instance = state.live[InstanceId(EPOCH, lead.next_slot - 1, state.me)]
-        init_dep = self._value(state.held[instance.id].message.init_dep if plan.kind else instance.init_dep or ())
+        assert instance.lead is not None
+        init_dep = self._value((instance.lead.unsent or instance).init_dep or ())
         mark = self._saved(state, instance)
         self._add(
             Submission(replica=state.me, id=instance.id, mark=mark, batch=batch, init_dep=init_dep, plan=plan), at
@@ -266,6 +267,8 @@ class _Recorder:
         mark = self._saved(state, instance)
         if instance.recovery is not None and instance.recovery.candidate is candidate:
             self._step(state, id_, mark, ("pick_candidate", id_, ballot, instance.recovery.quorum, value))
+        elif instance.recovery is not None and instance.recovery.ballot == ballot:
+            self._step(state, id_, mark, ("pick_own_answer", state.me, id_, ballot, value))
         forgotten = self._value(state.forgotten)
         event = Validation(
             replica=state.me, id=id_, mark=mark, ballot=ballot, candidate=value, forgotten=forgotten, answer=answer

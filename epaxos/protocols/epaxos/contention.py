@@ -15,10 +15,12 @@ from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bit
 from epaxos.protocols.epaxos.messages import SCHEDULED_SINCE, PreAccept
 from epaxos.protocols.epaxos.state import State
 
-RECENT_US: Final = 2_000_000
+RECENT_US: Final = 10_000_000
 """The time for which a command of another site makes its keys contended."""
 OVERLAP_US: Final = 10_000_000
 """The time after an overlap during which batches are scheduled. Keys that sites use in turn cause no overlap."""
+UNTIMED: Final = -1
+"""The `process_at` of a plan until its batch is on the coordinator's disk."""
 SAMPLES: Final = 128
 """The number of recent transit times that are kept for each peer."""
 MARGIN_US: Final = 500
@@ -41,7 +43,7 @@ class Contention:
         self._known: deque[tuple[int, Vector]] = deque()
         """Pairs of a monotonic time and the highest slots known until then, for the last `RECENT_US`."""
         self._ways_us: dict[ReplicaId, deque[int]] = {}
-        """For each peer, the last times from a submission here to its arrival there. They include the clocks' error."""
+        """For each peer, the last times from sending a batch to its arrival there. They include the clocks' error."""
         self._last_us = 0
 
     def saw(self, message: PreAccept) -> None:
@@ -84,16 +86,18 @@ class Contention:
         if self.forced is not None:
             plan, self.forced = self.forced, None
             return plan._replace(process_at=state.now.cluster_us + plan.process_at) if plan.kind else self.immediate()
-        if not self.overlaps or not self._gains() or not self._is_contended(batch):
+        if not self.overlaps or not self.gains() or not self._is_contended(batch):
             return self.immediate()
-        well = [state.me, *(peer for peer in state.others if state.peers.is_well(peer, state.now.mono_us))]
+        well = [peer for peer in state.others if state.peers.is_well(peer, state.now.mono_us)]
+        if len(well) < state.quorums.slow or not state.disk.is_slow(2 * state.retry_us, state.now.mono_us):  # L8
+            well.insert(0, state.me)
         if len(well) < state.quorums.slow:
             return self.immediate()
         well.sort(key=lambda peer: (not state.core >> peer & 1, state.peers.rtt_us[peer]))
         oq = bitmap(well[: state.quorums.slow])
-        return Plan(UNANIMOUS if oq == state.core else VOTED, oq, self._time_us(oq))
+        return Plan(UNANIMOUS if oq == state.core else VOTED, oq, UNTIMED)
 
-    def _gains(self) -> bool:
+    def gains(self) -> bool:
         """True if scheduling is enabled and can help. It cannot if a slow quorum is near."""
         state = self.state
         is_on = state.hold_us > 0 and state.now.version >= SCHEDULED_SINCE
@@ -104,7 +108,7 @@ class Contention:
         found = self.state.index.conflicts(batch, self.state.me)
         return not batch.is_barrier and join(found, self.state.old) != self.state.old
 
-    def _time_us(self, oq: int) -> int:
+    def time_us(self, oq: int) -> int:
         """Return when a batch will have reached all of `oq`. The times of one lane rise, unless the clock goes back."""
         now_us = self.state.now.cluster_us
         at_us = now_us + max(map(self._way_us, members(oq))) + MARGIN_US
@@ -116,9 +120,11 @@ class Contention:
     def _way_us(self, peer: ReplicaId) -> int:
         """Return the expected transit time to `peer`: the second longest sample, unless it is far above the median.
 
-        One pause must not slow the batches that follow.
+        One pause must not slow the batches that follow. Among three replicas, answers that differ cost little, so the
+        time covers only nine samples in ten.
         """
         rtt_us, ways_us = self.state.peers.rtt_us[peer], sorted(self._ways_us.get(peer, ()))
         if len(ways_us) < 3:
             return rtt_us // 2 + 4 * MARGIN_US
-        return min(ways_us[-2], ways_us[len(ways_us) // 2] + rtt_us // 8 + 4 * MARGIN_US)
+        rank = (len(ways_us) - 1) * 9 // 10 if self.state.n == 3 else -2
+        return min(ways_us[rank], ways_us[len(ways_us) // 2] + rtt_us // 8 + 4 * MARGIN_US)

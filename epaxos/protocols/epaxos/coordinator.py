@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import reduce
 from typing import Final
 
@@ -16,12 +17,13 @@ from epaxos.command import Batch
 from epaxos.errors import Rejected
 from epaxos.ids import EPOCH, BatchNumber, InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import scheduled, vote
-from epaxos.protocols.epaxos.contention import Contention
-from epaxos.protocols.epaxos.kinds import IMMEDIATE, Plan, bitmap, members
+from epaxos.protocols.epaxos.contention import UNTIMED, Contention
+from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, Plan, bitmap, members
+from epaxos.protocols.epaxos.lateness import Lateness
 from epaxos.protocols.epaxos.messages import SHORT_ACCEPT_SINCE, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.state import Instance, Leading, Own, Phase, State
 from epaxos.protocols.epaxos.thrift import Thrift
-from epaxos.protocols.interface import ClearTimer, Credit, Scheduled, SetTimer, Settle
+from epaxos.protocols.interface import NOTHING, ClearTimer, Credit, Scheduled, SetTimer, Settle
 
 HOLD_US: Final = 10_000_000
 """The longest time for which a replica that catches up starts no new instances."""
@@ -37,6 +39,7 @@ class Coordinator:
     def __init__(self, state: State) -> None:
         self.state = state
         self.contention = Contention(state)
+        self.lateness = Lateness(state)
         self.next_slot = 1
         self.scheduled = 0
         self.fast = 0
@@ -53,6 +56,8 @@ class Coordinator:
         self._thrift = Thrift(state, THRIFT)
         self._again: deque[tuple[Batch, int]] = deque()
         """The batches that became a NOP and wait for a place in the window, each with its deadline."""
+        self._replanned: set[BatchNumber] = set()
+        """The batches whose first instance was unanimous and became a NOP, until their second one is decided."""
         self._deadlines: dict[BatchNumber, int] = {}
         """The monotonic deadline of each submitted batch that is undecided, in microseconds."""
 
@@ -63,6 +68,7 @@ class Coordinator:
         twin.fast, twin.slow, twin.resubmitted = self.fast, self.slow, self.resubmitted
         twin._unexecuted, twin._granted, twin._held_us = self._unexecuted.copy(), self._granted, self._held_us
         twin._again, twin._deadlines = self._again.copy(), self._deadlines.copy()
+        twin._replanned = self._replanned.copy()
         return twin
 
     # -- submit
@@ -122,27 +128,42 @@ class Coordinator:
             instance.init_dep = instance.dep = instance.ack_dep = self._init_dep(batch, state.index.lead(id_, batch))
             message = self._preaccept(instance)
         else:
-            message = self._schedule(id_, batch, leading)
+            message = leading.unsent = self._schedule(id_, batch, plan)
         self.contention.saw(message)
         mark = state.save(instance)
         state.due.append((mark, id_, Own.ACK, 0))
-        state.send(self._addressees(leading), message)
+        if plan.kind == IMMEDIATE:
+            state.send(self._addressees(leading), message)
 
     def _init_dep(self, batch: Batch, registered: Vector) -> Vector:
         """Return `initDep`: the registered conflicts, joined with the unregistered ones (L1) and the floor (D6)."""
         return join(join(registered, self.state.unregistered.conflicts(batch)), self.state.floor)
 
-    def _schedule(self, id_: InstanceId, batch: Batch, leading: Leading) -> PreAccept:
-        """Hold an own batch like any other replica does. Only later ones of this lane know of it until then (L1)."""
-        state, (kind, oq, process_at) = self.state, leading.plan
+    def _schedule(self, id_: InstanceId, batch: Batch, plan: Plan) -> PreAccept:
+        """Return the PreAccept of a scheduled batch. Only later ones of this lane know of it until its time (L1)."""
+        state, (kind, oq, process_at) = self.state, plan
         init_dep = self._init_dep(batch, state.index.conflicts(batch))
         message = PreAccept(id=id_, payload=batch, init_dep=init_dep, kind=kind, oq=oq, process_at=process_at)
         state.unregistered.register(id_, batch)
-        scheduled.hold(state, message)
-        leading.ahead_us = process_at - state.now.cluster_us
         self.scheduled += 1
         state.effects.append(Scheduled(name=batch.name))
         return message
+
+    def _announce(self, instance: Instance, leading: Leading, message: PreAccept) -> None:
+        """Time, hold and send a scheduled batch that is on disk, and set its SILENT timer.
+
+        A batch that was timed before a long sync would arrive after its time, and the answers would differ.
+        """
+        state = self.state
+        if message.process_at == UNTIMED:
+            message = replace(message, process_at=self.contention.time_us(message.oq))
+        leading.ahead_us = message.process_at - state.now.cluster_us
+        scheduled.hold(state, message)
+        state.send(state.others, message, after=NOTHING)
+        self.lateness.expect(instance, message.oq, message.process_at)
+        wait_us = state.peers.round_trip_us + 2 * state.disk.usual_us  # the answers and the votes each need a sync
+        at_us = state.now.mono_us + max(0, leading.ahead_us) + wait_us
+        state.effects.append(SetTimer(timer=(SILENT, instance.id), at_us=at_us))
 
     def _addressees(self, leading: Leading) -> tuple[ReplicaId, ...]:
         """Return the peers that get a new PreAccept. A lone one among near peers goes to a fast quorum only (thrifty).
@@ -171,11 +192,12 @@ class Coordinator:
     # -- the two paths
 
     def own_ack_durable(self, instance: Instance) -> None:
-        """Count this replica's own answer, now that it is on disk. For a scheduled instance, set the SILENT timer."""
+        """Count this replica's own answer, now that it is on disk. A scheduled instance is sent now."""
         leading = instance.lead
         if leading is not None and leading.plan.kind != IMMEDIATE:
-            at_us = self.state.now.mono_us + max(0, leading.ahead_us) + self.state.peers.round_trip_us
-            self.state.effects.append(SetTimer(timer=(SILENT, instance.id), at_us=at_us))
+            message, leading.unsent = leading.unsent, None
+            if message is not None and leading.lead0:  # otherwise a recovery has begun, which finds no answer
+                self._announce(instance, leading, message)
         elif leading is not None and instance.ack_dep is not None:
             leading.acks[self.state.me] = instance.ack_dep
             leading.sent_us = self.state.now.mono_us  # the gate has held PreAccept back until now
@@ -279,6 +301,10 @@ class Coordinator:
         if instance.lead.plan.kind != IMMEDIATE:
             self.state.effects.append(ClearTimer(timer=(SILENT, instance.id)))
         deadline_us = self._deadlines.pop(instance.batch.name)
+        if self._replanned and instance.batch.name in self._replanned:
+            self._replanned.remove(instance.batch.name)
+        elif instance.nop and instance.lead.plan.kind == UNANIMOUS:
+            self._replanned.add(instance.batch.name)
         if instance.nop:
             self._again.append((instance.batch, deadline_us))
         elif fast:
@@ -297,11 +323,14 @@ class Coordinator:
         while self._again and len(self._unexecuted) < self.state.window:
             batch, deadline_us = self._again.popleft()
             if self.state.now.mono_us >= deadline_us:
+                self._replanned.discard(batch.name)
                 detail = "given up by a recovery, and its deadline has passed"
                 self.state.effects.append(Settle(name=batch.name, outcome=Rejected("deadline", detail)))
                 continue
             self.resubmitted += 1
-            self._submit(batch, deadline_us, self.contention.immediate())  # L5: it needs no particular replica
+            # L5: an immediate instance needs no particular replica, so a batch is scheduled twice at most
+            plan = self.contention.plan(batch) if batch.name in self._replanned else self.contention.immediate()
+            self._submit(batch, deadline_us, plan)
         self._grant()
 
     def proposed_again(self) -> list[BatchNumber]:

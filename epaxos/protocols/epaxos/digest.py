@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 
 from epaxos.protocols.epaxos.coordinator import Coordinator
-from epaxos.protocols.epaxos.kinds import IMMEDIATE
+from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import Instance, Leading, Phase, Recovery, Stage, State
@@ -48,14 +48,15 @@ def _instance(instance: Instance) -> tuple[object, ...]:
 
 def _scheduled(instance: Instance) -> tuple[object, ...]:
     is_immediate = instance.init_dep is not None and instance.kind == IMMEDIATE
-    answers = [] if is_immediate or instance.bal or instance.phase >= Phase.ACC else sorted(instance.answers.items())
+    is_closed = instance.kind != UNANIMOUS and (instance.bal or instance.phase >= Phase.ACC)  # K1 outlasts a join
+    answers = [] if is_immediate or is_closed else sorted(instance.answers.items())
     return instance.kind, instance.oq, instance.tried, answers
 
 
 def _leading(leading: Leading | None) -> tuple[object, ...] | None:
     if leading is None:
         return None
-    return (sorted(leading.acks.items()), leading.hurry) if leading.lead0 else ()
+    return (sorted(leading.acks.items()), leading.hurry, leading.unsent) if leading.lead0 else ()
 
 
 def _recovery(recovery: Recovery | None) -> tuple[object, ...] | None:
@@ -64,11 +65,11 @@ def _recovery(recovery: Recovery | None) -> tuple[object, ...] | None:
     read = recovery.quorum if recovery.stage is not Stage.EVIDENCE else frozenset()
     replies = sorted((peer, _reply(reply)) for peer, reply in recovery.replies.items() if peer not in read)
     seen = (recovery.ballot, recovery.stage.name)
+    validated = sorted((peer, answer.code, answer.invalid) for peer, answer in recovery.validated.items())
     match recovery.stage:
         case Stage.EVIDENCE:
-            return *seen, recovery.patient, replies
+            return *seen, recovery.patient, replies, recovery.is_early, validated
         case Stage.VALIDATION:
-            validated = sorted((peer, answer.code, answer.invalid) for peer, answer in recovery.validated.items())
             return *seen, sorted(read), recovery.k, recovery.candidate, replies, validated
         case Stage.COMPETITORS:
             against = sorted(recovery.against.items()), sorted(recovery.scheduled), recovery.is_partial

@@ -37,6 +37,8 @@ class Peers:
         """The linked peers that have ever answered within `NEAR_US` on this link. Load makes no peer far."""
         self._avoided: dict[ReplicaId, tuple[int, int]] = {}
         """For each peer that was avoided: the monotonic end and the length of that period, in microseconds."""
+        self._late: dict[ReplicaId, int] = {}
+        """For each late peer, the monotonic time until which it is avoided, unless it is punctual before (L7)."""
 
     def link_down(self, peer: ReplicaId, now_us: int) -> None:
         """Record that the link to `peer` broke, and take the peer for dead."""
@@ -73,13 +75,21 @@ class Peers:
             for_us = min(2 * for_us, AVOID_MAX_US) if now_us < until_us + for_us else least_us
             self._avoided[peer] = now_us + for_us, for_us
 
+    def late(self, peer: ReplicaId, until_us: int) -> None:
+        """Avoid a peer whose answer is overdue, until that time or until it is punctual."""
+        self._late[peer] = until_us
+
+    def punctual(self, peer: ReplicaId) -> None:
+        """Record that `peer` has answered or voted in time."""
+        self._late.pop(peer, None)
+
     def is_well(self, peer: ReplicaId, now_us: int) -> bool:
         """True if `peer` is linked, measured and not avoided."""
         return peer not in self.suspected and self.rtt_us[peer] > 0 and not self.is_avoided(peer, now_us)
 
     def is_avoided(self, peer: ReplicaId, now_us: int) -> bool:
-        """True if `peer` has lately left a scheduled instance without an answer."""
-        return peer in self._avoided and now_us < self._avoided[peer][0]
+        """True if `peer` has lately left a scheduled instance without a timely answer."""
+        return now_us < self._late.get(peer, 0) or (peer in self._avoided and now_us < self._avoided[peer][0])
 
     def copy(self) -> Peers:
         """Return an independent copy."""
@@ -87,5 +97,5 @@ class Peers:
         twin.suspected, twin.gone = self.suspected.copy(), self.gone.copy()
         twin.rtt_us, twin.round_trip_us = self.rtt_us[:], self.round_trip_us
         twin._rtts_us = [samples.copy() for samples in self._rtts_us]
-        twin.near, twin._avoided = self.near, self._avoided.copy()
+        twin.near, twin._avoided, twin._late = self.near, self._avoided.copy(), self._late.copy()
         return twin

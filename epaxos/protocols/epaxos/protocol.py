@@ -5,7 +5,7 @@ their effects to it:
 
 - `coordinator` submits this replica's batches, and runs the fast and the slow path.
 - `accept` and `vote` answer other coordinators, and count votes.
-- `scheduled`, `contention` and `cores` handle batches on hot keys.
+- `scheduled`, `contention`, `lateness` and `cores` handle batches on hot keys.
 - `recovery/` finishes the instances of a coordinator that has failed.
 - `query` and `catchup` fetch missed decisions, and `forget` garbage-collects old ones.
 - `reads` and `freshness` answer reads without an instance.
@@ -30,6 +30,7 @@ from epaxos.protocols.epaxos.digest import digest
 from epaxos.protocols.epaxos.forget import Forgetting, without_deleted
 from epaxos.protocols.epaxos.freshness import Freshness
 from epaxos.protocols.epaxos.kinds import members
+from epaxos.protocols.epaxos.lateness import LATE
 from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
@@ -53,7 +54,7 @@ from epaxos.protocols.epaxos.messages import (
 )
 from epaxos.protocols.epaxos.query import Query
 from epaxos.protocols.epaxos.reads import READ_THRIFT, Reads
-from epaxos.protocols.epaxos.recovery.recover import Recoverer, on_waiting
+from epaxos.protocols.epaxos.recovery.recover import Recoverer, may_validate_early, on_waiting
 from epaxos.protocols.epaxos.recovery.salvage import salvage
 from epaxos.protocols.epaxos.recovery.trigger import TURN, Trigger
 from epaxos.protocols.epaxos.recovery.validate import on_validate
@@ -204,6 +205,9 @@ class EPaxos(Protocol):
         if event.timer == TURN:
             self.trigger.orphans()
             return
+        if event.timer == LATE:
+            self.recovery.start(self.lead.lateness.wake(), early=True)
+            return
         if event.timer == THRIFT:
             self.lead.widen()
             return
@@ -273,6 +277,7 @@ class EPaxos(Protocol):
         """Count this replica's own answers, votes and joins that are now on disk."""
         state = self.state
         state.durable = event.mark
+        state.disk.on_durable(event.mark, state.now.mono_us)
         while state.due and state.due[0][0] <= event.mark:
             _, id_, own, ballot = state.due.popleft()
             instance = state.live.get(id_)
@@ -334,6 +339,7 @@ class EPaxos(Protocol):
     def _preaccept(self, peer: ReplicaId, message: PreAccept) -> None:
         """Handle a PreAccept as scheduled or immediate. Answers or votes that overtook it may now decide it."""
         if message.kind and message.id.lane == peer:
+            self.lead.lateness.expect(self.state.touch(message.id), message.oq, message.process_at)
             for instance in scheduled.on_preaccept(self.state, message):
                 self._maybe_chosen(instance)
         else:
@@ -342,6 +348,14 @@ class EPaxos(Protocol):
         if peer in self.state.peers.gone:  # its last message before it went silent
             self.trigger.orphans()
         self._maybe_chosen(self.state.live.get(message.id))
+
+    def _preaccept_ok(self, peer: ReplicaId, message: PreAcceptOK) -> None:
+        self.lead.lateness.on_answer(peer, message.id)
+        self._maybe_chosen(self.lead.on_preaccept_ok(peer, message))
+
+    def _accept_ok(self, peer: ReplicaId, message: AcceptOK) -> None:
+        self.lead.lateness.on_answer(peer, message.id, is_vote=True)
+        self._maybe_chosen(vote.on_accept_ok(self.state, peer, message))
 
     def _commit(self, peer: ReplicaId, message: Commit) -> None:
         """Adopt a decision of another replica, and report it to the flow control of catch-up."""
@@ -372,7 +386,8 @@ class EPaxos(Protocol):
     def _maybe_chosen(self, instance: Instance | None) -> None:
         """Decide the instance if a quorum has voted or the core is unanimous, and the payload is known.
 
-        If this replica coordinates or recovers the instance, it sends the Commit to the others.
+        If this replica coordinates or recovers the instance, it sends the Commit to the others. An instance that now
+        waits for late members only may be this replica's to recover (L7).
         """
         if instance is None:
             return
@@ -384,6 +399,8 @@ class EPaxos(Protocol):
             if proposer:
                 self.lead.spread(instance, piggybacked=voted is None)
             self._decided(instance, fast=voted is None)
+        elif instance.kind and self.lead.lateness.is_mine(instance):
+            self.recovery.start([instance], early=True)
 
     def _decided(self, instance: Instance, *, fast: bool = False) -> None:
         """Tell the roles that `instance` was just decided here: by answers (`fast`), by votes or by a Commit."""
@@ -408,10 +425,15 @@ class EPaxos(Protocol):
         own = {instance.id for instance in self.lead.waiting_for(range(state.n))}
         return sorted(id_ for id_ in ids if id_ in own or self.trigger.is_idle(id_) or self.recovery.waits(id_))
 
-    def recover(self, now: Now, id_: InstanceId) -> list[Effect]:
+    def may_validate_early(self, id_: InstanceId) -> bool:
+        """True if `early` makes a difference to a recovery of `id_` (K7)."""
+        instance = self.state.live.get(id_)
+        return instance is not None and may_validate_early(instance)
+
+    def recover(self, now: Now, id_: InstanceId, *, early: bool = False) -> list[Effect]:
         """Start a recovery of `id_` now, whatever `trigger` says about the time."""
         self.state.now = now
-        self.recovery.start([self.state.touch(id_)])
+        self.recovery.start([self.state.touch(id_)], early=early)
         return self._effects()
 
     def resend(self, now: Now) -> list[Effect]:
@@ -459,6 +481,7 @@ class EPaxos(Protocol):
             "slow": self.lead.slow,
             "scheduled": self.lead.scheduled,
             "core": list(members(state.core)),
+            "late": [peer for peer in state.others if state.peers.is_avoided(peer, state.now.mono_us)],
             "resubmitted": self.lead.resubmitted,
             "recoveries": self.recovery.started,
             "nops": self.recovery.nops,
@@ -506,9 +529,9 @@ _EVENTS: Final[dict[type, Callable[[EPaxos, Any], None]]] = {
 
 _MESSAGES: Final[dict[type[Message], Callable[[EPaxos, ReplicaId, Any], None]]] = {
     PreAccept: EPaxos._preaccept,
-    PreAcceptOK: lambda self, peer, m: self._maybe_chosen(self.lead.on_preaccept_ok(peer, m)),
+    PreAcceptOK: EPaxos._preaccept_ok,
     Accept: lambda self, peer, m: self._maybe_chosen(vote.on_accept(self.state, peer, m)),
-    AcceptOK: lambda self, peer, m: self._maybe_chosen(vote.on_accept_ok(self.state, peer, m)),
+    AcceptOK: EPaxos._accept_ok,
     Commit: EPaxos._commit,
     Recover: lambda self, peer, m: accept.on_recover(self.state, peer, m),
     RecoverOK: lambda self, peer, m: self.recovery.on_recover_ok(peer, m),

@@ -95,8 +95,11 @@ def own_answer_durable(state: State, instance: Instance) -> None:
 
 
 def weigh(state: State, instance: Instance) -> tuple[Batch, Vector] | None:
-    """Once the whole order quorum has answered, return the decision if there is one (K1), or else vote (L4)."""
-    if instance.bal or instance.phase >= Phase.ACC or len(instance.answers) < state.quorums.slow:
+    """Once the whole order quorum has answered, return the decision if there is one (K1), or else vote (L4).
+
+    K1 also holds after a join or a vote: once all members have answered alike, no recovery decides another value.
+    """
+    if instance.phase is Phase.COM or len(instance.answers) < state.quorums.slow:
         return None
     if instance.id in state.held:  # the clock here is behind
         _register(state, instance)
@@ -106,5 +109,6 @@ def weigh(state: State, instance: Instance) -> tuple[Batch, Vector] | None:
     answers = set(instance.answers.values())
     if instance.kind == UNANIMOUS and len(answers) == 1:
         return instance.batch, answers.pop()
-    vote.unasked(state, instance, instance.batch, reduce(join, answers))
+    if not instance.bal and instance.phase < Phase.ACC:
+        vote.unasked(state, instance, instance.batch, reduce(join, answers))
     return None

@@ -23,6 +23,7 @@ from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import EPOCH, MAX_SLOT, Ballot, Frontier, InstanceId, ReplicaId, Vector, Watermarks, join, zero
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.deps import ConflictIndex
+from epaxos.protocols.epaxos.disk import SaveTimes
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, Plan, core_of
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK
 from epaxos.protocols.epaxos.peers import Peers
@@ -76,8 +77,10 @@ class Leading:
     deadline_us: int
     sent_us: int
     plan: Plan = field(default_factory=Plan)
+    unsent: PreAccept | None = None
+    """The PreAccept of a scheduled instance, until its record is durable."""
     ahead_us: int = 0
-    """The time from the submission of a scheduled instance to its `process_at`."""
+    """The time from the sending of a scheduled instance to its `process_at`."""
     skipped: tuple[ReplicaId, ...] = ()
     """The peers to which a thrifty PreAccept has not gone."""
     resent: int = 0
@@ -139,6 +142,8 @@ class Recovery:
     """The number of members of Q that pre-accepted the candidate with exactly `initDep`."""
     candidate: Validate | None = None
     """The value that may have been decided without votes, as the Validate that Q is sent."""
+    is_early: bool = False
+    """True if Validate was sent with Recover (K7)."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
     """Competitors -> True if one rules the candidate out (V2, K3, K4). One that has yielded (W2) is removed."""
@@ -292,9 +297,9 @@ class State:
     """The state that all roles of one replica share, and the effects of the current step."""
 
     __slots__ = (
-        "core", "decided", "deleted", "due", "durable", "eager", "effects", "evictable", "executed", "facts", "floor",
-        "forgotten", "held", "highest", "hold_us", "index", "limits", "live", "log", "mark", "me", "n", "news", "now",
-        "old", "others", "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
+        "core", "decided", "deleted", "disk", "due", "durable", "eager", "effects", "evictable", "executed", "facts",
+        "floor", "forgotten", "held", "highest", "hold_us", "index", "limits", "live", "log", "mark", "me", "n", "news",
+        "now", "old", "others", "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
     )  # fmt: skip
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
@@ -345,6 +350,7 @@ class State:
         """The sequence number of the last `Save` of this protocol object."""
         self.durable = 0
         """The highest mark that the engine has reported as durable."""
+        self.disk = SaveTimes()
         self.now = Now(0, 0)
         self.effects: list[Effect] = []
         self.news: list[InstanceId] = []
@@ -484,6 +490,8 @@ class State:
             puts.append((record_key(b"c", instance.id), instance.batch.data))
             instance.stored_batch = True
         instance.mark = self.mark
+        if urgent and not self.disk.timed:
+            self.disk.begin(self.mark, self.now.mono_us)
         self.effects.append(Save(puts=tuple(puts), mark=self.mark, urgent=urgent))
         return self.mark
 

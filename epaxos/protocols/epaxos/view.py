@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 from epaxos.command import Batch
@@ -21,11 +22,11 @@ def _epaxos(protocol: Protocol) -> EPaxos:
     return protocol
 
 
-def _recover(protocol: Protocol, id_: InstanceId) -> None:
+def _recover(protocol: Protocol, id_: InstanceId, *, early: bool = False) -> None:
     epaxos = _epaxos(protocol)
     if id_ in epaxos.state.decided:
         raise ValueError("that replica knows the decision, so it does not recover the id")
-    epaxos.recovery.start([epaxos.state.touch(id_)])
+    epaxos.recovery.start([epaxos.state.touch(id_)], early=early)
 
 
 def _out_of_patience(protocol: Protocol, id_: InstanceId) -> None:
@@ -53,10 +54,9 @@ _ANY: Final = "any"
 """The phase that is counted for a message about no instance."""
 
 _IMPOSSIBLE: Final = frozenset(
-    Cell("unknown", answer) for answer in ("RecoverOK", "Validate", "ValidateOK", "ValidatePart", "Nack")
+    Cell("unknown", answer) for answer in ("RecoverOK", "ValidateOK", "ValidatePart", "Nack")
 )
-"""A replica has a durable record of an id before it asks about it, so no answer finds it without one. Only replicas
-that answered Recover are asked to Validate."""
+"""A replica has a durable record of an id before it asks about it, so no answer finds it without one."""
 
 
 def _about(message: Any) -> InstanceId:
@@ -72,7 +72,10 @@ class EPaxosView:
     """`epaxos.protocols.view.View` for EPaxos."""
 
     lanes: Final = True
-    actions: Final[Mapping[str, Action]] = {"recover": Action(begin=_recover, hurry=_out_of_patience)}
+    actions: Final[Mapping[str, Action]] = {
+        "recover": Action(begin=_recover, hurry=_out_of_patience),
+        "recover-early": Action(begin=partial(_recover, early=True), hurry=_out_of_patience),
+    }
 
     def rows(self, protocol: Protocol, words: Words) -> list[Row]:
         """Return the instances, the Waiting messages and the suspected replicas."""

@@ -35,6 +35,7 @@ from epaxos.testing.invariants.common.room import RefusedForRoom
 from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.invariants.common.stale import StaleBound
 from epaxos.testing.invariants.common.streams import StreamOrder
+from epaxos.testing.invariants.epaxos.candidates import OwnAnswer
 from epaxos.testing.invariants.epaxos.components import Components
 from epaxos.testing.invariants.epaxos.disks import VotesOnDisks
 from epaxos.testing.invariants.epaxos.memory import RegisteredForEver
@@ -64,6 +65,7 @@ ALL: tuple[type[Invariant], ...] = (
     Window,
     Components,
     OneProposal,
+    OwnAnswer,
     Promises,
     RegisteredForEver,
     VotesOnDisks,

@@ -38,8 +38,8 @@ def _told(n: int, way: Sequence[Move], slow_disk: bool) -> Iterator[events.Event
                 yield events.Deliver(source, me, message)
             case Fire(timer):
                 yield events.Wake(me, timer)
-            case Recover(id_):
-                yield events.Act("recover", me, id_)
+            case Recover(id_, early):
+                yield events.Act("recover-early" if early else "recover", me, id_)
             case Sync():
                 yield events.Sync(me)
             case Crash(keep):

@@ -50,7 +50,7 @@ class Broken(AssertionError):
 
 
 def check_step(before: Site, after: Site, event: Event, said: list[Said], scope: Scope) -> None:
-    """Check I1, I2, I5, I11, I16 and that decisions are final, for one replica. Raises Broken."""
+    """Check I1, I2, I5, I11, I16, I21 and that decisions are final, for one replica. Raises Broken."""
     if isinstance(event, Crash):
         return
     old = before.protocol.state.live
@@ -62,6 +62,10 @@ def check_step(before: Site, after: Site, event: Event, said: list[Said], scope:
     for _, what in said:
         if isinstance(what, FastCommit) and old[what.id].bal:
             raise Broken("I11", f"{what.id} is decided at ballot 0 by {after.me}, which has joined {old[what.id].bal}")
+        if isinstance(what, Validate) and what.kind == UNANIMOUS and after.me in members(what.oq):
+            known = old.get(what.id) or after.protocol.state.live.get(what.id)
+            if known is not None and known.ack_dep != what.dep:
+                raise Broken("I21", f"{after.me} answered {known.ack_dep} for {what.id}, and validates {what.dep}")
 
 
 def _check_growth(was: Instance, now: Instance) -> None:

@@ -18,6 +18,7 @@ from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.coordinator import SILENT
 from epaxos.protocols.epaxos.deps import PyConflictIndex
 from epaxos.protocols.epaxos.kinds import Plan
+from epaxos.protocols.epaxos.lateness import LATE
 from epaxos.protocols.epaxos.messages import Commit, CommitQuery, Waiting
 from epaxos.protocols.epaxos.protocol import TICK, EPaxos
 from epaxos.protocols.interface import (
@@ -91,6 +92,8 @@ class Recover(NamedTuple):
     """This replica recovers the id now, as some timing would have it."""
 
     id: InstanceId
+    early: bool = False
+    """True if Validate is sent with Recover (K7)."""
 
 
 class Resend(NamedTuple):
@@ -236,8 +239,8 @@ class Site:
             case Fire(timer):
                 self.timers -= {timer}
                 effects = self.protocol.step(NOW, Wake(timer=timer))
-            case Recover(id_):
-                effects = self.protocol.recover(NOW, id_)
+            case Recover(id_, early):
+                effects = self.protocol.recover(NOW, id_, early=early)
             case Resend():
                 effects = self.protocol.resend(NOW)
             case Sync():
@@ -273,7 +276,7 @@ class Site:
                 return [] if instance.kind else self._hold(NEWEST, [(OUTSIDE, FastCommit(id_, instance.dep))])
             case SetTimer(timer=timer):
                 name = timer[0] if isinstance(timer, tuple) else timer
-                if name not in (TICK, SILENT):  # what these do is the events Resend and Recover
+                if name not in (TICK, SILENT, LATE):  # what these do is the events Resend and Recover
                     self.timers |= {timer}
             case ClearTimer(timer=timer):
                 self.timers -= {timer}

@@ -90,7 +90,9 @@ class Table:
             alone: list[Event] = [Fire(timer) for timer in sorted(site.timers, key=repr)]
             if site.slow_disk and site.saves:
                 alone.append(Sync())
-            found = self._choices[local] = tuple(alone), tuple(map(Recover, site.protocol.recoverable()))
+            ids = site.protocol.recoverable()
+            early = [Recover(id_, early=True) for id_ in ids if site.protocol.may_validate_early(id_)]
+            found = self._choices[local] = tuple(alone), (*map(Recover, ids), *early)
         return found
 
     def immortal(self, local: int) -> int:

@@ -46,6 +46,8 @@ _STANDOFFS: Final = 8
 """One of this many walks is a standoff, unless a temper is given."""
 _CORES: Final = 0.85
 """The chance of a core, in a walk with scheduled instances."""
+_EARLY: Final = 0.6
+"""The chance that a recovering member sends Validate with Recover, if it may (K7)."""
 _SLOW_DISKS: Final = 0.25
 """The chance that saves reach the disks by events of their own. Otherwise urgent ones do so at once."""
 _SYNC_COMES: Final = 0.5
@@ -308,7 +310,9 @@ class Walk:
         self.recoveries -= who in self.silent or bool(choices)
         if choices and who not in self.silent:
             self.recovered += 1
-            self._take(who, Recover(self.rng.choice(choices)))
+            id_ = self.rng.choice(choices)
+            is_early = self.sites[who].protocol.may_validate_early(id_) and self.rng.random() < _EARLY
+            self._take(who, Recover(id_, is_early))
 
     def _crash(self, who: int) -> None:
         self.crashing = None

@@ -12,7 +12,8 @@ from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
 from epaxos.packing import encode_run
-from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, RecoverOK
+from epaxos.protocols.epaxos.kinds import UNANIMOUS
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, PreAcceptOK, RecoverOK, Validate
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Record, Violation
@@ -156,6 +157,12 @@ def two_proposals(run: Run) -> None:
 def two_kinds_of_votes(run: Run) -> None:
     run.send(A, AcceptOK(id=X, ballot=1, nop=False, dep=(0, 0)))
     run.send(B, AcceptOK(id=X, ballot=1, nop=False, dep=(0, 1)))
+
+
+def another_candidate_than_the_answer(run: Run) -> None:
+    payload = batch(1, write(b"1"))
+    run.send(A, PreAcceptOK(id=X, dep=(0, 1)))
+    run.send(A_AGAIN, Validate(id=X, ballot=1, payload=payload, init_dep=(0, 0), dep=(0, 0), kind=UNANIMOUS, oq=0b11))
 
 
 def more_than_the_window(run: Run) -> None:
@@ -332,6 +339,7 @@ def half_of_a_command_seen(run: Run) -> None:
         ("registration", other_evidence),
         ("one_proposal", two_proposals),
         ("one_proposal", two_kinds_of_votes),
+        ("own_answer", another_candidate_than_the_answer),
         ("promises", vote_below_a_promise),
         ("window", more_than_the_window),
         ("components", more_of_a_lane_than_the_window),

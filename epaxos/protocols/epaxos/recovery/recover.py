@@ -17,7 +17,7 @@ from epaxos.ids import EPOCH, Ballot, InstanceId, Lane, ReplicaId, Vector, next_
 from epaxos.messages import SCHEDULED
 from epaxos.protocols.epaxos import vote
 from epaxos.protocols.epaxos.accept import evidence
-from epaxos.protocols.epaxos.kinds import IMMEDIATE
+from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, ValidatePart, Waiting
 from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.epaxos.recovery.validate import DECISIVE, validate
@@ -61,8 +61,12 @@ class Recoverer:
 
     # -- step 1
 
-    def start(self, instances: list[Instance]) -> None:
-        """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent."""
+    def start(self, instances: list[Instance], *, early: bool = False) -> None:
+        """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent.
+
+        With `early`, a member that has answered a unanimous instance saves a round trip (K7). The price is a Validate
+        to every peer, which is useless if the answers of the members differ.
+        """
         if not instances:
             return
         state = self.state
@@ -79,6 +83,26 @@ class Recoverer:
             state.due.append((mark, instance.id, Own.JOIN, instance.bal))
         for message in _ranges(instances, state.limits.recover_slots):
             state.send(state.others, message)
+        for instance in instances:
+            if early and may_validate_early(instance):
+                self._validate_early(instance)
+
+    def _validate_early(self, instance: Instance) -> None:
+        """Send Validate right behind Recover. This member is in Q, so only its own answer can be the candidate (K2)."""
+        recovery, batch, init_dep, answer = instance.recovery, instance.batch, instance.init_dep, instance.ack_dep
+        assert recovery is not None and batch is not None and init_dep is not None and answer is not None
+        recovery.is_early, recovery.patient = True, False
+        request = Validate(
+            id=instance.id,
+            ballot=recovery.ballot,
+            payload=batch,
+            init_dep=init_dep,
+            dep=answer,
+            kind=instance.kind,
+            oq=instance.oq,
+        )
+        validate(self.state, instance, request)  # `tried` shares the ballot's sync; the own answer is taken with Q
+        self.state.send(self.state.others, request)
 
     def own_join_durable(self, instance: Instance, ballot: Ballot) -> None:
         """Count this replica's own RecoverOK, now that the joined ballot is on disk."""
@@ -161,9 +185,12 @@ class Recoverer:
         )
         recovery.enter(Stage.VALIDATION, state.now.mono_us)
         recovery.quorum = frozenset(recovery.replies)
+        recovery.validated = {peer: one for peer, one in recovery.validated.items() if peer in recovery.quorum}
         recovery.validated[state.me] = validate(state, instance, recovery.candidate)
         state.due.append((instance.mark, instance.id, Own.VALIDATION, recovery.ballot))
-        self._ask_to_validate(instance, state.others)
+        self._ask_to_validate(instance, state.others)  # also after an early Validate, which may be lost
+        if recovery.is_early:  # all of Q may have answered it already
+            self._weigh(instance)
 
     # -- step 3
 
@@ -180,11 +207,11 @@ class Recoverer:
             self._weigh(instance)
 
     def on_validate_ok(self, peer: ReplicaId, message: ValidateOK) -> None:
-        """Read an answer to Validate. Only members of Q count, each once."""
+        """Read an answer to Validate. Only members of Q count, each once. An early one may come before Q is known."""
         instance = self.state.live.get(message.id)
         if instance is None or instance.recovery is None or instance.recovery.ballot != message.ballot:
             return
-        if peer in instance.recovery.quorum:
+        if peer in instance.recovery.quorum or (instance.recovery.is_early and not instance.recovery.quorum):
             instance.recovery.validated[peer] = message
             self._weigh(instance)
 
@@ -423,6 +450,11 @@ class Recoverer:
         self.attempts.pop(id_, None)
         self.active.pop(id_, None)
         self.outbid.pop(id_, None)
+
+
+def may_validate_early(instance: Instance) -> bool:
+    """True if this replica has answered a unanimous instance as a member, and has not voted for it (K7)."""
+    return instance.kind == UNANIMOUS and instance.phase is Phase.PRE
 
 
 def on_waiting(state: State, message: Waiting) -> None:

@@ -1,0 +1,39 @@
+"""The time that this replica's saves take. The roles read it as `State.disk`, to time their waits and to choose peers.
+
+It is a measurement only, so safety never depends on it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+HANG_US: Final = 500_000
+"""A save that takes longer is no brief stall."""
+
+
+class SaveTimes:
+    """Times one urgent save at a time, from its `Save` to its `Durable`."""
+
+    __slots__ = ("_began_us", "_last_us", "timed", "usual_us")
+
+    def __init__(self) -> None:
+        self.timed = 0
+        """The sequence number of the save that is being timed, or 0."""
+        self.usual_us = 0
+        """The shorter of the last two measurements. One stall does not change it."""
+        self._began_us = 0
+        self._last_us = 0
+
+    def begin(self, mark: int, now_us: int) -> None:
+        """Time the save with this sequence number."""
+        self.timed, self._began_us = mark, now_us
+
+    def on_durable(self, mark: int, now_us: int) -> None:
+        """End the measurement if its save is among those up to `mark`."""
+        if 0 < self.timed <= mark:
+            took_us = now_us - self._began_us
+            self.timed, self.usual_us, self._last_us = 0, min(took_us, self._last_us), took_us
+
+    def is_slow(self, limit_us: int, now_us: int) -> bool:
+        """True if saves usually take longer than the limit, or if the present one seems to hang."""
+        return self.usual_us > limit_us or (self.timed > 0 and now_us - self._began_us > HANG_US)

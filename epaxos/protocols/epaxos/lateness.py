@@ -1,0 +1,120 @@
+"""Finds the members whose answers to scheduled batches are late, and the instances to recover because of them (L7).
+
+Members answer to all at a known time, so every replica knows when each answer is due. It avoids a member that misses
+that time, until the member is punctual again. The first of the other members recovers the unanimous instances that
+wait, of all lanes. `protocol` reports batches, answers and votes here. A false alarm costs time, never safety.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from epaxos.ids import InstanceId, ReplicaId
+from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
+from epaxos.protocols.epaxos.state import Instance, Phase, State
+from epaxos.protocols.interface import NEVER, SetTimer
+
+LATE: Final = "late"
+"""The timer at which the next answer is overdue."""
+LATE_PERIODS: Final = 7
+"""A late member that gets no chance to be punctual is avoided for this many times `avoid_us`. That is less than
+`cores.BROKEN_US`, so one stall before a quiet time does not change the core."""
+
+
+@dataclass(slots=True)
+class _Expected:
+    """The answers to one scheduled batch. Times are monotonic."""
+
+    at_us: int
+    """The time at which the members register the batch, if it has reached them."""
+    sent_us: int
+    """The time at which the batch left this replica, or arrived here after its `process_at`. Otherwise 0."""
+    owing: set[ReplicaId]
+    """The members that have neither answered nor been found late."""
+
+
+class Lateness:
+    """The answers that one replica expects. Each batch is watched for about two round trips."""
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self._expected: dict[InstanceId, _Expected] = {}
+        self._wake_us = NEVER
+        self._excused_us = [0] * state.n
+        """For each peer, the latest `at_us` at which it was punctual. It may never have got an earlier batch."""
+
+    def expect(self, instance: Instance, oq: int, process_at: int) -> None:
+        """Watch a scheduled batch that has just arrived, or has just left this replica."""
+        state, now = self.state, self.state.now
+        if instance.phase is Phase.COM or instance.id in self._expected:
+            return
+        early_us = min(process_at - now.cluster_us, state.hold_us)
+        sent_us = now.mono_us if early_us <= 0 or instance.id.lane == state.me else 0
+        owing = {peer for peer in members(oq) if peer != state.me and peer not in instance.answers}
+        one = self._expected[instance.id] = _Expected(now.mono_us + max(0, early_us), sent_us, owing)
+        self._wake_at(min((self._due_us(one, peer) for peer in owing), default=self._end_us(one)))
+
+    def on_answer(self, peer: ReplicaId, id_: InstanceId, *, is_vote: bool = False) -> None:
+        """Take an answer or a vote. Each has passed its sender's disk, so a timely one shows that the peer is well."""
+        one = self._expected.get(id_)
+        if one is None:
+            return
+        peers = self.state.peers
+        if self.state.now.mono_us <= self._due_us(one, peer) + is_vote * max(peers.rtt_us) // 2:
+            peers.punctual(peer)
+            self._excused_us[peer] = max(self._excused_us[peer], one.at_us)
+        one.owing.discard(peer)
+
+    def wake(self) -> list[Instance]:
+        """Avoid the members that are late now. Return the instances that this replica is to recover."""
+        state, now_us = self.state, self.state.now.mono_us
+        has_paused, self._wake_us = now_us - self._wake_us > state.retry_us // 2, NEVER
+        if has_paused:  # the answers may wait in this replica's sockets
+            self._wake_at(now_us + state.retry_us)
+            return []
+        next_us = NEVER
+        for id_, one in list(self._expected.items()):
+            for peer in sorted(one.owing):
+                if (due_us := self._due_us(one, peer)) > now_us:
+                    next_us = min(next_us, due_us)
+                else:
+                    self._miss(one, peer)
+            if not one.owing and self._end_us(one) <= now_us:
+                del self._expected[id_]
+            elif not one.owing:
+                next_us = min(next_us, self._end_us(one) + state.retry_us)
+        self._wake_at(next_us)
+        found = (state.live.get(id_) for id_ in self._expected)
+        return [instance for instance in found if instance is not None and self.is_mine(instance)]
+
+    def _miss(self, one: _Expected, peer: ReplicaId) -> None:
+        """Avoid a member whose answer is overdue, unless f others are avoided. Then the fault is probably here."""
+        state, now_us = self.state, self.state.now.mono_us
+        one.owing.remove(peer)
+        others = sum(state.peers.is_avoided(each, now_us) for each in state.others if each != peer)
+        if one.at_us >= self._excused_us[peer] and others < state.quorums.f:
+            state.peers.late(peer, now_us + LATE_PERIODS * state.limits.avoid_us)
+
+    def is_mine(self, instance: Instance) -> bool:
+        """True if a unanimous instance waits for avoided members only, and this replica is the first of the others."""
+        state = self.state
+        if instance.kind != UNANIMOUS or instance.bal or instance.phase is not Phase.PRE:
+            return False
+        well = [peer for peer in members(instance.oq) if not state.peers.is_avoided(peer, state.now.mono_us)]
+        return well[0] == state.me and len(well) < state.quorums.slow and instance.answers.keys() >= set(well)
+
+    def _due_us(self, one: _Expected, peer: ReplicaId) -> int:
+        """Return the time after which the answer of a member is late."""
+        rtt_us = self.state.peers.rtt_us[peer] or self.state.peers.round_trip_us
+        grace_us = self.state.retry_us + self.state.disk.usual_us  # where all disks are slow, no member is late
+        return max(one.at_us + rtt_us // 2, one.sent_us + rtt_us) + grace_us
+
+    def _end_us(self, one: _Expected) -> int:
+        """Return the time after which votes for a batch show nothing any more."""
+        return one.at_us + self.state.peers.round_trip_us
+
+    def _wake_at(self, at_us: int) -> None:
+        if at_us < self._wake_us:
+            self._wake_us = at_us
+            self.state.effects.append(SetTimer(timer=LATE, at_us=at_us))
