@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from epaxos.packing import barrier_run, encode_run
 from epaxos.sessions.session import Session, open_session
 from epaxos.sessions.stamps import SessionId
 from epaxos.sessions.table import Outcome, Sessions
-from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot
+from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot, take_snapshot
 from epaxos.shell.driver import Driver
 from epaxos.shell.proposals import Proposal, runs_of
 from epaxos.shell.status import status_of
@@ -39,6 +39,7 @@ class Replica:
         self.name = driver.name
         self.config = driver.config
         self._log_id = driver.rollback_check.me.disk
+        self.events = driver.log
         self.tls = driver.tls
         self._clock = driver.clock
         self._opaque = isinstance(driver.machine, StateMachine)
@@ -89,6 +90,15 @@ class Replica:
     def now_us(self) -> int:
         """The monotonic clock that deadlines are counted on."""
         return round(self._clock.current_time() * 1_000_000)
+
+    def cluster_time_ms(self) -> int:
+        """See `Engine.time_ms`."""
+        return self._driver.cluster_time_ms()
+
+    @property
+    def differing_capabilities(self) -> Mapping[str, bytes]:
+        """See `PeerCapabilities.differing`."""
+        return self._driver.capabilities.differing
 
     def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
@@ -244,8 +254,19 @@ class Replica:
         """Identifies the log that cursors refer to. It changes when the replica gets a new directory."""
         return self._log_id
 
-    async def snapshot(self) -> Snapshot:
-        """Return the newest snapshot of this replica, from which a consumer of the log can start."""
+    @property
+    def cursor(self) -> int:
+        """The end of the log. `log(after=replica.cursor)` gives only the commands that execute from now on."""
+        return self._driver.engine.applied.cursor
+
+    async def snapshot(self, *, fresh: bool = False) -> Snapshot:
+        """Return the newest snapshot of this replica, from which a consumer of the log can start.
+
+        With `fresh` all replicas write a new one first. It has every command that any replica answered before the call.
+        That raises Refused if the state cannot be saved, and otherwise as `propose`.
+        """
+        if fresh:
+            await take_snapshot(self._running, self.ask_run)
         return await read_snapshot(self._running)
 
     async def serve_forever(self) -> None:

@@ -21,7 +21,7 @@ _PUBLIC: Final[dict[type, frozenset[str]]] = {
     epaxos.Replica: frozenset(
         {
             *("append", "barrier", "propose", "propose_many", "read", "session", "serve_forever"),
-            *("backup", "log", "log_id", "snapshot"),
+            *("backup", "cursor", "log", "log_id", "snapshot"),
             *("add_members", "members", "remove_members", "replace_member", "settle", "switch_protocol"),
             *("cluster_version", "finish_upgrade", "prometheus", "reset_stats", "status"),
         }

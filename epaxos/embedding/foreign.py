@@ -81,9 +81,14 @@ class SyncReplica:
         """As `Replica.log_id`."""
         return self._replica.log_id
 
-    def snapshot(self) -> Snapshot:
+    @property
+    def cursor(self) -> int:
+        """As `Replica.cursor`."""
+        return _in_thread(self._bridge, lambda: self._replica.cursor)
+
+    def snapshot(self, *, fresh: bool = False) -> Snapshot:
         """As `Replica.snapshot`."""
-        return self._run(self._replica.snapshot)
+        return self._run(partial(self._replica.snapshot, fresh=fresh))
 
     def serve_forever(self) -> None:
         """As `Replica.serve_forever`."""

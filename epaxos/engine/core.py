@@ -16,7 +16,7 @@ from itertools import count
 from typing import Any, Final
 
 from epaxos.command import TIME_MAX, TIMED_SINCE, is_opening
-from epaxos.engine.apply.applied_log import LogEntry
+from epaxos.engine.apply.applied_log import REPLIES_SINCE, LogEntry
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.key_expiry import ActiveExpiry
 from epaxos.engine.apply.session_expiry import SessionExpiry
@@ -50,6 +50,7 @@ from epaxos.engine.submission import (
     Limits,
     PeerEpoch,
     PullFrom,
+    SaveRecord,
     StaleRead,
     Submit,
     SubmitSingly,
@@ -105,7 +106,7 @@ class Engine:
         "me", "peers", "preflight", "pull_server", "snapshot_transfer", "snapshots",
         "_active_expiry", "_backlog_percent", "_backups", "_cancelled", "_cleaner", "_clock", "_cluster_version",
         "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_reconfiguration", "_session_numbers", "_since",
-        "_stale", "_takes", "_timed", "__weakref__",
+        "_logs_replies", "_stale", "_takes", "_timed", "__weakref__",
     )  # fmt: skip
 
     def __init__(
@@ -125,6 +126,7 @@ class Engine:
         identify: Callable[[Member], Member] = unchanged,
         source: PeerId | None = None,
         linked: Iterable[PeerId] = (),
+        logs_replies: bool = False,
     ) -> None:
         """Build the parts on the records in `log`. No command is applied before `replay`.
 
@@ -135,7 +137,7 @@ class Engine:
 
         `peer_of` names the replica that has a member's disk. `identify` adds the disk id to a founder. A learner with a
         `source` copies only that peer, whether a majority has the same state or not. The links to the `linked`
-        peers are up from the start, without a `PeerUp`.
+        peers are up from the start, without a `PeerUp`. With `logs_replies` the entries of the log have their replies.
         """
         snapshots = Snapshots(log, limits.snapshot_step_bytes)
         snapshot_version = getattr(machine, "snapshot_version", 0)  # a compiled machine inherits nothing
@@ -148,6 +150,7 @@ class Engine:
         self.me = me
         self.incarnation = incarnation
         self.limits = limits
+        self._logs_replies = logs_replies
         self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
         self._out = Output(self._gate)
         self.peers = Peers(me, peer_of, identify, source, linked)
@@ -252,6 +255,7 @@ class Engine:
             Unpin: self._backups.unpin,
             HurrySnapshot: self.checkpoints.pace.hurry,
             PullFrom: self.peers.pull_from,
+            SaveRecord: lambda record: self._out.save({record.key: record.value}),
             PeerUp: self._peer_up,
             PeerDown: self._peer_down,
             PeerEpoch: self._peer_epoch,
@@ -427,6 +431,7 @@ class Engine:
             version = max(version, EPOCHS_SINCE)
         self._cluster_version = self.admission.version = version
         self.checkpoints.version = version
+        self.applier.logs_replies = self._logs_replies and version >= REPLIES_SINCE
         self._out.now = self._out.now._replace(version=version)
         self.admission.timed = self._timed if version >= TIMED_SINCE else ()
         self._queue.newer = {op: since for op, since in self._since.items() if since > version}
@@ -496,7 +501,7 @@ class Engine:
         """Return the time for new batches, or 0 if they carry none."""
         if self._cluster_version < TIMED_SINCE:
             return 0
-        return self._clock.time_ms(self._out.now, self.applier.newest_ms)
+        return self.time_ms(self._out.now)
 
     # -- the records of a turn
 
@@ -566,6 +571,10 @@ class Engine:
     def lag_us(self, now_us: int) -> int | None:
         """Return the time since this learner was last level with its source. None if it never was, or is a voter."""
         return self.preflight.fitness(now_us).lag_us
+
+    def time_ms(self, now: Now) -> int:
+        """Return the cluster time in milliseconds since 1970, or 0 while the clocks of a majority are unknown."""
+        return self._clock.time_ms(now, self.applier.newest_ms)
 
     def state_age_ms(self, now: Now) -> int | None:
         """Return the age of the state that a stale read would see, or None if it is unknown."""

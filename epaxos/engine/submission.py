@@ -131,6 +131,14 @@ class PullFrom:
 
 
 @dataclass(frozen=True, slots=True)
+class SaveRecord:
+    """An input: a record of the shell, which goes to the disk with one of the next write batches."""
+
+    key: bytes
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class HurrySnapshot:
     """An input: until this monotonic time, snapshots are written at the speed of the disk even while commands run."""
 

@@ -17,6 +17,7 @@ from epaxos.engine.submission import (
     HurrySnapshot,
     PeerEpoch,
     PullFrom,
+    SaveRecord,
     Submit,
     Version,
 )
@@ -49,6 +50,7 @@ Input = (
     | PeerEpoch
     | PeerFitness
     | PullFrom
+    | SaveRecord
     | HurrySnapshot
     | Pin
     | Unpin

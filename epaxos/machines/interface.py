@@ -97,6 +97,13 @@ class DurableStateMachine(StateMachine):
         """
 
 
+class DescribedMachine(StateMachine):
+    """The machine of a replicated object. Its replica tells the peers what it can apply, and logs its replies."""
+
+    capabilities: bytes
+    """The description of the commands that the machine can apply. Only machines of its kind read it."""
+
+
 class Database(Interface):
     """Where a machine keeps its state, as the engine sees it. Its position is a number of executed groups."""
 

@@ -53,6 +53,8 @@ class Report(NamedTuple):
     """The sender's challenge in the comparison of passwords (`security/equality.py`). Empty if it has none."""
     responses: tuple[str, ...] = ()
     """The sender's responses to the challenges of its peers."""
+    capabilities: bytes = b""
+    """The commands that the sender's state machine can apply (`capabilities.py`). Empty if the machine does not say."""
 
     def encode(self) -> bytes:
         """Return the fields that differ from their defaults, as a CBOR map."""

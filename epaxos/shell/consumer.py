@@ -13,13 +13,20 @@ from typing import Final, NamedTuple
 import trio
 
 from epaxos.engine.apply.applied_log import LogEntry
-from epaxos.errors import LogTruncated, Rejected
+from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.errors import LogTruncated, Refused, Rejected
 from epaxos.shell.driver import Driver
 
 LOG_CHUNK: Final = 256
 """The most log entries that one call fetches from the engine."""
 SNAPSHOT_ATTEMPTS: Final = 5
 """The most attempts to read a snapshot. An attempt fails if a newer snapshot replaces the one being read."""
+WRITING_S: Final = 600.0
+"""The longest wait for a snapshot that was asked for."""
+POLL_S: Final = 0.02
+"""The interval at which that wait looks whether the snapshot is written."""
+RETRY_S: Final = 0.5
+"""The pause before another checkpoint, if one gave no snapshot."""
 
 Running = Callable[[], Awaitable[Driver | None]]
 """A function that returns the running driver, after a restart if need be, or None if the replica has ended."""
@@ -32,6 +39,42 @@ class Snapshot(NamedTuple):
     """The number of the checkpoint. It is 0 before the first one, and the state is that of a new machine."""
     chunks: list[bytes]
     """The state, for `StateMachine.load`."""
+
+
+class _Progress(NamedTuple):
+    epoch: int
+    executed: int
+    """The number of the last checkpoint that has executed."""
+    held: int
+    """The checkpoint of the newest snapshot."""
+    is_writing: bool
+    failure: object
+
+
+async def _progress(running: Running) -> _Progress:
+    if (driver := await running()) is None:
+        raise Rejected("closed", "the replica has shut down")
+    snapshots = driver.engine.snapshots
+    held, failure = 0 if snapshots.newest is None else snapshots.newest.number, snapshots.status()["snapshot_failure"]
+    return _Progress(driver.engine.epoch, snapshots.checkpoint, held, snapshots.is_writing, failure)
+
+
+async def take_snapshot(running: Running, ask_run: Callable[[bytes], Awaitable[bytes]]) -> None:
+    """Propose checkpoints until this replica has written the snapshot of one. Raises Refused if that fails."""
+    with trio.move_on_after(WRITING_S):
+        while True:
+            before = await _progress(running)
+            await ask_run(CHECKPOINT_RUN)
+            begun = ended = await _progress(running)
+            while ended.is_writing:
+                await trio.sleep(POLL_S)
+                ended = await _progress(running)
+            if ended.held >= begun.executed and begun.epoch == before.epoch:  # a checkpoint beside a Stop is void
+                return
+            if ended.failure:
+                raise Refused(ended.failure)
+            await trio.sleep(RETRY_S)  # the snapshot before was still in the way
+    raise Rejected("deadline", f"no snapshot was written within {WRITING_S:g} s: see `epaxos status`")
 
 
 async def read_snapshot(running: Running) -> Snapshot:

@@ -27,9 +27,9 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder
 from epaxos.engine.submission import Backlog, Cancel, Change, Submit, Version, Waiter
 from epaxos.engine.turn import Input, Turn
-from epaxos.errors import Rejected, StateFetched, StorageError
+from epaxos.errors import ConfigError, Rejected, StateFetched, StorageError
 from epaxos.machines.durable import MachineDatabase
-from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
+from epaxos.machines.interface import BatchMachine, DescribedMachine, DurableStateMachine, StateMachine
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.membership.changes import Changes
 from epaxos.membership.restored import apply_backup, promote_members
@@ -41,6 +41,7 @@ from epaxos.observe.log import Log
 from epaxos.observe.metrics import Metrics
 from epaxos.observe.progress import AloudView, Progress
 from epaxos.observe.recent import Recent
+from epaxos.peers.capabilities import PeerCapabilities
 from epaxos.peers.hello import JOINED, MAX_NAME_CHARS, Hello, fingerprint
 from epaxos.peers.links import LinkLimits, Links
 from epaxos.peers.rollback_check import RollbackCheck
@@ -70,10 +71,11 @@ class Driver:
     """Drives the engine of one replica with its sockets, disk and clock."""
 
     __slots__ = (
-        "changes", "clock", "config", "engine", "exports", "incarnation", "is_busy", "is_closed", "links", "log",
-        "loop", "machine", "membership", "memory", "metrics", "name", "pools", "readers", "readiness", "recent",
-        "started_s", "store", "tls", "rollback_check", "_backlog_percent", "_cluster_version", "_delivered", "_durable",
-        "_inbox", "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us", "__weakref__",
+        "capabilities", "changes", "clock", "config", "engine", "exports", "incarnation", "is_busy", "is_closed",
+        "links", "log", "loop", "machine", "membership", "memory", "metrics", "name", "pools", "readers", "readiness",
+        "recent", "started_s", "store", "tls", "rollback_check", "_backlog_percent", "_cluster_version", "_delivered",
+        "_durable", "_inbox", "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us",
+        "__weakref__",
     )  # fmt: skip
 
     def __init__(
@@ -160,9 +162,21 @@ class Driver:
             carry=self.loop.carry,
         )
         self.membership = Membership(self.engine, rollback_check, joining, self.log, self.post)
-        self.links.report, self.links.reported = self.membership.report, self.membership.look
+        own = self.machine.capabilities if isinstance(self.machine, DescribedMachine) else b""
+        if len(own) > self.config.limits.frame_bytes // 2:
+            raise ConfigError(f"the class has too many methods and types: raise limits.frame_bytes to {2 * len(own)}")
+        self.capabilities = PeerCapabilities(own, rollback_check, self.store, self.post)
+        self.links.report, self.links.reported = self.membership.report, self._on_report
         self.links.pinged = lambda peer: self._inbox.put(self.membership.fitness_of(peer))
         self.changes = Changes(self.membership, self._inbox.put)
+
+    def _on_report(self) -> None:
+        self.membership.look()
+        self.capabilities.look()
+
+    def cluster_time_ms(self) -> int:
+        """See `Engine.time_ms`."""
+        return self.engine.time_ms(Now(self.now_us(), self._wall_us()))
 
     def now_us(self) -> int:
         """Return the time of the monotonic clock on which deadlines are counted, in microseconds."""
@@ -263,6 +277,7 @@ class Driver:
         if turn.entered is not None:
             self.links.enter(turn.entered)
             self.membership.entered(turn.entered)
+            self.capabilities.look()
         for peers, message in turn.sends:
             self.links.send(peers, message)
         if turn.peers_wait != self._inbox.is_held:
@@ -453,4 +468,5 @@ def _engine(
         secret=config.secret,
         ignore_snapshot=ignore_snapshot,
         source=None if joining.source is None else NOBODY,
+        logs_replies=isinstance(machine, DescribedMachine),
     )

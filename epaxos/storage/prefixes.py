@@ -9,6 +9,7 @@ PREFIXES: Final = {
     b"a": "executed groups",
     b"d": "lives of the disk",
     b"e": "epochs",
+    b"p": "capabilities of peers",
     b"r": "results for sessions",
     b"s": "snapshots",
 }

@@ -12,6 +12,7 @@ Compaction deletes old applied records, a few with each new one.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -33,10 +34,14 @@ APPLIED: Final = b"a"
 """The key prefix of the applied records. The number of the record's last SCC follows (u64, big-endian).
 
 Value: CBOR [version, [SCC, …], [void, …]]. An SCC is [[epoch, slot, lane], …], and a void command is [number of its
-SCC, its place in the SCC].
+SCC, its place in the SCC]. For a replicated object a map may follow, from the cursor of a command to its reply.
 """
 APPLIED_END: Final = b"b"
 VERSION: Final = 1
+REPLIES_SINCE: Final = 4
+"""The cluster version from which on an applied record may have replies."""
+REPLY_BYTES_MAX: Final = 1 << 20
+"""The size of the longest reply that is logged."""
 CUT: Final = APPLIED + bytes(8)
 """The key of the compaction record, which sorts before all applied records.
 
@@ -84,6 +89,8 @@ class LogEntry(_Fields):
     """The id of the command, which is the same at every replica and unique in the cluster. A query has none."""
     checkpoint: int = 0
     """The last checkpoint before the entry. `log(checkpoint=…)` continues from there, at any replica."""
+    reply: bytes | None = None
+    """For a replicated object: the outcomes of the calls, which `calls_of` decodes. None if they were not logged."""
 
 
 class Gone(NamedTuple):
@@ -122,9 +129,12 @@ class ExecutedLog:
 
     # -- writing
 
-    def mark(self, last: int, groups: list[SccIds], voids: list[tuple[int, int]]) -> dict[bytes, bytes | None]:
+    def mark(
+        self, last: int, groups: list[SccIds], voids: list[tuple[int, int]], replies: dict[int, bytes] | None = None
+    ) -> dict[bytes, bytes | None]:
         """Return the applied record of the SCCs that have executed up to number `last`, and a few deletions."""
-        records: dict[bytes, bytes | None] = {group_key(APPLIED, last): cbor.dumps([VERSION, groups, voids])}
+        record = [VERSION, groups, voids, replies] if replies else [VERSION, groups, voids]
+        records: dict[bytes, bytes | None] = {group_key(APPLIED, last): cbor.dumps(record)}
         if self._is_cut:
             self._is_cut = False
             records.update(cut_record(self.gone))
@@ -150,8 +160,12 @@ class ExecutedLog:
 
     def groups(self, begin: int) -> Iterator[Recorded]:
         """Yield the applied records from SCC `begin` on. Raises StorageError at a gap."""
+        return (recorded for recorded, _ in self._records(begin))
+
+    def _records(self, begin: int) -> Iterator[tuple[Recorded, dict[int, bytes]]]:
+        """As `groups`, with the replies in each record."""
         for key, value in self._log.scan(group_key(APPLIED, begin), APPLIED_END):
-            version, groups, voids = cbor2.loads(value)
+            version, groups, voids, *replies = cbor2.loads(value)
             if version != VERSION:
                 raise newer("the applied record", version, VERSION)
             last = _number(key)
@@ -160,7 +174,7 @@ class ExecutedLog:
                 raise damaged(f"the applied records {begin} to {first - 1} are missing")
             begin = last + 1
             decoded = [[InstanceId(*id_) for id_ in group] for group in groups[first - last - 1 :]]
-            yield first, decoded, {(number, place) for number, place in voids}
+            yield (first, decoded, {(number, place) for number, place in voids}), replies[0] if replies else {}
 
     def payload(self, group: int, id_: InstanceId) -> Payload:
         """Return the decided payload of an instance in that SCC. Raises StorageError if the log lacks it."""
@@ -183,13 +197,15 @@ class ExecutedLog:
         if after < self.gone.cursor:
             raise LogTruncated(after, self.gone.cursor)
         found: list[LogEntry] = []
-        for first, groups, voids in self.groups(max(after >> GROUP_BITS, self.gone.groups + 1)):
+        for (first, groups, voids), replies in self._records(max(after >> GROUP_BITS, self.gone.groups + 1)):
             for number, group in enumerate(groups, first):
-                checkpoint = next((each.number for each in reversed(positions) if each.groups < number), 0)
+                before = bisect_left(positions, number, key=lambda each: each.groups)
+                checkpoint = positions[before - 1].number if before else 0
                 for place, (batch, at, command) in enumerate(self._commands(number, group)):
                     cursor = (number << GROUP_BITS) + place + 1
                     if cursor > after and (number, place) not in voids:
                         found.append(_entry(cursor, checkpoint, batch, at, command))
+                        found[-1].reply = replies.get(cursor)
                     if len(found) == limit:
                         return found
         return found

@@ -25,7 +25,16 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.command import HEADER, Batch, Payload
-from epaxos.engine.apply.applied_log import GROUP_BITS, RESULTS, RESULTS_END, VERSION, ExecutedLog, Recall, group_key
+from epaxos.engine.apply.applied_log import (
+    GROUP_BITS,
+    REPLY_BYTES_MAX,
+    RESULTS,
+    RESULTS_END,
+    VERSION,
+    ExecutedLog,
+    Recall,
+    group_key,
+)
 from epaxos.engine.epochs.configuration import Configuration, is_stop, stop_of
 from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.errors import MachineError, StorageError
@@ -76,6 +85,8 @@ class Applier:
         """The checkpoint in the last SCC, or None. Of several the last one counts (S54); beside a Stop none does."""
         self.stop: tuple[BatchNumber, Configuration] | None = None
         """The first Stop in the last SCC, if there is one: the name of its batch, and the next configuration."""
+        self.logs_replies = False
+        """True if the applied records keep the replies to the commands of sessions, for consumers of the log."""
         self._machine = machine
         self._log = log
         self._place = 0
@@ -84,6 +95,8 @@ class Applier:
         """The SCCs that have executed since the last call of `records`."""
         self._voids: list[tuple[int, int]] = []
         """The void commands in those SCCs, each as (number of the SCC, position in it)."""
+        self._replies: dict[int, bytes] = {}
+        """The replies to log with those SCCs, by the cursor of their command."""
         self._database = database
         self._uncommitted_max = uncommitted_max
         self._results_bytes_max = limits.results_bytes
@@ -172,7 +185,18 @@ class Applier:
             places = [at for at, runs in enumerate(takes_effect) if runs]
             for missed in self.unanswered:
                 outcomes[places[missed.span]] = None
+        if self.logs_replies:
+            self._log_replies(found, takes_effect, outcomes)
         return outcomes
+
+    def _log_replies(self, found: Sequence[object], takes_effect: list[bool], outcomes: list[Outcome | None]) -> None:
+        """Keep the replies of the batch that was counted last. Their size counts as the log's."""
+        for cursor, (mark, has_run, reply) in enumerate(
+            zip(found, takes_effect, outcomes, strict=True), self.newest - len(found) + 1
+        ):
+            if has_run and mark is not None and isinstance(reply, bytes) and len(reply) <= REPLY_BYTES_MAX:
+                self._replies[cursor] = reply
+                self.logged_bytes += len(reply)
 
     def _judge_all(self, batch: Batch) -> tuple[list[Stamp | Opening | None], list[Outcome | None]]:
         """Show a batch with engine entries to the session table. Return each command's session entry and verdict."""
@@ -238,7 +262,8 @@ class Applier:
         """Return the records of the SCCs executed since the last call: an applied record, and sessions' results."""
         groups, self._unrecorded = self._unrecorded, []
         voids, self._voids = self._voids, []
-        records = self.executed.mark(self.groups, groups, voids)
+        replies, self._replies = self._replies, {}
+        records = self.executed.mark(self.groups, groups, voids, replies)
         if self._results:
             records[group_key(RESULTS, self.groups)] = cbor.dumps([VERSION, self._results])
             self._results, self._results_bytes = [], 0

@@ -62,6 +62,8 @@ STALE_SHARE: Final = 8
 """A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`."""
 PINNED_BYTES: Final = 1 << 30
 """A pin retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
+POSITIONS_MAX: Final = 10_000
+"""The log is retained for at most this many checkpoints, however small it is. Every snapshot lists their positions."""
 PACKED_SINCE: Final = 3
 """The cluster version from which on snapshots have packed parts, a checksum and a snapshot version."""
 DELETED_SINCE: Final = 2
@@ -457,11 +459,13 @@ class Checkpoints:
     def _deletable(self, kept: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
         """Return the newest checkpoint of `kept`, up to number `upto`, whose records the limits do not retain."""
         logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._holders.numbers), None
+        oldest = self.number - POSITIONS_MAX
         for position in kept:
             room_bytes = self._limits.log_bytes
             if position.number > everywhere:
                 room_bytes = max(room_bytes, self._limits.away_bytes)
-            if position.number <= upto and position.logged_bytes <= logged_bytes - room_bytes:
+            is_old = position.logged_bytes <= logged_bytes - room_bytes or position.number <= oldest
+            if position.number <= upto and is_old:
                 found = position
         return found
 
