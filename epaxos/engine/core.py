@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
 from typing import Any, Final
 
-from epaxos.command import TIME_MAX, TIMED_SINCE, is_opening
+from epaxos.command import TIME_MAX, TIMED_SINCE
 from epaxos.engine.apply.applied_log import REPLIES_SINCE, LogEntry
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.key_expiry import ActiveExpiry
 from epaxos.engine.apply.session_expiry import SessionExpiry
 from epaxos.engine.apply.stale_reads import StaleReads
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure, Pressure, pressure, refusal
+from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.fitness import PeerFitness
@@ -31,13 +31,14 @@ from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Gate
+from epaxos.engine.intake import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT, Intake
 from epaxos.engine.learner.cleaner import Cleaner
 from epaxos.engine.learner.serve import PullServer
 from epaxos.engine.output import Output
-from epaxos.engine.reconfiguration import Reconfiguration, no_voter
+from epaxos.engine.reconfiguration import Reconfiguration
 from epaxos.engine.snapshot.backups import Backups, BeginBackup, Pin, Unpin
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.store import Condition, Snapshots, no_state
+from epaxos.engine.snapshot.store import Condition, Snapshots
 from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
 from epaxos.engine.submission import (
     DEFAULT_LIMITS,
@@ -58,13 +59,13 @@ from epaxos.engine.submission import (
 )
 from epaxos.engine.turn import Input, Turn
 from epaxos.engine.views import AppliedView, SnapshotView
-from epaxos.errors import Rejected, StorageError
+from epaxos.errors import StorageError
 from epaxos.execution.interface import Executor
 from epaxos.ids import Lane, PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.machines.interface import BatchMachine, Database
 from epaxos.messages import Compacted, Pull, Pulled
-from epaxos.packing import SECRET_BYTES, decode_run
+from epaxos.packing import SECRET_BYTES
 from epaxos.protocols.interface import (
     NEVER,
     Durable,
@@ -85,10 +86,6 @@ from epaxos.storage.interface import FreeSpace
 
 CHECKPOINT_US: Final = 60_000_000
 """The time that a checkpoint of this replica may wait in the queue and in the protocol before it is given up."""
-PEERS_WAIT_PERCENT: Final = 25
-"""From this backlog of the disk on, no messages of peers are read until the disk has caught up."""
-CLIENTS_WAIT_PERCENT: Final = 50
-"""From this backlog of the disk on, commands of clients are rejected as busy."""
 _OWN_MESSAGES: Final = ITS_MESSAGES | {Pull, Pulled, Compacted}
 
 
@@ -104,8 +101,8 @@ class Engine:
     __slots__ = (
         "admission", "applied", "applier", "checkpoints", "epoch", "freshness", "history", "incarnation", "limits",
         "me", "peers", "preflight", "pull_server", "snapshot_transfer", "snapshots",
-        "_active_expiry", "_backlog_percent", "_backups", "_cancelled", "_cleaner", "_clock", "_cluster_version",
-        "_expiry", "_gate", "_memory", "_no_room", "_out", "_queue", "_reconfiguration", "_session_numbers", "_since",
+        "_active_expiry", "_backups", "_cancelled", "_cleaner", "_clock", "_cluster_version",
+        "_expiry", "_gate", "_intake", "_memory", "_out", "_queue", "_reconfiguration", "_session_numbers", "_since",
         "_logs_replies", "_stale", "_takes", "_timed", "__weakref__",
     )  # fmt: skip
 
@@ -205,9 +202,16 @@ class Engine:
         self._memory = MemoryPressure(machine, self._queue)
         self._timed, self._since = machine.timed(), machine.since()
         self._session_numbers = count(1)
-        self._backlog_percent = 0
-        self._no_room: Rejected | None = None
-        """The rejection that writes get while the disk is down to its reserve, or None."""
+        self._intake = Intake(
+            self._out,
+            self.history,
+            self.admission,
+            self.applier,
+            self.checkpoints,
+            self._stale,
+            self._expiry,
+            self._memory,
+        )
         self._cancelled: list[Cancel] = []
         """The cancellations of this turn. They are carried out together, since each pass looks at every command."""
 
@@ -246,11 +250,11 @@ class Engine:
         return {
             Receive: self._receive,
             Durable: self._durable,
-            Submit: self._request,
-            SubmitSingly: self._request,
-            StaleRead: self._request,
+            Submit: self._intake.request,
+            SubmitSingly: self._intake.request,
+            StaleRead: self._intake.request,
             Cancel: self._cancelled.append,
-            BeginBackup: lambda begin: self._request(self._backups.barrier(begin)),
+            BeginBackup: lambda begin: self._intake.request(self._backups.barrier(begin)),
             Pin: self._backups.pin,
             Unpin: self._backups.unpin,
             HurrySnapshot: self.checkpoints.pace.hurry,
@@ -263,8 +267,8 @@ class Engine:
             Change: self._reconfiguration.change,
             Rtt: self._take_rtt,
             Clock: self._on_clock,
-            Backlog: self._take_backlog,
-            FreeSpace: self._take_room,
+            Backlog: self._intake.on_backlog,
+            FreeSpace: self._intake.on_free_space,
             MemoryFull: self._memory.take,
             Version: self._take_version,
         }
@@ -348,7 +352,7 @@ class Engine:
         out.epoch = self.epoch
         out.delivered = self._gate.delivered
         out.awaited_commands = self.admission.awaited_commands
-        out.peers_wait = self._backlog_percent >= PEERS_WAIT_PERCENT
+        out.peers_wait = self._intake.backlog_percent >= PEERS_WAIT_PERCENT
         wake_us = min(
             pull_us if following is None else reconfiguration.await_disk(following),
             self.pull_server.step() if self.pull_server.held else NEVER,
@@ -384,14 +388,6 @@ class Engine:
         self._reconfiguration.runner.durable(item.mark)
         if self.checkpoints.snapshots.durable(item.mark):
             self.snapshot_transfer.kept(self._out.now.mono_us)
-
-    def _take_backlog(self, item: Backlog) -> None:
-        self._backlog_percent = item.percent
-
-    def _take_room(self, item: FreeSpace) -> None:
-        self.checkpoints.room = item
-        is_full = pressure(item, self.limits.reserve_bytes) is Pressure.FULL
-        self._no_room = refusal(item) if is_full else None
 
     def _on_clock(self, item: Clock) -> None:
         self._clock.on_peer_clock(item.peer, item.offset_us, item.age_us_max)
@@ -445,53 +441,16 @@ class Engine:
         if (self._out.turn.groups or self.checkpoints.is_wanted) and self.checkpoints.is_due():
             self._queue.submit(now_us, Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us + CHECKPOINT_US))
         if self._active_expiry.wake_us <= now_us:
-            removal = self._active_expiry.step(now_us, 0 if self._no_room else self._time_ms())
+            removal = self._active_expiry.step(now_us, 0 if self._intake.no_room else self._time_ms())
             if removal is not None:
                 self._queue.submit(now_us, removal)
 
-    # -- sessions
+    # -- sessions, and the time of commands
 
     def new_session(self) -> SessionId:
         """Return a name for a session to open. No replica ever gives it again, and no turn reads the counter."""
         number = self.history.current.configuration.base + next(self._session_numbers)
         return SessionId(self._reconfiguration.member, self.incarnation, number)
-
-    def _request(self, request: Submit) -> None:
-        """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve."""
-        if not self.checkpoints.has_state:
-            request.waiter.fail(0, request.count, no_state())
-        elif isinstance(request, StaleRead):
-            self._stale.take(request)
-        elif self.history.current.lane is None:
-            request.waiter.fail(0, request.count, no_voter())
-        else:
-            self._submit(request)
-
-    def _submit(self, submit: Submit) -> None:
-        """Queue a submission, or reject it while the disk is behind or if the session that it opens is refused.
-
-        While the disk is full, only reads, barriers and submissions without a client are queued. The last kind cleans
-        up what a client has left behind. Under memory pressure, `MemoryPressure.passes` selects the commands.
-        """
-        if self._backlog_percent >= CLIENTS_WAIT_PERCENT:
-            detail = f"the disk is behind, with {self._backlog_percent} % of the backlog that it can take"
-            submit.waiter.fail(0, submit.count, Rejected("busy", detail))
-        elif is_opening(submit.run) and (refused := self._refuse_session(submit.run)):
-            submit.waiter.fail(0, submit.count, refused)
-        elif self._memory.refusal and not self._no_room and submit.waiter is not NO_CLIENT:
-            self._queue.submit(self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
-        else:
-            refused = None if submit.waiter is NO_CLIENT else self._no_room
-            self._queue.submit(self._out.now.mono_us, submit, writes=refused)
-
-    def _refuse_session(self, run: bytes) -> Rejected | None:
-        """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds."""
-        if SessionId.of_key(decode_run(run)[0][0].key).origin == NO_MEMBER:  # any learner may have given that name
-            return Rejected("busy", "the session was named before this replica's promotion: open it again")
-        if len(self.applier.sessions) < self.limits.sessions:
-            return None
-        self._expiry.evict(self._out.now.mono_us)
-        return Rejected("busy", f"{len(self.applier.sessions)} sessions are open")
 
     def _stale_time_ms(self) -> int:
         """Return the time for stale reads. While the clocks of a majority are unknown, the local one counts."""
@@ -526,7 +485,8 @@ class Engine:
         if self.snapshot_transfer.remind_us <= now_us:
             self.snapshot_transfer.remind(now_us)
         if checkpoints.snapshots.has_work or checkpoints.pace.wake_us != NEVER:
-            is_active, is_backlogged = bool(out.groups or out.executions), self._backlog_percent >= CLIENTS_WAIT_PERCENT
+            is_active = bool(out.groups or out.executions)
+            is_backlogged = self._intake.backlog_percent >= CLIENTS_WAIT_PERCENT
             self._gate.records.update(checkpoints.write(now_us, is_active=is_active, is_backlogged=is_backlogged))
             at_once |= checkpoints.pace.is_fast or checkpoints.failure is not None
         if checkpoints.fetcher.transfer is not None:

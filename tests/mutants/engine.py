@@ -101,7 +101,7 @@ _ROWS: Final = (
         "diverged-until-reset",
         "served-without-a-state",
         "a replica takes requests after its state was reset",
-        ("epaxos.engine.core", "has_state:\n            request", "has_state and False:\n            request"),
+        ("epaxos.engine.intake", "has_state:\n            request", "has_state and False:\n            request"),
     ),
     (
         "diverged-until-reset",
@@ -197,7 +197,7 @@ _ROWS: Final = (
         "a-peer-at-its-memory-limit",
         "writes-without-memory",
         "writes are taken at the memory limit",
-        ("epaxos.engine.core", "elif self._memory.refusal and", "elif False and"),
+        ("epaxos.engine.intake", "elif self._memory.refusal and", "elif False and"),
     ),
     (
         "a-peer-at-its-memory-limit",

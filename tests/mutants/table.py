@@ -307,7 +307,7 @@ _NEW: Final = (
         Mutant(
             name="clients-of-a-slow-disk",
             story="a replica takes commands of clients however much waits for its disk",
-            edits=(("epaxos.engine.core", "if self._backlog_percent >= CLIENTS_WAIT_PERCENT:", "if False:"),),
+            edits=(("epaxos.engine.intake", "if self.backlog_percent >= CLIENTS_WAIT_PERCENT:", "if False:"),),
         ),
     ),
     (
@@ -315,7 +315,7 @@ _NEW: Final = (
         Mutant(
             name="peers-of-a-slow-disk",
             story="a replica reads messages of peers however much waits for its disk",
-            edits=(("epaxos.engine.core", "self._backlog_percent >= PEERS_WAIT_PERCENT", "False"),),
+            edits=(("epaxos.engine.core", "self._intake.backlog_percent >= PEERS_WAIT_PERCENT", "False"),),
         ),
     ),
     (

@@ -6,7 +6,7 @@ records that cannot be refused: reads, which some protocols log, and the command
 Memory has no such reserve, since a replica cannot skip a decided command. So while any linked replica is at its memory
 limit, all refuse the commands that may need more. Reads, deletes and the entries of sessions go on.
 
-The shell measures both, and passes `FreeSpace` and `MemoryFull` as inputs. `Engine._submit` applies the refusals.
+The shell measures both, and passes `FreeSpace` and `MemoryFull` as inputs. `Intake` applies the refusals.
 """
 
 from __future__ import annotations

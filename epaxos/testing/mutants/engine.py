@@ -100,23 +100,27 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="a replica whose disk was behind never notices that it has caught up",
         edits=(
             (
-                "epaxos.engine.core",
-                "self._backlog_percent = item.percent",
-                "self._backlog_percent = max(self._backlog_percent, item.percent)",
+                "epaxos.engine.intake",
+                "self.backlog_percent = item.percent",
+                "self.backlog_percent = max(self.backlog_percent, item.percent)",
             ),
         ),
     ),
     Mutant(
         name="writes-on-a-full-disk",
         story="a replica whose disk is full takes what its clients write",
-        edits=(("epaxos.engine.core", "None if submit.waiter is NO_CLIENT else self._no_room", "None"),),
+        edits=(("epaxos.engine.intake", "None if submit.waiter is NO_CLIENT else self.no_room", "None"),),
         quick=True,
     ),
     Mutant(
         name="full-for-ever",
         story="a replica whose disk was full never notices that there is room again",
         edits=(
-            ("epaxos.engine.core", "refusal(item) if is_full else None", "refusal(item) if is_full else self._no_room"),
+            (
+                "epaxos.engine.intake",
+                "refusal(item) if is_full else None",
+                "refusal(item) if is_full else self.no_room",
+            ),
         ),
         quick=True,
     ),

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 import pytest
 
 from epaxos.command import READ, Batch, Entry, Payload
-from epaxos.engine.core import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT, Engine
+from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.intake import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT
 from epaxos.engine.submission import NO_CLIENT, Backlog, Cancel, Limits, Submit, Version
 from epaxos.engine.turn import Turn
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown

@@ -1,0 +1,107 @@
+"""The intake: the checks that a client's commands pass before they are queued, or read from the local state.
+
+`Engine` passes in every `Submit`, and the reports about the disk. A command that is rejected here was not proposed, so
+it has certainly not been applied.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.command import is_opening
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.apply.session_expiry import SessionExpiry
+from epaxos.engine.apply.stale_reads import StaleReads
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.batching.pressure import MemoryPressure, Pressure, pressure, refusal
+from epaxos.engine.epochs.configuration import NO_MEMBER
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.output import Output
+from epaxos.engine.reconfiguration import no_voter
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import no_state
+from epaxos.engine.submission import NO_CLIENT, Backlog, StaleRead, Submit
+from epaxos.errors import Rejected
+from epaxos.packing import decode_run
+from epaxos.sessions.stamps import SessionId
+from epaxos.storage.interface import FreeSpace
+
+PEERS_WAIT_PERCENT: Final = 25
+"""From this backlog of the disk on, no messages of peers are read until the disk has caught up."""
+CLIENTS_WAIT_PERCENT: Final = 50
+"""From this backlog of the disk on, commands of clients are rejected as busy."""
+
+
+class Intake:
+    """Accepts or rejects each submission, by the role of this replica, its disk, its memory and its sessions."""
+
+    def __init__(
+        self,
+        out: Output,
+        history: EpochLog,
+        admission: Admission,
+        applier: Applier,
+        checkpoints: Checkpoints,
+        stale: StaleReads,
+        expiry: SessionExpiry,
+        memory: MemoryPressure,
+    ) -> None:
+        self._out = out
+        self._history = history
+        self._queue, self._limits = admission.queue, admission.limits
+        self._applier = applier
+        self._checkpoints = checkpoints
+        self._stale = stale
+        self._expiry = expiry
+        self._memory = memory
+        self.backlog_percent = 0
+        """The size of the writes that wait for the disk, as in `Backlog`."""
+        self.no_room: Rejected | None = None
+        """The rejection that writes get while the disk is down to its reserve, or None."""
+
+    def on_backlog(self, item: Backlog) -> None:
+        """Record how far the disk is behind."""
+        self.backlog_percent = item.percent
+
+    def on_free_space(self, item: FreeSpace) -> None:
+        """Record the free space of the disk, for writes and for snapshots."""
+        self._checkpoints.room = item
+        is_full = pressure(item, self._limits.reserve_bytes) is Pressure.FULL
+        self.no_room = refusal(item) if is_full else None
+
+    def request(self, request: Submit) -> None:
+        """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve."""
+        if not self._checkpoints.has_state:
+            request.waiter.fail(0, request.count, no_state())
+        elif isinstance(request, StaleRead):
+            self._stale.take(request)
+        elif self._history.current.lane is None:
+            request.waiter.fail(0, request.count, no_voter())
+        else:
+            self._submit(request)
+
+    def _submit(self, submit: Submit) -> None:
+        """Queue a submission, or reject it while the disk is behind or if the session that it opens is refused.
+
+        While the disk is full, only reads, barriers and submissions without a client are queued. The last kind cleans
+        up what a client has left behind. Under memory pressure, `MemoryPressure.passes` selects the commands.
+        """
+        if self.backlog_percent >= CLIENTS_WAIT_PERCENT:
+            detail = f"the disk is behind, with {self.backlog_percent} % of the backlog that it can take"
+            submit.waiter.fail(0, submit.count, Rejected("busy", detail))
+        elif is_opening(submit.run) and (refused := self._refuse_session(submit.run)):
+            submit.waiter.fail(0, submit.count, refused)
+        elif self._memory.refusal and not self.no_room and submit.waiter is not NO_CLIENT:
+            self._queue.submit(self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
+        else:
+            refused = None if submit.waiter is NO_CLIENT else self.no_room
+            self._queue.submit(self._out.now.mono_us, submit, writes=refused)
+
+    def _refuse_session(self, run: bytes) -> Rejected | None:
+        """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds."""
+        if SessionId.of_key(decode_run(run)[0][0].key).origin == NO_MEMBER:  # any learner may have given that name
+            return Rejected("busy", "the session was named before this replica's promotion: open it again")
+        if len(self._applier.sessions) < self._limits.sessions:
+            return None
+        self._expiry.evict(self._out.now.mono_us)
+        return Rejected("busy", f"{len(self._applier.sessions)} sessions are open")
