@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -11,51 +10,36 @@ from typing import Any
 import trio
 
 from epaxos.backup.save import save
-from epaxos.command import Command
 from epaxos.engine.apply.applied_log import LogEntry
-from epaxos.engine.submission import StaleRead, Submit, SubmitSingly, Waiter
-from epaxos.errors import EpaxosError, Rejected, Unknown
+from epaxos.engine.submission import Waiter
+from epaxos.errors import EpaxosError, Rejected
 from epaxos.machines.interface import BatchMachine, StateMachine
-from epaxos.machines.opaque import opaque_command, opaque_query, outcomes_of, result_of
+from epaxos.machines.opaque import opaque_command, opaque_query, outcomes_of
 from epaxos.membership.changes import Changes, Job
 from epaxos.membership.plan import TIMEOUT_S, Plan
-from epaxos.net.endpoint import Endpoint
-from epaxos.packing import barrier_run, encode_run
+from epaxos.packing import barrier_run
 from epaxos.sessions.session import Session, open_session
-from epaxos.sessions.stamps import SessionId
-from epaxos.sessions.table import Outcome, Sessions
 from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot, take_snapshot
+from epaxos.shell.dispatcher import NOT_OPAQUE, Dispatcher
 from epaxos.shell.driver import Driver
-from epaxos.shell.proposals import Proposal, runs_of
 from epaxos.shell.status import status_of
-
-_NOT_OPAQUE = "opaque commands are for a StateMachine, and this replica runs a machine of batches"
 
 
 class Replica:
     """A running replica, made by `open_replica`."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, dispatcher: Dispatcher | None = None) -> None:
         self.name = driver.name
         self.config = driver.config
         self._log_id = driver.rollback_check.me.disk
         self.events = driver.log
         self.tls = driver.tls
-        self._clock = driver.clock
-        self._opaque = isinstance(driver.machine, StateMachine)
-        self._attached: Driver | None = driver
-        """None between two incarnations."""
-        self._streams = itertools.count(1)
+        self.dispatcher = dispatcher or Dispatcher(driver)
+        """The internal object through which this handle and the front ends submit commands."""
 
     @property
     def _driver(self) -> Driver:
-        if self._attached is None:
-            raise Rejected("busy", "the replica is loading a snapshot")
-        return self._attached
-
-    async def _running(self) -> Driver | None:
-        """See `consumer.Running`."""
-        return None if self._attached is None or self._attached.is_closed else self._attached
+        return self.dispatcher.driver
 
     @property
     def incarnation(self) -> int:
@@ -69,66 +53,6 @@ class Replica:
 
     # ---------------------------------------------------------------------------------------------------- for clients
 
-    @property
-    def secret(self) -> bytes:
-        """The secret with which the hash of keys is keyed."""
-        return self.config.secret
-
-    def new_stream(self) -> int:
-        """A number for a connection: conflicting commands of one stream take effect in order."""
-        return next(self._streams)
-
-    def new_session(self) -> SessionId:
-        """A name for a session to open: no other replica gives it, nor this one again."""
-        return self._driver.engine.new_session()
-
-    @property
-    def session_table(self) -> Sessions:
-        """The open sessions of the cluster, as far as this replica has executed."""
-        return self._driver.engine.applied.sessions
-
-    def now_us(self) -> int:
-        """The monotonic clock that deadlines are counted on."""
-        return round(self._clock.current_time() * 1_000_000)
-
-    def cluster_time_ms(self) -> int:
-        """See `Engine.time_ms`."""
-        return self._driver.cluster_time_ms()
-
-    @property
-    def differing_capabilities(self) -> Mapping[str, bytes]:
-        """See `PeerCapabilities.differing`."""
-        return self._driver.capabilities.differing
-
-    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
-        """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
-        self._driver.put(Submit(waiter, stream, run, count, deadline_us))
-
-    def pool(self, waiter: Waiter, run: bytes) -> int:
-        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
-        driver = self._driver
-        return driver.pools.add(waiter, run, self._streams) if driver.is_busy else 0
-
-    def read_here(
-        self,
-        waiter: Waiter,
-        stream: int,
-        run: bytes,
-        count: int,
-        deadline_us: int,
-        aged: Callable[[int | None], None] = lambda age_ms: None,
-    ) -> None:
-        """See `submission.StaleRead`. Otherwise as `submit`."""
-        self._driver.put(StaleRead(waiter, stream, run, count, deadline_us, aged))
-
-    def cancel(self, waiter: Waiter) -> None:
-        """See `submission.Cancel`."""
-        self._driver.cancel(waiter)
-
-    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
-        """Move the bytes of a client's connection until it ends; see `net/endpoint.py`."""
-        return await self._driver.loop.carry(stream, endpoint, rest)
-
     async def propose(self, command: bytes, *, reads: Iterable[bytes] = (), writes: Iterable[bytes] = ()) -> bytes:
         """Replicate `command`, and return the result of `StateMachine.apply` at this replica.
 
@@ -137,7 +61,7 @@ class Replica:
         of a cancelled call is unknown too. A command times out after `limits.request_timeout_ms`, 10 s by default,
         with Rejected or Unknown. Raises Refused if `apply` does.
         """
-        return await self.ask(opaque_command(command, reads=reads, writes=writes))
+        return await self.dispatcher.ask(opaque_command(command, reads=reads, writes=writes))
 
     async def propose_many(self, commands: Iterable[tuple[bytes, Iterable[bytes]]]) -> list[bytes | EpaxosError]:
         """Replicate pairs of a command and the keys that it touches. This costs far less than a `propose` for each.
@@ -146,10 +70,10 @@ class Replica:
         transaction: some may fail. Those that share a key take effect in their order. Commands beyond
         `limits.pending_commands` or `limits.pending_bytes` are rejected as busy.
         """
-        if not self._opaque:
-            raise TypeError(_NOT_OPAQUE)
+        if not self.dispatcher.is_opaque:
+            raise TypeError(NOT_OPAQUE)
         packed = [opaque_command(command, writes=keys) for command, keys in commands]
-        return outcomes_of(await self._ask_many(packed))
+        return outcomes_of(await self.dispatcher.ask_many(packed))
 
     async def append(self, payload: bytes, *, key: bytes | None = None) -> None:
         """Add an entry to a plain log. Raises as `propose`.
@@ -163,14 +87,14 @@ class Replica:
 
         Raises Refused if `apply` raises any exception, and otherwise as `propose`.
         """
-        return await self.ask(opaque_query(query, reads=reads))
+        return await self.dispatcher.ask(opaque_query(query, reads=reads))
 
     async def barrier(self) -> None:
         """Return when this replica has executed all commands that any replica answered before the call.
 
         A Barrier is ordered against every command and has no effect. Raises as `propose`.
         """
-        await self.ask_run(barrier_run())
+        await self.dispatcher.ask_run(barrier_run())
 
     def session(
         self, *, fifo: bool = False, resume: tuple[str, int] | None = None, close: bool = True
@@ -181,61 +105,11 @@ class Replica:
         its `id`, and the last number whose outcome is known or no longer matters. Without `close` the session stays
         open when the block ends. Raises Rejected and Unknown as `propose`.
         """
-        return open_session(self, fifo=fifo, resume=resume, close=close)
+        return open_session(self.dispatcher, fifo=fifo, resume=resume, close=close)
 
-    async def ask(self, command: Command) -> bytes:
-        """Have an opaque command applied, as `propose` does."""
-        if not self._opaque:
-            raise TypeError(_NOT_OPAQUE)
-        driver = self._attached
-        if driver is not None and not driver.is_closed and (leave := driver.pools.join(command, self._streams)):
-            outcome: Outcome = await trio.lowlevel.wait_task_rescheduled(leave)
-            if isinstance(outcome, bytes):
-                return result_of(outcome)
-            if isinstance(outcome, Unknown) or outcome.reason != "closed":  # otherwise the next incarnation may take it
-                raise outcome
-        driver = leave = None  # they hold the old state, while the next incarnation loads its own
-        return result_of(await self.ask_run(encode_run(self.secret, (command,))))
-
-    async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
-        """Submit one packed command, and wait for its outcome. With `stale` it reads the state here."""
-        await trio.lowlevel.checkpoint_if_cancelled()
-        waiter = Proposal(1)
-        (self.read_here if stale else self.submit)(waiter, next(self._streams), run, 1, self._deadline_us())
-        try:
-            await waiter.wait()
-        except trio.Cancelled:
-            if self._attached is not None:
-                self.cancel(waiter)
-            raise
-        (outcome,) = waiter.outcomes
-        if isinstance(outcome, bytes):
-            return outcome
-        # When the engine and the caller's own cancel scope give up at the same moment, the scope has the word.
-        await trio.lowlevel.checkpoint()
-        raise outcome
-
-    async def _ask_many(self, commands: list[Command]) -> list[Outcome]:
-        await trio.lowlevel.checkpoint_if_cancelled()
-        stream, deadline_us, waiters = self.new_stream(), self._deadline_us(), []
-        for run, count in runs_of(self.secret, commands, self.config.limits):
-            waiters.append(Proposal(count))
-            if isinstance(run, Rejected):
-                waiters[-1].fail(0, count, run)
-            else:
-                self._driver.put(SubmitSingly(waiters[-1], stream, run, count, deadline_us))
-        try:
-            for waiter in waiters:
-                await waiter.wait()
-        except trio.Cancelled:
-            for waiter in waiters if self._attached is not None else ():
-                self.cancel(waiter)
-            raise
-        return [outcome for waiter in waiters for outcome in waiter.outcomes]
-
-    def _deadline_us(self) -> int:
-        """Not the caller's own deadline: a batch has the earliest one of its commands, so others would share it."""
-        return self.now_us() + self.config.limits.request_timeout_ms * 1_000
+    def pool(self, waiter: Waiter, run: bytes) -> int:
+        """See `Dispatcher.pool`. Release 0.2.0 has published this name."""
+        return self.dispatcher.pool(waiter, run)
 
     def log(self, after: int = 0, *, checkpoint: int | None = None, of: str | None = None) -> AsyncIterator[LogEntry]:
         """Iterate over the commands that this replica executed after the cursor `after`, or after a `checkpoint`.
@@ -247,7 +121,7 @@ class Replica:
         """
         if not isinstance(after, int) or not 0 <= after < 1 << 95:
             raise ValueError(f"a cursor is that of an entry, or 0 for all of them, not {after!r}")
-        return LogReader(self._running, after, checkpoint, is_foreign=of not in (None, self.log_id))
+        return LogReader(self.dispatcher.running, after, checkpoint, is_foreign=of not in (None, self.log_id))
 
     @property
     def log_id(self) -> str:
@@ -266,8 +140,8 @@ class Replica:
         That raises Refused if the state cannot be saved, and otherwise as `propose`.
         """
         if fresh:
-            await take_snapshot(self._running, self.ask_run)
-        return await read_snapshot(self._running)
+            await take_snapshot(self.dispatcher.running, self.dispatcher.ask_run)
+        return await read_snapshot(self.dispatcher.running)
 
     async def serve_forever(self) -> None:
         """Wait while the replica serves its peers. The block raises the error that stops it."""

@@ -77,8 +77,8 @@ class Caller:
         return (await self.ask([call], keys, writes))[0]
 
     async def _read_stale(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
-        run = encode_run(self.replica.secret, [opaque_query(query, reads=reads)])
-        return result_of(await self.replica.ask_run(run, stale=True))
+        run = encode_run(self.replica.config.secret, [opaque_query(query, reads=reads)])
+        return result_of(await self.replica.dispatcher.ask_run(run, stale=True))
 
     async def _write(self, command: bytes, keys: Collection[bytes], attempts: _Attempts) -> bytes:
         while True:
@@ -106,4 +106,4 @@ class Caller:
         """End the session, if a quorum answers soon."""
         if self._session is not None:
             with trio.move_on_after(CLOSE_S):
-                await close_session(self.replica, SessionId.parse(self._session.id))
+                await close_session(self.replica.dispatcher, SessionId.parse(self._session.id))

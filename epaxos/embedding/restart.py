@@ -15,6 +15,7 @@ from epaxos.observe.log import Log
 from epaxos.replica import Replica
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.sessions.table import Outcome
+from epaxos.shell.dispatcher import Dispatcher
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import log_restart
 
@@ -22,65 +23,81 @@ Incarnation = Callable[[], AbstractAsyncContextManager[Driver]]
 """Starts the next incarnation, with a new machine."""
 
 
-class RestartingReplica(Replica):
-    """One handle for all incarnations. Commands and consumers wait while there is none."""
+class RestartingDispatcher(Dispatcher):
+    """One dispatcher for all incarnations. Commands and consumers wait while there is none."""
 
     def __init__(self, driver: Driver) -> None:
         super().__init__(driver)
-        self._last_status: dict[str, Any] = {}
-        self._has_ended = False
+        self.has_ended = False
+        """True once no incarnation will follow."""
         self._waiting = trio.lowlevel.ParkingLot()
 
     def attach(self, driver: Driver) -> None:
         """Continue with a new incarnation."""
-        self._attached = driver
-        self._last_status = super().status()
+        self.attached = driver
         self._waiting.unpark_all()
 
     def detach(self) -> None:
         """Let go of the last incarnation."""
-        self._attached = None
+        self.attached = None
 
     def end(self) -> None:
         """Take note that no incarnation will follow."""
-        self._has_ended = True
+        self.has_ended = True
         self._waiting.unpark_all()
 
-    async def _running(self) -> Driver | None:
-        while (driver := await super()._running()) is None and not self._has_ended:
+    async def running(self) -> Driver | None:
+        """As `Dispatcher.running`. Between two incarnations it waits for the next."""
+        while (driver := await super().running()) is None and not self.has_ended:
             await self._waiting.park()
         return driver
 
     async def _serving(self) -> None:
         """Wait for an incarnation. Raises Rejected."""
-        if self._attached is None or self._attached.is_closed:
-            with trio.move_on_after(self.config.limits.request_timeout_ms / 1e3) as scope:
-                if await self._running() is None:
+        if self.attached is None or self.attached.is_closed:
+            with trio.move_on_after(self._config.limits.request_timeout_ms / 1e3) as scope:
+                if await self.running() is None:
                     raise Rejected("closed", "the replica has shut down")
             if scope.cancelled_caught:
                 raise Rejected("busy", "the replica is loading a snapshot")
 
-    async def _ask_many(self, commands: list[Command]) -> list[Outcome]:
+    async def ask_many(self, commands: list[Command]) -> list[Outcome]:
+        """As `Dispatcher.ask_many`. Between two incarnations it waits for the next."""
         try:
             await self._serving()
         except Rejected as error:
             return [error] * len(commands)
-        return await super()._ask_many(commands)
+        return await super().ask_many(commands)
 
     async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
-        """As `Replica.ask_run`. A command that the last incarnation has not proposed goes to the next one."""
+        """As `Dispatcher.ask_run`. A command that the last incarnation has not proposed goes to the next one."""
         while True:
             await self._serving()
             try:
                 return await super().ask_run(run, stale=stale)
             except Rejected as error:
-                if error.reason != "closed" or await super()._running() is not None:
+                if error.reason != "closed" or await super().running() is not None:
                     raise
+
+
+class RestartingReplica(Replica):
+    """One handle for all incarnations."""
+
+    dispatcher: RestartingDispatcher
+
+    def __init__(self, driver: Driver) -> None:
+        super().__init__(driver, RestartingDispatcher(driver))
+        self._last_status: dict[str, Any] = {}
+
+    def attach(self, driver: Driver) -> None:
+        """Continue with a new incarnation."""
+        self.dispatcher.attach(driver)
+        self._last_status = super().status()
 
     def status(self) -> dict[str, Any]:
         """As `Replica.status`."""
-        if self._attached is None or self._attached.is_closed:
-            why_not = "it has shut down" if self._has_ended else "it is loading a snapshot"
+        if self.dispatcher.attached is None or self.dispatcher.attached.is_closed:
+            why_not = "it has shut down" if self.dispatcher.has_ended else "it is loading a snapshot"
             return {**self._last_status, "quorum": False, "ready": False, "not_ready_reason": why_not}
         return super().status()
 
@@ -113,7 +130,7 @@ async def restarting(incarnation: Incarnation, log: Log) -> AsyncIterator[Replic
 
     def release() -> None:
         if replica is not None:
-            replica.detach()
+            replica.dispatcher.detach()
 
     async def run_all(task_status: trio.TaskStatus[Replica]) -> None:
         nonlocal failure
@@ -124,7 +141,7 @@ async def restarting(incarnation: Incarnation, log: Log) -> AsyncIterator[Replic
             raise
         finally:
             if replica is not None:
-                replica.end()
+                replica.dispatcher.end()
 
     try:
         async with bare_nursery() as nursery:

@@ -25,7 +25,7 @@ from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, check_numbe
 
 
 class Submitter(Interface):
-    """The part of a replica that a session uses to submit its commands."""
+    """The part of `shell.dispatcher.Dispatcher` that a session uses to submit its commands."""
 
     @property
     def secret(self) -> bytes:
@@ -44,10 +44,10 @@ class Submitter(Interface):
 class Session:
     """An open session of one replica, made by `Replica.session`. Its methods may be called from many tasks."""
 
-    def __init__(self, replica: Submitter, id_: SessionId, *, last: int, fifo: bool) -> None:
+    def __init__(self, dispatcher: Submitter, id_: SessionId, *, last: int, fifo: bool) -> None:
         self.id = str(id_)
         """The name of the session. With it and the last number another program can continue."""
-        self._replica = replica
+        self._dispatcher = dispatcher
         self._id = id_
         self._fifo = fifo
         self._numbers = Numbers(last)
@@ -73,7 +73,7 @@ class Session:
         number = self.take() if number is None else check_number(number)
         stamp = Stamp(self._id, number, min(self._numbers.floor, number - 1), self._fifo)
         try:
-            reply = await self._replica.ask(stamped(opaque_command(command, reads=reads, writes=writes), stamp))
+            reply = await self._dispatcher.ask(stamped(opaque_command(command, reads=reads, writes=writes), stamp))
         except Refused:
             self._numbers.done(number)
             raise
@@ -87,24 +87,24 @@ class Session:
 
 @asynccontextmanager
 async def open_session(
-    replica: Submitter, *, fifo: bool, resume: tuple[str, int] | None, close: bool
+    dispatcher: Submitter, *, fifo: bool, resume: tuple[str, int] | None, close: bool
 ) -> AsyncIterator[Session]:
     """See `Replica.session`."""
     if resume is None:
-        id_, last = replica.new_session(), 0
-        await replica.ask_run(open_run(replica.secret, id_, fifo=fifo))
+        id_, last = dispatcher.new_session(), 0
+        await dispatcher.ask_run(open_run(dispatcher.secret, id_, fifo=fifo))
     else:
         id_, last = SessionId.parse(resume[0]), check_number(resume[1], first=0)
     try:
-        yield Session(replica, id_, last=last, fifo=fifo)
+        yield Session(dispatcher, id_, last=last, fifo=fifo)
     finally:
         if close:
-            await close_session(replica, id_)
+            await close_session(dispatcher, id_)
 
 
-async def close_session(replica: Submitter, id_: SessionId) -> None:
+async def close_session(dispatcher: Submitter, id_: SessionId) -> None:
     """End the session. If this is interrupted, the session ends once it has been idle for long."""
     try:
-        await replica.ask_run(end_run([Ended(id_, None)]))
+        await dispatcher.ask_run(end_run([Ended(id_, None)]))
     except EpaxosError:
         await trio.lowlevel.checkpoint()

@@ -37,7 +37,7 @@ class Submitted(NamedTuple):
 
 
 class FakeReplica:
-    """See `connection.Replica`. With `holding`, nothing is answered before `answer` or `fail`."""
+    """A `connection.Replica` that is its own dispatcher. With `holding`, only `answer` and `fail` give outcomes."""
 
     secret = SECRET
     cluster_version = 3
@@ -46,6 +46,7 @@ class FakeReplica:
     tls = Tls(config, "CA", Log("CA", out=io.StringIO()))
 
     def __init__(self, *, holding: bool = False) -> None:
+        self.dispatcher = self
         self.kv = Kv()
         self.machine = self.kv
         self.channels = self.kv.channels

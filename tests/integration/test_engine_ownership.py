@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-import trio
 
 import epaxos
 from epaxos.config import Config
@@ -130,8 +129,7 @@ async def test_a_running_replica_changes_its_engine_only_in_turns(autojump_clock
         while not ca.status()["checkpoints"]["kept"]:
             await put(cluster, "CA", bytes(40_000))
         handle = ca.export("BEGIN").decode()
-        while not ca.export("READ", handle):
-            await trio.sleep(0.1)
+        await until(lambda: ca.export("READ", handle))
         ca.export("END", handle)
         await put(cluster, "CA")
         await anext(ca.log(checkpoint=(await ca.snapshot()).checkpoint))

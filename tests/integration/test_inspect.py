@@ -33,7 +33,7 @@ def written(request: pytest.FixtureRequest, cluster_text: ClusterText, tmp_path:
     async def live(keys: list[bytes]) -> None:
         async with epaxos.open_replica(config, "CA", Kv(), data=tmp_path / "ca") as replica:
             for key in keys:
-                await replica.ask_run(encode_run(replica.secret, [(Entry(1, 0, key, b"value"),)]))
+                await replica.dispatcher.ask_run(encode_run(replica.config.secret, [(Entry(1, 0, key, b"value"),)]))
 
     trio.run(live, [b"a", b"b"])
     trio.run(live, [b"c"])

@@ -35,7 +35,7 @@ async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: 
 async def ask(cluster: Cluster, name: str, text: str) -> bytes:
     with trio.fail_after(60):
         replica = cluster.replicas[name]
-        return await replica.ask_run(encode_run(replica.secret, [command(text)]))
+        return await replica.dispatcher.ask_run(encode_run(replica.config.secret, [command(text)]))
 
 
 async def test_a_key_ends_everywhere_and_leaves_nothing_behind(autojump_clock: MockClock, cluster: Cluster) -> None:

@@ -43,8 +43,8 @@ async def test_older_replicas_stop_and_go_on_when_they_are_upgraded(
         set_world(cluster)
         await cluster.start()
         await linked(cluster)
-        run = encode_run(cluster.replicas["CA"].secret, [(Entry(NEW_OP, 0, b"k", b"v"),)])
-        nursery.start_soon(partial(cluster.replicas["CA"].ask_run, run))
+        run = encode_run(cluster.replicas["CA"].config.secret, [(Entry(NEW_OP, 0, b"k", b"v"),)])
+        nursery.start_soon(partial(cluster.replicas["CA"].dispatcher.ask_run, run))
         for name in ("VA", "IR"):
             with trio.fail_after(WITHIN_S):
                 await cluster.ended(name)

@@ -243,7 +243,7 @@ async def test_a_callers_deadline_does_not_become_that_of_its_batch(autojump_clo
 
     def watched(protocol, now, event):
         if isinstance(event, Propose):
-            left_us.append(event.deadline_us - replica.now_us())
+            left_us.append(event.deadline_us - replica.dispatcher.now_us())
         return step(protocol, now, event)
 
     monkeypatch.setattr(EPaxos, "step", watched)
@@ -259,6 +259,6 @@ async def test_the_time_of_a_pool_begins_with_its_turn(autojump_clock, cluster):
     config = cluster.replicas["CA"].config
     pools = Coalescer(config, lambda waiter, number: None, lambda: None)
     pools.join(opaque_command(b"before the freeze", writes=[b"k"]), count())
-    turn_us = cluster.replicas["CA"].now_us() + 60_000_000
+    turn_us = cluster.replicas["CA"].dispatcher.now_us() + 60_000_000
     (submit,) = pools.take(turn_us)
     assert (submit.deadline_us - turn_us, submit.waited_us) == (config.limits.request_timeout_ms * 1_000, 60_000_000)

@@ -48,10 +48,10 @@ async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: 
 
 async def ask(cluster: Cluster, name: str, *words: bytes) -> bytes:
     replica = cluster.replicas[name]
-    command = Scripts(replica.secret, cluster.machines[name].script).command(words, LIMITS)
+    command = Scripts(replica.config.secret, cluster.machines[name].script).command(words, LIMITS)
     assert isinstance(command, tuple)
     with trio.fail_after(60):
-        return await replica.ask_run(encode_run(replica.secret, [command]))
+        return await replica.dispatcher.ask_run(encode_run(replica.config.secret, [command]))
 
 
 async def test_replicas_agree_on_whatever_scripts_do(

@@ -92,7 +92,7 @@ async def test_sessions(autojump_clock: MockClock, site: Site, user: str, other:
     for at in range(before, before + most):
         site.replica.answer(at)
     replies = [await ask() for _ in range(12)]
-    site.replica.session_table.load(site.replica.session_table.save())
+    site.replica.dispatcher.session_table.load(site.replica.dispatcher.session_table.save())
     restart(site, sessions=10)
     ask = await site.log_in(other)
     assert [*replies[most:], await ask("epaxos session open")] == ["BUSY"] * (13 - most)

@@ -57,7 +57,7 @@ class Port:
     def __init__(self, cluster: Cluster, nursery: trio.Nursery) -> None:
         replica, self._nursery = cluster.replicas["CA"], nursery
         self.config = cluster.config.only("CA")
-        self.gateway = Gateway(replica, replace(cluster.config.limits, connections=2), carry=replica.carry)
+        self.gateway = Gateway(replica, replace(cluster.config.limits, connections=2), carry=replica.dispatcher.carry)
 
     async def connect(self, address: object = None) -> trio.abc.Stream:
         mine, theirs = stream_pair(Wire(), Wire())

@@ -96,9 +96,9 @@ def versions(cluster: Cluster) -> list[int]:
 
 async def asked(replica: Replica) -> str:
     """Use the new operation. Return the reply, or the reason for a refusal."""
-    run = encode_run(replica.secret, [(Entry(SHOUT, 0, b"k", b""),)])
+    run = encode_run(replica.config.secret, [(Entry(SHOUT, 0, b"k", b""),)])
     try:
-        return (await replica.ask_run(run)).decode().split()[-1]
+        return (await replica.dispatcher.ask_run(run)).decode().split()[-1]
     except epaxos.Rejected as rejected:
         return rejected.reason
     except epaxos.Unknown:

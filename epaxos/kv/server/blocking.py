@@ -40,15 +40,15 @@ STALE_MIN: Final = 64
 UNBLOCKED: Final = replies.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK")
 
 
-class Replica(Interface):
-    """The part of the replica that attempts need."""
+class Dispatcher(Interface):
+    """The part of `shell.dispatcher.Dispatcher` that attempts need."""
 
     @property
     def secret(self) -> bytes:
         """The key of the hash of keys."""
 
     def new_stream(self) -> int:
-        """See `server.Replica`."""
+        """See `connection.Dispatcher`."""
 
     def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`."""
@@ -95,7 +95,7 @@ class Waiting(Pending):
         self.found = b""
         """The reply, if it has elements that were taken out."""
 
-    def leave(self, replica: Canceller) -> None:
+    def leave(self, dispatcher: Canceller) -> None:
         """See `Pending.leave`. An element that was not sent is pushed back."""
         self.blocked_clients.leave(self)
 
@@ -159,12 +159,12 @@ class _Return:
 class BlockedClients:
     """The waiting clients of one replica. `run` wakes them."""
 
-    def __init__(self, replica: Replica, timeout_us: int, news: Notifications) -> None:
+    def __init__(self, dispatcher: Dispatcher, timeout_us: int, news: Notifications) -> None:
         """`timeout_us` is that of each attempt."""
-        self._replica = replica
+        self._dispatcher = dispatcher
         self._timeout_us = timeout_us
         self._news = news
-        self._stream = replica.new_stream()
+        self._stream = dispatcher.new_stream()
         self._queues: dict[tuple[Stock, bytes], Queue] = {}
         self._clients: dict[int, Waiting] = {}
         self._alarms: list[tuple[int, int, Waiting]] = []
@@ -205,7 +205,7 @@ class BlockedClients:
             queue.waiting[waiting] = None
         self._clients[waiting.client] = waiting
         if item.timeout_ms:
-            alarm_us = self._replica.now_us() + item.timeout_ms * 1_000
+            alarm_us = self._dispatcher.now_us() + item.timeout_ms * 1_000
             if not self._alarms or alarm_us < self._alarms[0][0]:
                 self._signal.set()
             heapq.heappush(self._alarms, (alarm_us, next(self._numbers), waiting))
@@ -267,9 +267,9 @@ class BlockedClients:
         self._submit(attempt, waiting.stream, waiting.command)
 
     def _submit(self, waiter: Waiter, stream: int, command: Command) -> None:
-        run = encode_run(self._replica.secret, [command])
+        run = encode_run(self._dispatcher.secret, [command])
         self.in_flight += 1
-        self._replica.submit(waiter, stream, run, 1, self._replica.now_us() + self._timeout_us)
+        self._dispatcher.submit(waiter, stream, run, 1, self._dispatcher.now_us() + self._timeout_us)
 
     def attempted(self, attempt: Attempt, reply: bytes) -> None:
         """Take the outcome of an attempt. This may be called in the middle of a turn, so it proposes nothing."""
@@ -329,7 +329,7 @@ class BlockedClients:
         """Push elements back after this time."""
         if commands:
             self._owed += commands
-            self._owed_us = self._replica.now_us() + after_us
+            self._owed_us = self._dispatcher.now_us() + after_us
             self._signal.set()
 
     # -- waking
@@ -349,7 +349,7 @@ class BlockedClients:
             self._wake()
 
     def _wake(self) -> None:
-        if self._owed and self._owed_us <= self._replica.now_us():
+        if self._owed and self._owed_us <= self._dispatcher.now_us():
             owed, self._owed = self._owed, []
             for command in owed:
                 self._submit(_Return(self, command), self._stream, command)
@@ -369,7 +369,7 @@ class BlockedClients:
 
     def _ring(self) -> None:
         """End the waiting of clients whose time is up."""
-        now_us = self._replica.now_us()
+        now_us = self._dispatcher.now_us()
         while self._alarms and self._alarms[0][0] <= now_us:
             waiting = heapq.heappop(self._alarms)[2]
             if waiting.queues:

@@ -47,11 +47,8 @@ from epaxos.security.tls import Tls
 _PUBLISH: Final = int(Op.PUBLISH)
 
 
-class Replica(context.Host, sessions.Namer, Keeper, Interface):
-    """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
-
-    config: Config
-    tls: Tls
+class Dispatcher(sessions.Namer, Keeper, Interface):
+    """The part of `shell.dispatcher.Dispatcher` that a front end uses."""
 
     def new_stream(self) -> int:
         """Return a number for a connection. Conflicting commands of one stream take effect in order."""
@@ -76,6 +73,23 @@ class Replica(context.Host, sessions.Namer, Keeper, Interface):
     def cancel(self, waiter: Waiter) -> None:
         """See `submission.Cancel`."""
 
+    def now_us(self) -> int:
+        """Return the time of the monotonic clock, which deadlines refer to."""
+
+    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
+        """See `endpoint.carry`. A replica carries all its connections together."""
+
+
+class Replica(context.Host, Interface):
+    """The part of the replica that a front end uses (`epaxos.replica.Replica`, or a fake in tests)."""
+
+    config: Config
+    tls: Tls
+
+    @property
+    def dispatcher(self) -> Dispatcher:
+        """The object through which commands are submitted."""
+
     @property
     def machine(self) -> object:
         """The state machine. The key-value machine is a `Publisher`."""
@@ -83,12 +97,6 @@ class Replica(context.Host, sessions.Namer, Keeper, Interface):
     @property
     def cluster_version(self) -> int:
         """The version whose features all replicas have enabled."""
-
-    def now_us(self) -> int:
-        """Return the time of the monotonic clock, which deadlines refer to."""
-
-    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
-        """See `endpoint.carry`. A replica carries all its connections together."""
 
 
 class Shared(Interface):
@@ -121,19 +129,19 @@ class Connection(Endpoint):
     def __init__(self, gateway: Shared, client: context.Client) -> None:
         self._gateway = gateway
         self._limits, self._traffic = gateway.limits, gateway.traffic
-        self._replica = gateway.replica
+        self._dispatcher = gateway.replica.dispatcher
         self._client = client
-        self._stream = self._own_stream = self._replica.new_stream()
+        self._stream = self._own_stream = self._dispatcher.new_stream()
         """A pool's stream replaces its own from a pooled command until nothing is in flight, which keeps the order."""
         self._has_strays = False
         """True if a command may be in flight without a place in `_queue`. The stream never changes again."""
-        self._parser = Parser(self._replica.secret)
+        self._parser = Parser(self._dispatcher.secret)
         self._transactions = Transactions(
-            self._replica.secret, gateway.parse_limits(client), lambda item: gateway.answer(client, item)
+            self._dispatcher.secret, gateway.parse_limits(client), lambda item: gateway.answer(client, item)
         )
         client.watched = self._transactions.watched
         self._subscriptions = Subscriptions(
-            self, client, gateway.channels, self._replica.secret, gateway.parse_limits(client)
+            self, client, gateway.channels, self._dispatcher.secret, gateway.parse_limits(client)
         )
         self._pushed: list[bytes] = []
         """The bytes to send before further replies: messages, or the reply to a pooled command."""
@@ -181,7 +189,7 @@ class Connection(Endpoint):
         self._behind = b""
         first = next((at for at, each in enumerate(self._queue) if isinstance(each, Waiting)), len(self._queue))
         while len(self._queue) > first:
-            self._queue.pop().leave(self._replica)
+            self._queue.pop().leave(self._dispatcher)
         self.carrier.wake()
 
     @property
@@ -197,7 +205,7 @@ class Connection(Endpoint):
     def _parse(self, data: bytes) -> None:
         items = self._parser.feed(data, self._gateway.parse_limits(self._client))
         self.read_bytes = READ_BYTES if self._parser.held < READ_BYTES // 2 else 4 * READ_BYTES  # a large value
-        now_us = self._client.active_us = self._replica.now_us()
+        now_us = self._client.active_us = self._dispatcher.now_us()
         is_idle = not (self._outstanding or self.unsent or self._items or self._ending)
         if len(items) == 1 and is_idle and self._is_plain(items[0]):
             self._take_run(items[0], now_us)  # most clients send one command at a time
@@ -234,7 +242,7 @@ class Connection(Endpoint):
             for admitted in local.admit(self._client, self._gateway.shares.watching(self._client, item)):
                 queued, reads_here, user = self._transactions.scripts, self._client.reads_here, self._client.user
                 taken = self._gateway.scripts.take(admitted, parse_limits, queued, stale=reads_here, user=user)
-                for allowed in permissions.permitted(user, taken, self._replica.secret, parse_limits):
+                for allowed in permissions.permitted(user, taken, self._dispatcher.secret, parse_limits):
                     for each in self._transactions.take(allowed):
                         self._take(each, now_us)
             if not self._items and self._parser.held and halts(item):
@@ -248,11 +256,11 @@ class Connection(Endpoint):
             self._take_sessions(item, user, now_us)
             return
         if isinstance(item, Local) and user and stale.is_stale_read(item):
-            found = stale.ask(item.args, self._replica.secret, self._gateway.parse_limits(self._client), user)
+            found = stale.ask(item.args, self._dispatcher.secret, self._gateway.parse_limits(self._client), user)
             if isinstance(found, Run):
                 reader = stale.Aged(self, 1, self._client.dialect)
                 self._pend(now_us, reader)
-                self._replica.read_here(reader, self._stream, found.run, 1, self._deadline_us(now_us), reader.aged)
+                self._dispatcher.read_here(reader, self._stream, found.run, 1, self._deadline_us(now_us), reader.aged)
                 return
             item = found
         elif isinstance(item, Local):
@@ -293,7 +301,7 @@ class Connection(Endpoint):
                 break
             items.append(following)
             self._items.popleft()
-        for asked in sessions.ask(items, self._replica, limits, self._gateway.scripts, self._gateway.shares, user):
+        for asked in sessions.ask(items, self._dispatcher, limits, self._gateway.scripts, self._gateway.shares, user):
             if isinstance(asked, Refused):
                 self._take(asked, now_us)
             else:
@@ -303,7 +311,7 @@ class Connection(Endpoint):
         client = self._client
         is_idle = not (self._outstanding or self._pushed or self._items or self._has_strays or client.reads_here)
         is_lone = is_idle and item.commands == 1
-        if is_lone and first_operation(item.run) != _PUBLISH and (stream := self._replica.pool(self, item.run)):
+        if is_lone and first_operation(item.run) != _PUBLISH and (stream := self._dispatcher.pool(self, item.run)):
             self._stream, self._pooled_dialect, self._outstanding = stream, client.dialect, 1
             self._traffic.count(1, now_us)
             return
@@ -313,7 +321,7 @@ class Connection(Endpoint):
                 self._order(self._subscriptions.waiters(part), now_us)
             else:
                 pending = self._pend(now_us, Pending(self, commands, client.dialect))
-                submit = self._replica.read_here if reads_here else self._replica.submit
+                submit = self._dispatcher.read_here if reads_here else self._dispatcher.submit
                 submit(pending, self._stream, run, commands, self._deadline_us(now_us))
 
     def _order(self, runs: Iterable[tuple[bytes, Pending]], now_us: int) -> None:
@@ -323,7 +331,7 @@ class Connection(Endpoint):
 
     def _submit(self, run: bytes, commands: int, waiter: Waiter, now_us: int) -> None:
         self.strayed()
-        self._replica.submit(waiter, self._stream, run, commands, self._deadline_us(now_us))
+        self._dispatcher.submit(waiter, self._stream, run, commands, self._deadline_us(now_us))
 
     def strayed(self) -> None:
         """See `pending.Outlet`."""
@@ -409,7 +417,7 @@ class Connection(Endpoint):
             self.unsent -= size_bytes
             self._gateway.owes(-size_bytes)
             if self._items:
-                self._client.active_us = self._replica.now_us()
+                self._client.active_us = self._dispatcher.now_us()
                 self._take_items(self._client.active_us)
             if self._behind and not self._items and not self._is_blocked:
                 data, self._behind = self._behind, b""
@@ -440,7 +448,7 @@ class Connection(Endpoint):
         self._close()
         self._subscriptions.end()
         for pending in self._queue:
-            pending.leave(self._replica)
+            pending.leave(self._dispatcher)
         self._queue.clear()
         for item in self._transactions.forget():
-            self._take(item, self._replica.now_us())
+            self._take(item, self._dispatcher.now_us())

@@ -17,9 +17,6 @@ from epaxos.shell.admin import Administered
 class Host(Administered, Interface):
     """The part of the replica that local answers use."""
 
-    def now_us(self) -> int:
-        """Return the time of the monotonic clock."""
-
     def token_base(self) -> int:
         """See `Replica.token_base`."""
 
@@ -106,6 +103,8 @@ class Server:
     """The state that all connections share."""
 
     host: Host
+    now_us: Callable[[], int]
+    """Returns the time of the monotonic clock."""
     users: Users
     max_clients: int
     count_keys: Callable[[], int]
@@ -124,7 +123,7 @@ class Server:
 
     def client(self, number: int) -> Client:
         """Return the state of a new connection."""
-        now_us = self.host.now_us()
+        now_us = self.now_us()
         client = Client(number, connected_us=now_us, active_us=now_us)
         client.become(self.users.anonymous)
         return client

@@ -107,7 +107,7 @@ class Gateway:
         log: Log | None = None,
         carry: Carry = carry,
     ) -> None:
-        self.replica = replica
+        self.replica, dispatcher = replica, replica.dispatcher
         self._carry = carry
         self.limits = limits
         self._log = log
@@ -122,7 +122,7 @@ class Gateway:
         stored = replica.machine.script if isinstance(replica.machine, Publisher) else loaded_script
         loaded_share = replica.machine.loaded_share if isinstance(replica.machine, ScriptKeeper) else float
         self.scripts = Scripts(
-            replica.secret, stored, lambda: replica.cluster_version, self._widened, replica.token_base, loaded_share
+            dispatcher.secret, stored, lambda: replica.cluster_version, self._widened, replica.token_base, loaded_share
         )
         self._hinted_s = -math.inf
         """The time of the last log line about a script that touches the whole state."""
@@ -138,17 +138,17 @@ class Gateway:
         machine = replica.machine
         self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
         news = machine.news if isinstance(machine, Publisher) else Notifications(lambda key: None)
-        self.blocked_clients = BlockedClients(replica, limits.request_timeout_ms * 1_000, news)
+        self.blocked_clients = BlockedClients(dispatcher, limits.request_timeout_ms * 1_000, news)
         """The clients that wait for an element."""
         if isinstance(machine, KeyCounter):
             count_keys = machine.__len__ if count_keys is _no_keys else count_keys
             count_ends = machine.count_ends if count_ends is _no_ends else count_ends
         users = Users(password, replica.config.users, log)
         connected: dict[int, context.Client] = {}
-        self.shares = Shares(replica, limits, replica.config.users, connected.values())
+        self.shares = Shares(dispatcher, limits, replica.config.users, connected.values())
         self._server = context.Server(
-            replica, users, limits.connections, count_keys, count_ends, port, self.traffic, self.blocked_clients,
-            self.channels, self.shares, connected,
+            replica, dispatcher.now_us, users, limits.connections, count_keys, count_ends, port, self.traffic,
+            self.blocked_clients, self.channels, self.shares, connected,
         )  # fmt: skip
         self._ids = itertools.count(1)
 
@@ -302,7 +302,7 @@ async def serve_clients(
         loaded_script=loaded_script,
         port=port,
         log=log,
-        carry=replica.carry,
+        carry=replica.dispatcher.carry,
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(gateway.run)

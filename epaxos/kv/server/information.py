@@ -93,7 +93,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
                 "total_commands_processed",
                 sum(cast(int, status.get(name, 0)) for name in ("executed", "unlogged_reads")),
             ),
-            ("instantaneous_ops_per_sec", traffic.commands_per_s(context.server.host.now_us())),
+            ("instantaneous_ops_per_sec", traffic.commands_per_s(context.server.now_us())),
             ("total_net_input_bytes", traffic.input_bytes),
             ("total_net_output_bytes", traffic.output_bytes),
             ("rejected_connections", traffic.turned_away),

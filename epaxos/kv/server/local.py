@@ -244,7 +244,7 @@ def _client_list(context: Context) -> bytes:
 
 
 def _client_line(server: Server, client: Client) -> bytes:
-    now_us = server.host.now_us()
+    now_us = server.now_us()
     flags = b"P" * bool(client.subscriptions) + b"b" * (client.id in server.blocked_clients) + b"r" * client.reads_here
     return b"id=%d addr=%b laddr=%b name=%b age=%d idle=%d flags=%b db=0 resp=%d lib-name=%b lib-ver=%b\n" % (
         *(client.id, client.address.encode(), client.local_address.encode(), client.name),

@@ -76,8 +76,8 @@ class Pending:
     def drop(self) -> None:
         """Take note that the connection has ended, and no reply is wanted."""
 
-    def leave(self, replica: Canceller) -> None:
+    def leave(self, dispatcher: Canceller) -> None:
         """Cancel the commands without a reply: the client has gone."""
         if self.unanswered:
             self.drop()
-            replica.cancel(self)
+            dispatcher.cancel(self)

@@ -29,7 +29,7 @@ async def serve_store(clients_max: int, driver: Driver, listeners: Sequence[trio
         password=driver.config.password,
         port=addresses[0][1],
         log=driver.log,
-        carry=replica.carry,
+        carry=replica.dispatcher.carry,
     )
     at_gateway: set[trio.CancelScope] = set()
 

@@ -41,7 +41,7 @@ _NO_SESSION: Final = Refused(replies.error(b"ERR this is not the handle of a ses
 
 
 class Namer(Interface):
-    """The part of the replica that names sessions."""
+    """The part of the dispatcher that names sessions."""
 
     @property
     def secret(self) -> bytes:
@@ -90,11 +90,11 @@ def is_call(item: Item) -> TypeGuard[Local]:
 
 
 def ask(
-    items: Sequence[Local], replica: Namer, limits: ParseLimits, scripts: Scripts, shares: Shares, user: UserConfig
+    items: Sequence[Local], dispatcher: Namer, limits: ParseLimits, scripts: Scripts, shares: Shares, user: UserConfig
 ) -> Iterator[Asked | Refused]:
     """Yield the commands to replicate and the replies to wrong ones, in order. Several `items` are all calls."""
     if not is_call(items[0]):
-        yield _session(items[0].args, replica, shares, user)
+        yield _session(items[0].args, dispatcher, shares, user)
         return
     bytes_max = min(limits.run_bytes - RUN_HEADER.size, MAX_ENTRIES * ENTRY.size)
     commands: list[Command] = []
@@ -103,7 +103,7 @@ def ask(
         found = _call(item.args, limits, scripts, user)
         its_bytes = bytes_max if isinstance(found, Refused) else packed_bytes(found)  # a refusal ends the run
         if commands and size + its_bytes > bytes_max:
-            yield Asked(encode_run(replica.secret, commands), len(commands))
+            yield Asked(encode_run(dispatcher.secret, commands), len(commands))
             commands, size = [], 0
         if isinstance(found, Refused):
             yield found
@@ -111,7 +111,7 @@ def ask(
             commands.append(found)
             size += its_bytes
     if commands:
-        yield Asked(encode_run(replica.secret, commands), len(commands))
+        yield Asked(encode_run(dispatcher.secret, commands), len(commands))
 
 
 def handle_of(session: SessionId, *, fifo: bool) -> str:
@@ -119,18 +119,18 @@ def handle_of(session: SessionId, *, fifo: bool) -> str:
     return str(session) + (_FIFO if fifo else "")
 
 
-def _session(args: Sequence[bytes], replica: Namer, shares: Shares, user: UserConfig) -> Asked | Refused:
+def _session(args: Sequence[bytes], dispatcher: Namer, shares: Shares, user: UserConfig) -> Asked | Refused:
     if len(args) not in (3, 4):
         return Refused(wrong_arity("epaxos|session"))
     what, word = args[2].lower(), args[3] if len(args) == 4 else None
     if what == b"open" and (word is None or word.lower() == b"fifo"):
-        session = replica.new_session()
+        session = dispatcher.new_session()
         if not user.is_free:
             session = session.with_tag(user.tag)
             if refused := shares.open_session(user, session):
                 return refused
         handle = handle_of(session, fifo=word is not None)
-        return Asked(open_run(replica.secret, session, fifo=word is not None), 1, replies.bulk(handle.encode()))
+        return Asked(open_run(dispatcher.secret, session, fifo=word is not None), 1, replies.bulk(handle.encode()))
     if what == b"close" and word is not None:
         found = _parse_handle(word, user)
         if isinstance(found, Refused):

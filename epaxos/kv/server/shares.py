@@ -39,7 +39,7 @@ class Holder(Interface):
 
 
 class Keeper(Interface):
-    """The part of the replica that shares use."""
+    """The part of the dispatcher that shares use."""
 
     @property
     def session_table(self) -> Sessions:
@@ -58,9 +58,9 @@ class Shares:
     """Tells whether a user may take more. `connected` is a live view of the replica's connections."""
 
     def __init__(
-        self, replica: Keeper, limits: LimitsConfig, users: Sequence[UserConfig], connected: Collection[Holder]
+        self, dispatcher: Keeper, limits: LimitsConfig, users: Sequence[UserConfig], connected: Collection[Holder]
     ) -> None:
-        self._replica = replica
+        self._dispatcher = dispatcher
         self._limits = limits
         self._readers = [user for user in users if is_reader(user)]
         self._connected = connected
@@ -81,7 +81,7 @@ class Shares:
         if sum(self._sessions_of(each.tag) for each in group) >= most:
             whose = "the role read" if is_reader(user) else f"user {user.name}"
             return Refused(replies.failure(Rejected("busy", f"{whose} has its share of limits.sessions, {most}")))
-        self._opening[user.tag][session] = self._replica.now_us() + self._limits.request_timeout_ms * 1_000
+        self._opening[user.tag][session] = self._dispatcher.now_us() + self._limits.request_timeout_ms * 1_000
         return None
 
     def close_session(self, session: SessionId) -> None:
@@ -103,7 +103,7 @@ class Shares:
         return group, max(1, int(share * limit))
 
     def _sessions_of(self, tag: int) -> int:
-        table, opening, now_us = self._replica.session_table, self._opening[tag], self._replica.now_us()
+        table, opening, now_us = self._dispatcher.session_table, self._opening[tag], self._dispatcher.now_us()
         while opening and ((first := next(iter(opening))) in table or opening[first] <= now_us):
             del opening[first]
         return table.tagged[tag] + len(opening)

@@ -58,6 +58,7 @@ class Conversation:
         self.client.become(Users().anonymous)
         self.server = Server(
             self.host,
+            self.host.now_us,
             Users(),
             10_000,
             lambda: 5,

@@ -1,0 +1,162 @@
+"""Passes commands to the driver of the running incarnation, for `Replica`, its sessions and the Redis front end.
+
+This is the internal side of a `Replica`. It deals in packed commands, waiters and deadlines, which no program sees.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import trio
+
+from epaxos.command import Command
+from epaxos.engine.submission import StaleRead, Submit, SubmitSingly, Waiter
+from epaxos.errors import Rejected, Unknown
+from epaxos.machines.interface import StateMachine
+from epaxos.machines.opaque import result_of
+from epaxos.net.endpoint import Endpoint
+from epaxos.packing import encode_run
+from epaxos.sessions.stamps import SessionId
+from epaxos.sessions.table import Outcome, Sessions
+from epaxos.shell.driver import Driver
+from epaxos.shell.proposals import Proposal, runs_of
+
+NOT_OPAQUE: Final = "opaque commands are for a StateMachine, and this replica runs a machine of batches"
+
+
+class Dispatcher:
+    """Submits the commands of all clients of one replica. `embedding/restart.py` has one that outlasts a restart."""
+
+    def __init__(self, driver: Driver) -> None:
+        self.attached: Driver | None = driver
+        """The driver of the present incarnation, or None between two incarnations."""
+        self.secret = driver.config.secret
+        """The key of the hash of keys."""
+        self.is_opaque = isinstance(driver.machine, StateMachine)
+        """True if the machine is a `StateMachine`, which takes opaque commands."""
+        self._config = driver.config
+        self._clock = driver.clock
+        self._streams = itertools.count(1)
+
+    @property
+    def driver(self) -> Driver:
+        """The driver of the present incarnation. Raises Rejected between two incarnations."""
+        if self.attached is None:
+            raise Rejected("busy", "the replica is loading a snapshot")
+        return self.attached
+
+    async def running(self) -> Driver | None:
+        """See `consumer.Running`."""
+        return None if self.attached is None or self.attached.is_closed else self.attached
+
+    def new_stream(self) -> int:
+        """Return a number for a connection: conflicting commands of one stream take effect in order."""
+        return next(self._streams)
+
+    def new_session(self) -> SessionId:
+        """Return a name for a session to open: no other replica gives it, nor this one again."""
+        return self.driver.engine.new_session()
+
+    @property
+    def session_table(self) -> Sessions:
+        """The open sessions of the cluster, as far as this replica has executed."""
+        return self.driver.engine.applied.sessions
+
+    def now_us(self) -> int:
+        """Return the time of the monotonic clock that deadlines are counted on."""
+        return round(self._clock.current_time() * 1_000_000)
+
+    def cluster_time_ms(self) -> int:
+        """See `Engine.time_ms`."""
+        return self.driver.cluster_time_ms()
+
+    @property
+    def differing_capabilities(self) -> Mapping[str, bytes]:
+        """See `PeerCapabilities.differing`."""
+        return self.driver.capabilities.differing
+
+    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+        """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
+        self.driver.put(Submit(waiter, stream, run, count, deadline_us))
+
+    def pool(self, waiter: Waiter, run: bytes) -> int:
+        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
+        driver = self.driver
+        return driver.pools.add(waiter, run, self._streams) if driver.is_busy else 0
+
+    def read_here(
+        self,
+        waiter: Waiter,
+        stream: int,
+        run: bytes,
+        count: int,
+        deadline_us: int,
+        aged: Callable[[int | None], None] = lambda age_ms: None,
+    ) -> None:
+        """See `submission.StaleRead`. Otherwise as `submit`."""
+        self.driver.put(StaleRead(waiter, stream, run, count, deadline_us, aged))
+
+    def cancel(self, waiter: Waiter) -> None:
+        """See `submission.Cancel`."""
+        self.driver.cancel(waiter)
+
+    async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
+        """Move the bytes of a client's connection until it ends; see `net/endpoint.py`."""
+        return await self.driver.loop.carry(stream, endpoint, rest)
+
+    async def ask(self, command: Command) -> bytes:
+        """Have an opaque command applied, as `Replica.propose` does."""
+        if not self.is_opaque:
+            raise TypeError(NOT_OPAQUE)
+        driver = self.attached
+        if driver is not None and not driver.is_closed and (leave := driver.pools.join(command, self._streams)):
+            outcome: Outcome = await trio.lowlevel.wait_task_rescheduled(leave)
+            if isinstance(outcome, bytes):
+                return result_of(outcome)
+            if isinstance(outcome, Unknown) or outcome.reason != "closed":  # otherwise the next incarnation may take it
+                raise outcome
+        driver = leave = None  # they hold the old state, while the next incarnation loads its own
+        return result_of(await self.ask_run(encode_run(self.secret, (command,))))
+
+    async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
+        """Submit one packed command, and wait for its outcome. With `stale` it reads the state here."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        waiter = Proposal(1)
+        (self.read_here if stale else self.submit)(waiter, next(self._streams), run, 1, self._deadline_us())
+        try:
+            await waiter.wait()
+        except trio.Cancelled:
+            if self.attached is not None:
+                self.cancel(waiter)
+            raise
+        (outcome,) = waiter.outcomes
+        if isinstance(outcome, bytes):
+            return outcome
+        # When the engine and the caller's own cancel scope give up at the same moment, the scope has the word.
+        await trio.lowlevel.checkpoint()
+        raise outcome
+
+    async def ask_many(self, commands: list[Command]) -> list[Outcome]:
+        """Submit opaque commands in one stream, and return the outcome of each."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        stream, deadline_us, waiters = self.new_stream(), self._deadline_us(), []
+        for run, count in runs_of(self.secret, commands, self._config.limits):
+            waiters.append(Proposal(count))
+            if isinstance(run, Rejected):
+                waiters[-1].fail(0, count, run)
+            else:
+                self.driver.put(SubmitSingly(waiters[-1], stream, run, count, deadline_us))
+        try:
+            for waiter in waiters:
+                await waiter.wait()
+        except trio.Cancelled:
+            for waiter in waiters if self.attached is not None else ():
+                self.cancel(waiter)
+            raise
+        return [outcome for waiter in waiters for outcome in waiter.outcomes]
+
+    def _deadline_us(self) -> int:
+        """Return a new command's deadline. It is not the caller's own, since a whole batch shares the earliest one."""
+        return self.now_us() + self._config.limits.request_timeout_ms * 1_000
