@@ -25,7 +25,7 @@ EXEMPT: Final = ("testing", "bench")
 DRIVING: Final = {"replay", "turn", "shut"}
 VIEWS: Final = {
     *("applied", "snapshots", "configuration", "epoch", "lane", "me", "n", "has_work"),
-    *("entries", "lag_us", "new_session", "reload_protocol", "state_age_ms", "status"),
+    *("entries", "lag_us", "new_session", "reload_protocol", "state_age_ms", "status", "time_ms"),
     *("executor.executed", "protocol.obstacle", "protocol.status"),
     *("preflight.fitness", "preflight.obstacle", "preflight.own_obstacle", "preflight.present_obstacle"),
 }

@@ -166,7 +166,7 @@ _ROWS: Final = (
         "batches are never earlier than the Stop",
         (
             "epaxos.engine.core",
-            "return self._clock.time_ms(self._out.now, self.applier.newest_ms)",
+            "return self.time_ms(self._out.now)",
             "return max(self.applier.newest_ms, self._clock.time_ms(self._out.now, 0))",
         ),
     ),

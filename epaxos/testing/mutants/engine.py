@@ -27,8 +27,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applied_log",
-                "cbor.dumps([VERSION, groups, voids])",
-                "cbor.dumps([VERSION, groups, []])",
+                "[VERSION, groups, voids, replies] if replies else [VERSION, groups, voids]",
+                "[VERSION, groups, [], replies] if replies else [VERSION, groups, []]",
             ),
         ),
     ),
