@@ -22,10 +22,11 @@ if TYPE_CHECKING:
     from epaxos.client import Change, Client, ResponseError, Stale
     from epaxos.client.foreign import AsyncioClient, SyncClient
     from epaxos.config import Config
+    from epaxos.embedding.changes import Call, calls_of, follow
+    from epaxos.embedding.decided import now, random, uuid
     from epaxos.embedding.foreign import SyncReplica
-    from epaxos.embedding.machine import Call, calls_of
     from epaxos.embedding.opening import open_replica
-    from epaxos.embedding.proxy import replica_of, replicate
+    from epaxos.embedding.proxy import replica_of, replicate, stale
     from epaxos.embedding.replicated import Replicated, reads, writes
     from epaxos.embedding.state import state_of
     from epaxos.engine.apply.applied_log import LogEntry
@@ -75,14 +76,19 @@ __all__ = [
     "Unknown",
     "__version__",
     "calls_of",
+    "follow",
     "load_state",
+    "now",
     "open_replica",
+    "random",
     "reads",
     "recover",
     "replica_of",
     "replicate",
     "restore",
+    "stale",
     "state_of",
+    "uuid",
     "writes",
 ]
 
@@ -90,7 +96,7 @@ __version__: Final = VERSION
 
 _HOMES: Final = {
     "AsyncioClient": "epaxos.client.foreign",
-    "Call": "epaxos.embedding.machine",
+    "Call": "epaxos.embedding.changes",
     "Change": "epaxos.client",
     "Client": "epaxos.client",
     "Config": "epaxos.config",
@@ -115,15 +121,20 @@ _HOMES: Final = {
     "SyncClient": "epaxos.client.foreign",
     "SyncReplica": "epaxos.embedding.foreign",
     "Unknown": "epaxos.errors",
-    "calls_of": "epaxos.embedding.machine",
+    "calls_of": "epaxos.embedding.changes",
+    "follow": "epaxos.embedding.changes",
     "load_state": "epaxos.backup.load",
+    "now": "epaxos.embedding.decided",
     "open_replica": "epaxos.embedding.opening",
+    "random": "epaxos.embedding.decided",
     "reads": "epaxos.embedding.replicated",
     "recover": "epaxos.backup.recover",
     "replica_of": "epaxos.embedding.proxy",
     "replicate": "epaxos.embedding.proxy",
     "restore": "epaxos.backup.restore",
+    "stale": "epaxos.embedding.proxy",
     "state_of": "epaxos.embedding.state",
+    "uuid": "epaxos.embedding.decided",
     "writes": "epaxos.embedding.replicated",
 }
 

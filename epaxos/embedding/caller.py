@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+import itertools
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import cbor2
 import trio
 
-from epaxos.embedding.machine import array_of
+from epaxos.embedding.commands import HEADER_SINCE, SEED_BYTES, array_of, command_of
+from epaxos.embedding.deploys import obstacle
+from epaxos.embedding.machine import ObjectMachine
+from epaxos.embedding.schema import Schema
 from epaxos.errors import Rejected, Unknown
 from epaxos.machines.opaque import opaque_query, result_of
 from epaxos.packing import encode_run
 from epaxos.replica import Replica
+from epaxos.runtime.clock import wall_us
 from epaxos.sessions.session import Session, close_session
 from epaxos.sessions.stamps import NOT_KEPT, SessionId
 
@@ -21,6 +28,10 @@ PAUSE_S: Final = 0.05
 """The time between two attempts."""
 CLOSE_S: Final = 1.0
 """The longest wait for the end of the session. Without a quorum it expires later."""
+REPORT_S: Final = 1.0
+"""The wait of a call that a voter cannot run. That voter may just have restarted, and its report be under way."""
+CLOCK_KEYS_MAX: Final = 20_000
+"""With more keys in the `KeyClock`, one write goes without its keys. It conflicts with all, and frees the table."""
 _PASSING: Final = frozenset({"busy", "deadline", "no_quorum"})
 
 
@@ -54,38 +65,63 @@ class _Attempts:
 class Caller:
     """Sends the calls of one program to its replica."""
 
-    def __init__(self, replica: Replica, timeout_s: float, *, reads_stale: bool = False) -> None:
-        self._read = self._read_stale if reads_stale else replica.read
+    def __init__(self, replica: Replica, schema: Schema, timeout_s: float, *, reads_stale: bool = False) -> None:
         self.replica = replica
+        self._dispatcher = replica.dispatcher
+        self._schema = schema
         self._timeout_s = timeout_s
+        self._reads_stale = reads_stale
         self._session: Session | None = None
         self._opening = trio.Lock()
+        self._is_legacy = True
+        self._is_freeing = False
+        """True while a write is under way that frees the table of the `KeyClock`."""
+        self._seeds = itertools.count(secrets.randbits(8 * SEED_BYTES - 1))
 
-    async def ask(self, calls: Sequence[bytes], keys: Collection[bytes], writes: bool) -> list[Any]:
+    def is_legacy(self) -> bool:
+        """True while a replica may run 0.2.0, so that calls must have its format. Any thread may ask."""
+        if self._is_legacy:
+            with suppress(Rejected):  # the replica is loading a snapshot
+                self._is_legacy = self.replica.cluster_version < HEADER_SINCE
+        return self._is_legacy
+
+    async def ask(self, calls: Sequence[bytes], keys: list[bytes], writes: bool, stale: bool = False) -> list[Any]:
         """Have calls applied as one command, and return their outcomes. Raises Rejected or Unknown."""
-        command, attempts = array_of(calls), _Attempts()
+        attempts = _Attempts()
         with trio.move_on_after(self._timeout_s):
             if writes:
-                return list(cbor2.loads(await self._write(command, keys, attempts)))
-            return list(cbor2.loads(await attempts.make(partial(self._read, command, reads=keys))))
+                return list(cbor2.loads(await self._write(calls, keys, attempts)))
+            read = self._read_stale if stale or self._reads_stale else self._read
+            return list(cbor2.loads(await attempts.make(partial(read, calls, keys))))
         cause = attempts.last if isinstance(attempts.last, Rejected) else "is a majority up? See `epaxos status`"
         why = f"no result within {self._timeout_s:g} s ({cause})"
         raise Unknown(why) if attempts.may_have_applied else Rejected("deadline", why)
 
-    async def ask_one(self, call: bytes, keys: Collection[bytes], writes: bool) -> Any:
+    async def ask_one(self, call: bytes, keys: list[bytes], writes: bool, stale: bool = False) -> Any:
         """As `ask`, for one call."""
-        return (await self.ask([call], keys, writes))[0]
+        return (await self.ask([call], keys, writes, stale))[0]
 
-    async def _read_stale(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
-        run = encode_run(self.replica.config.secret, [opaque_query(query, reads=reads)])
-        return result_of(await self.replica.dispatcher.ask_run(run, stale=True))
+    def _command(self, calls: Sequence[bytes], keys: list[bytes], default_ms: int = 0) -> bytes:
+        """Return the command for one attempt. Raises Rejected while the cluster time is unknown."""
+        if self.is_legacy():
+            return array_of(calls)
+        if not (time_ms := self._dispatcher.cluster_time_ms() or default_ms):
+            raise Rejected("no_quorum", "no clocks of a majority are known: is a majority up? See `epaxos status`")
+        return command_of(calls, time_ms, next(self._seeds).to_bytes(SEED_BYTES), keys)
 
-    async def _write(self, command: bytes, keys: Collection[bytes], attempts: _Attempts) -> bytes:
+    async def _read(self, calls: Sequence[bytes], keys: list[bytes]) -> bytes:
+        return await self.replica.read(self._command(calls, keys), reads=keys)
+
+    async def _read_stale(self, calls: Sequence[bytes], keys: list[bytes]) -> bytes:
+        query = opaque_query(self._command(calls, keys, wall_us() // 1000), reads=keys)
+        return result_of(await self._dispatcher.ask_run(encode_run(self._dispatcher.secret, [query]), stale=True))
+
+    async def _write(self, calls: Sequence[bytes], keys: list[bytes], attempts: _Attempts) -> bytes:
         while True:
             session, number = await attempts.make(self._take)
             try:
-                propose = partial(session.propose, command, writes=keys, number=number)
-                return bytes(await attempts.make(propose, has_effect=True))
+                await attempts.make(partial(self._await_voters, calls))
+                return bytes(await attempts.make(partial(self._propose, session, number, calls, keys), has_effect=True))
             except Rejected as error:
                 if error.reason != "session_closed":
                     raise
@@ -93,6 +129,27 @@ class Caller:
                     self._session = None
             finally:
                 session.give_up(number)
+
+    async def _await_voters(self, calls: Sequence[bytes]) -> None:
+        """Raise Rejected if a voter cannot run one of the calls. Only a lone call waits, so that it delays no other."""
+        waited_s = 0.0
+        while voters := self._dispatcher.differing_capabilities:
+            why = next(filter(None, (obstacle(self._schema, call, voters) for call in calls)), "")
+            if not why:
+                return
+            if len(calls) > 1 or waited_s >= min(REPORT_S, self._timeout_s / 2):
+                raise Rejected("too_new", why)
+            waited_s += PAUSE_S
+            await trio.sleep(PAUSE_S)
+
+    async def _propose(self, session: Session, number: int, calls: Sequence[bytes], keys: list[bytes]) -> bytes:
+        if self._is_freeing or len(cast(ObjectMachine, self.replica.machine).clock.times_ms) <= CLOCK_KEYS_MAX:
+            return await session.propose(self._command(calls, keys), writes=keys, number=number)
+        self._is_freeing = True
+        try:
+            return await session.propose(self._command(calls, []), number=number)
+        finally:
+            self._is_freeing = False
 
     async def _take(self) -> tuple[Session, int]:
         if self._session is None:
@@ -106,4 +163,4 @@ class Caller:
         """End the session, if a quorum answers soon."""
         if self._session is not None:
             with trio.move_on_after(CLOSE_S):
-                await close_session(self.replica.dispatcher, SessionId.parse(self._session.id))
+                await close_session(self._dispatcher, SessionId.parse(self._session.id))

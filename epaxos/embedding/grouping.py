@@ -7,6 +7,7 @@ import copy
 from typing import Any, Final
 
 from epaxos.embedding.caller import Caller
+from epaxos.errors import Rejected
 from epaxos.runtime.bridge import Bridge
 
 CALLS_MAX: Final = 256
@@ -24,6 +25,7 @@ class _Group:
         self.writes = writes
         self.calls: list[bytes] = []
         self.keys: list[bytes] = []
+        self.keys_of_calls: list[list[bytes]] = []
         self.futures: list[asyncio.Future[Any]] = []
         self.size = 0
 
@@ -65,6 +67,7 @@ class Grouping:
                 group = groups[kind] = _Group(writes)
             group.calls.append(call)
             group.keys += keys
+            group.keys_of_calls.append(keys)
             group.futures.append(future)
             group.size += size
         for group in groups.values():
@@ -76,10 +79,21 @@ class Grouping:
         asked = asyncio.wrap_future(self._bridge.call(self._caller.ask, group.calls, group.keys, group.writes))
         asked.add_done_callback(lambda _: self._answer(group, asked))
 
+    def _send_singly(self, group: _Group) -> None:
+        for call, keys, future in zip(group.calls, group.keys_of_calls, group.futures, strict=True):
+            if not future.done():
+                single = _Group(group.writes)
+                single.calls, single.keys, single.futures = [call], keys, [future]
+                self._send(single)
+
     def _answer(self, group: _Group, asked: asyncio.Future[list[Any]]) -> None:
         if group.writes:
             self._in_flight.difference_update(group.keys)
-        if error := asked.exception():
+        error = asked.exception()
+        if isinstance(error, Rejected) and error.reason == "too_new" and len(group.calls) > 1:
+            self._send_singly(group)  # the other calls may be ones that every voter can run
+            return
+        if error:
             for future in group.futures:
                 if not future.done():
                     future.set_exception(copy.copy(error))

@@ -1,42 +1,31 @@
-"""The state machine of a replicated object.
-
-A command is a CBOR array of calls (`method.py`), and its reply an array of their outcomes. An outcome is the result, or
-an exception under the tag `_RAISED`. Snapshots are the job of `state.py`.
-"""
+"""The state machine of a replicated object. It applies commands (`commands.py`), and leaves snapshots to `state.py`."""
 
 from __future__ import annotations
 
-import functools
-import sys
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from typing import Any, Final, NamedTuple
-
-import cbor2
+from collections import deque
+from collections.abc import Callable, Iterable
+from time import perf_counter
+from typing import Any, Final
 
 from epaxos import cbor
+from epaxos.embedding.commands import array_of, parse
+from epaxos.embedding.decided import RUNNING, Decided, KeyClock
+from epaxos.embedding.deploys import capabilities_of
 from epaxos.embedding.method import SIMPLE, Method
+from epaxos.embedding.outcomes import is_host_failure, raised
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import Schema, schema_of
 from epaxos.embedding.state import ObjectState
-from epaxos.embedding.values import SCALARS, Codec
-from epaxos.engine.apply.applied_log import LogEntry
-from epaxos.errors import MachineError, Refused, Rejected, Unknown
-from epaxos.machines.interface import StateMachine
+from epaxos.embedding.values import SCALARS
+from epaxos.errors import MachineError, Refused
+from epaxos.machines.interface import DescribedMachine
 
-HOST_ERRORS: Final = (MemoryError, OSError, RecursionError, ImportError, SystemError)
-"""Exceptions that another host may not raise. Going on after one would let the replicas diverge."""
-_RAISED: Final = 26
-"""Content: [[[module, class], …], text, the encoding of [args, attributes] or null]."""
+SLOW_S: Final = 1.0
+"""A command that runs for this long is reported. The replica answers neither calls nor peers meanwhile."""
+_CONTAINERS: Final = (dict, list, set, deque, bytearray)
 
 
-def array_of(items: Sequence[bytes]) -> bytes:
-    """Return the CBOR array of encoded items. Its head is the encoding of their number, with another major type."""
-    count = cbor.dumps(len(items))
-    return b"".join([bytes([0x80 | count[0]]), count[1:], *items])
-
-
-class ObjectMachine(StateMachine):
+class ObjectMachine(DescribedMachine):
     """Applies calls to an instance of a replicated class."""
 
     def __init__(self, make: Callable[[], Replicated]) -> None:
@@ -44,6 +33,12 @@ class ObjectMachine(StateMachine):
         self._schema = schema_of(make)
         self.stored = ObjectState(make)
         self.state = self.stored.object
+        self.clock = KeyClock()
+        self.capabilities = capabilities_of(self._schema)
+        self.commands = 0
+        """The number of commands that have run here, reads included."""
+        self.warnings: dict[tuple[str, str], str] = {}
+        """The text of each event that `supervision.py` has not logged yet, by the event's name and its methods."""
         vars(self).update(machine_name=self.stored.name)
 
     @property
@@ -51,104 +46,89 @@ class ObjectMachine(StateMachine):
         return self.stored.snapshot_version
 
     def apply(self, command: bytes) -> bytes:
-        if not (calls := _calls_in(command)):
+        header, calls = parse(command)
+        if not calls:
             raise Refused("this replica runs a replicated object: call its methods instead of proposing bytes")
-        return array_of([self._call(call) for call in calls])
+        writes = method_of(self._schema, calls[0]).writes  # reads and writes share no command
+        if writes and header is not None:
+            self.stored.is_legacy = False
+            if not header[2]:
+                self.clock.advance(0, ())
+        outline = None if writes else _outline(self.state)
+        self.commands += 1
+        began_s, token = perf_counter(), RUNNING.set(Decided(header, self.clock, writes))
+        try:
+            reply = array_of([self._call(call, header is None) for call in calls])
+        finally:
+            RUNNING.reset(token)
+        if (took_s := perf_counter() - began_s) >= SLOW_S:
+            text = f"ran for {took_s:.1f} s, in which the replica answered neither calls nor peers"
+            self._warn("slow_method", calls, f"{text}: do long work outside of the method, or in several calls")
+        if outline is not None and outline != _outline(self.state):
+            text = "changed the state at this replica only: change nothing there, or mark it with `@epaxos.writes`"
+            self._warn("read_changed_state", calls, text)
+        return reply
 
-    def _call(self, call: list[Any]) -> bytes:
-        method, args, kwargs = _decode(self._schema, call)
+    def _call(self, call: list[Any], is_legacy: bool) -> bytes:
+        """Run one call, and return its outcome. Raises MachineError if another replica may have another one."""
+        method, args, kwargs = decode(self._schema, call)
         try:
-            result = method.function(self.state, *args, **kwargs)
-        except Exception as error:
-            if method.writes and isinstance(error, HOST_ERRORS):
-                raise MachineError(
-                    f"{method.function.__qualname__} raised {error!r}, which depends on the host"
-                ) from error
-            method.bind(args, kwargs)  # raises for the call of a release with other parameters, which may apply it
-            return _raised(self._schema.codec, error)
+            result = method.function(self.state if method.part is None else method.part(self.state), *args, **kwargs)
+        except BaseException as error:
+            if is_host_failure(error):
+                if isinstance(error, KeyboardInterrupt):
+                    raise
+                if method.writes:
+                    raise MachineError(f"{method} raised {error!r}, which depends on the host") from error
+            if isinstance(error, TypeError):
+                method.bind_logged(args, kwargs)
+            return raised(error, self._dumps(is_legacy), is_whole=not is_legacy)
         try:
-            return cbor.dumps(result) if type(result) in SIMPLE else self._schema.codec.dumps_legacy(result)
+            return cbor.dumps(result) if type(result) in SIMPLE else self._dumps(is_legacy)(result)
         except (TypeError, ValueError, AttributeError) as error:
-            return _raised(self._schema.codec, TypeError(f"{method.name} was applied, but has no result: {error}"))
+            failure = TypeError(f"{method} was applied, but has no result: {error}")
+            return raised(failure, self._dumps(is_legacy), is_whole=False)
+
+    def _dumps(self, is_legacy: bool) -> Callable[[Any], bytes]:
+        codec = self._schema.codec
+        return codec.dumps_legacy if is_legacy else codec.dumps
+
+    def _warn(self, event: str, calls: list[list[Any]], text: str) -> None:
+        methods = " or ".join(sorted({str(method_of(self._schema, call)) for call in calls}))
+        self.warnings[event, methods] = f"{methods} {text}"
 
     def save(self) -> Iterable[bytes]:
         return self.frozen_view()
 
     def frozen_view(self) -> Iterable[bytes]:
-        return self.stored.freeze()
+        return self.stored.freeze(self.clock.save())
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        self.stored.load(chunks)
+        self.clock = KeyClock(self.stored.load(chunks))
         self.state = self.stored.object
 
 
-def _calls_in(command: bytes) -> list[list[Any]]:
-    """Return the calls, or none for other bytes that a program has proposed."""
-    try:
-        calls = cbor2.loads(command)
-    except cbor2.CBORDecodeError as error:
-        if isinstance(error.__cause__, HOST_ERRORS):
-            raise
-        return []
-    return calls if type(calls) is list and all(type(call) is list and len(call) > 1 for call in calls) else []
+def _outline(state: Replicated) -> list[object]:
+    """Return the identity or the size of each attribute. A change deeper down shows when states are compared."""
+    outline: list[object] = []
+    for value in vars(state).values():
+        if isinstance(value, Replicated):
+            outline += _outline(value)
+        else:
+            outline.append(len(value) if isinstance(value, _CONTAINERS) else id(value))
+    return outline
 
 
-def _decode(schema: Schema, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
-    method, args = schema.methods.get(call[0]), call[1]
-    if method is None:
+def method_of(schema: Schema, call: list[Any]) -> Method:
+    """Return the method of a call in the log. Raises MachineError if the class lacks it."""
+    if (method := schema.methods.get(call[0])) is None:
         raise MachineError(f"{schema.cls.__name__} has no method {call[0]!r} here: run the release that has it")
+    return method
+
+
+def decode(schema: Schema, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
+    """Return the method and the arguments of a call in the log. Raises MachineError or UnknownType."""
+    method, args = schema.methods.get(call[0]) or method_of(schema, call), call[1]
     if not SCALARS.issuperset(map(type, args)):
         args = schema.codec.restore(args)
     return method, args, schema.codec.restore(call[2]) if len(call) > 2 else {}
-
-
-def _raised(codec: Codec, error: Exception) -> bytes:
-    classes = [[each.__module__, each.__qualname__] for each in type(error).__mro__]
-    text, content = "", None
-    with suppress(Exception):  # `__str__` is code of the program, and may depend on the arguments
-        text = str(error).encode(errors="backslashreplace").decode()
-    with suppress(TypeError, ValueError, AttributeError):
-        content = codec.dumps_legacy([error.args, vars(error)])
-    return cbor2.dumps(cbor2.CBORTag(_RAISED, [classes, text, content]))
-
-
-def result_of(codec: Codec, outcome: Any) -> Any:
-    """Return the result in a decoded outcome, or raise its exception."""
-    if type(outcome) is not cbor2.CBORTag or outcome.tag != _RAISED:
-        return codec.restore(outcome)
-    classes, text, content = outcome.value
-    args, attributes = ((text,), {}) if content is None else codec.loads(content)
-    for module, name in classes:
-        with suppress(
-            KeyError, AttributeError, TypeError
-        ):  # a class that cannot be found or made gives way to its base
-            kind: Any = functools.reduce(getattr, name.split("."), sys.modules[module])
-            if issubclass(kind, Exception) and not issubclass(kind, Rejected | Unknown):  # the call was applied
-                error = kind(*args) if module == "builtins" else kind.__new__(kind)
-                error.args = args
-                vars(error).update(attributes)
-                break
-    else:
-        error = Refused(text)
-    raise error
-
-
-class Call(NamedTuple):
-    """One call of a method that writes, as the log has it. It may have raised an exception."""
-
-    id: str
-    """The identifier of the call. It is the same at every replica."""
-    method: str
-    arguments: dict[str, Any]
-    """By the names of the parameters, defaults included."""
-
-
-def calls_of(cls: type[Replicated], entry: LogEntry) -> list[Call]:
-    """Return the calls in an entry of the log of a replicated object, in order."""
-    calls = []
-    for number, call in enumerate(_calls_in(entry.payload)):
-        method, args, kwargs = _decode(schema_of(cls), call)
-        bound = method.bind(args, kwargs)
-        bound.apply_defaults()
-        calls.append(Call(f"{entry.id}.{number}", method.name, dict(bound.arguments)))
-    return calls

@@ -1,7 +1,4 @@
-"""One method of a replicated class, and a call of it as bytes with keys.
-
-A call is the CBOR array `[method, [argument, …]]`, with a map of keyword arguments as a third item if there are any.
-"""
+"""One method of a replicated class, and a call of it as bytes with keys. `commands.py` has the format."""
 
 from __future__ import annotations
 
@@ -11,12 +8,14 @@ import types
 import typing
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
 
 from epaxos import cbor
 from epaxos.embedding.replicated import Access
 from epaxos.embedding.values import SCALARS, Codec
+from epaxos.errors import MachineError
 
 KEY_BYTES_MAX: Final = 256
 """Longer keys are cut. Two that begin alike then conflict, which is slower and never wrong."""
@@ -30,13 +29,16 @@ class Method:
     """One replicated method."""
 
     def __init__(self, name: str, function: Callable[..., Any], access: Access, codec: Codec) -> None:
+        """The `name` of a method of a nested object begins with the path of that object, as in `jobs.put`."""
         self.name = name
+        self.part = attrgetter(name.rpartition(".")[0]) if "." in name else None
+        """The function that finds the nested object in the state, or None for a method of the class itself."""
         self.function = function
         self.writes = access.writes
         self._keys = access.keys
         self._codec = codec
         parameters = list(inspect.signature(function).parameters.values())[1:]
-        self._signature = inspect.Signature(parameters)
+        self.signature = inspect.Signature(parameters)
         hints = hints_of(function)
         self._classes = {
             each.name: (object,) if each.kind.name.startswith("VAR") else _classes(hints.get(each.name, object))
@@ -47,22 +49,38 @@ class Method:
         """A call with this many positional arguments needs no binding."""
         self._places = [list(self._classes).index(key) for key in self._keys]
 
+    def __str__(self) -> str:
+        return self.function.__qualname__
+
     def bind(self, args: Iterable[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
         """Match arguments with parameters. Raises TypeError."""
         try:
-            return self._signature.bind(*args, **kwargs)
+            return self.signature.bind(*args, **kwargs)
         except TypeError as error:
-            raise TypeError(f"{self.function.__qualname__}(): {error}") from None
+            raise TypeError(f"{self}(): {error}") from None
 
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, list[bytes]]:
-        """Return a call and its keys, or no keys for the whole state. Raises TypeError or ValueError."""
+    def bind_logged(self, args: Iterable[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+        """As `bind`, for a call in the log. Raises MachineError, since a release with other parameters applies it."""
+        try:
+            return self.bind(args, kwargs)
+        except TypeError as error:
+            raise MachineError(f"a call in the log does not fit {error}. Run the release that made the call") from None
+
+    def encode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], is_legacy: bool = False
+    ) -> tuple[bytes, list[bytes]]:
+        """Return a call and its keys, or no keys for the whole state. Raises TypeError or ValueError.
+
+        0.2.0 can read a call that `is_legacy`.
+        """
         values = args
         if kwargs or len(args) != self._arity or not all(map(isinstance, args, self._classes.values())):
             values = self._checked(args, kwargs)
         if not kwargs and SIMPLE.issuperset(map(type, args)):
             data = cbor.dumps((self.name, args))
         else:
-            data = self._codec.dumps_legacy([self.name, list(args), kwargs] if kwargs else [self.name, list(args)])
+            dumps = self._codec.dumps_legacy if is_legacy else self._codec.dumps
+            data = dumps([self.name, list(args), kwargs] if kwargs else [self.name, list(args)])
         keys: list[bytes] = []
         for place in self._places:
             _add_keys(values[place], keys)
@@ -74,7 +92,7 @@ class Method:
         for name, value in bound.arguments.items():
             if not isinstance(value, self._classes[name]):
                 wanted = " or ".join(each.__name__ for each in self._classes[name])
-                raise TypeError(f"{self.function.__qualname__}(): {name} is {wanted}, not {type(value).__name__}")
+                raise TypeError(f"{self}(): {name} is {wanted}, not {type(value).__name__}")
         bound.apply_defaults()
         return tuple(bound.arguments.values())
 

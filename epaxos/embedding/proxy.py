@@ -7,36 +7,60 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, TypeVar, cast, overload
 
 from epaxos.config import Config
 from epaxos.embedding.caller import Caller
 from epaxos.embedding.context import Opening
 from epaxos.embedding.foreign import SyncReplica, asyncio_replica
 from epaxos.embedding.grouping import Grouping
-from epaxos.embedding.machine import ObjectMachine, result_of
+from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.method import Method
 from epaxos.embedding.opening import open_replica
+from epaxos.embedding.outcomes import result_of
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import Schema, schema_of
+from epaxos.embedding.supervision import Supervision
 from epaxos.embedding.values import SCALARS
 from epaxos.membership.role import READ_REPLICA
 from epaxos.net.tcp import Network
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
 from epaxos.runtime.bridge import Bridge
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.storage.interface import Volume
 
 T = TypeVar("T", bound=Replicated)
+H = TypeVar("H", bound="Replicated | Proxy")
+_Ask = Callable[..., Awaitable[Any]]
 
-_REPLICA: Final = "__replica__"
+_BINDING: Final = "__binding__"
+_STALE: Final = "__stale__"
+
+
+class Binding(NamedTuple):
+    """The connection of a handle to its replica."""
+
+    schema: Schema
+    replica: Replica | SyncReplica
+    bind: Callable[[Method, bool], Any]
+    """Returns the function that calls a method. Its second argument says whether a read may be stale."""
 
 
 class Proxy:
-    """Has the replicated methods of a class, and none of its state."""
+    """Has the replicated methods of a class, a proxy for each nested object, and none of the state."""
 
-    def __init__(self, schema: Schema, replica: Replica | SyncReplica, bind: Callable[[Method], Any]) -> None:
-        vars(self).update({name: bind(method) for name, method in schema.methods.items()}, **{_REPLICA: replica})
+    def __init__(self, binding: Binding, path: str = "", *, is_stale: bool = False) -> None:
+        """`path` is that of a nested object, with a dot at its end."""
+        members = vars(self)
+        members[_BINDING] = binding
+        members[_STALE] = self if is_stale else Proxy(binding, path, is_stale=True)
+        for name, method in binding.schema.methods.items():
+            first, dot, _ = name.removeprefix(path).partition(".")
+            if name.startswith(path) and first not in members:
+                members[first] = (
+                    Proxy(binding, f"{path}{first}.", is_stale=is_stale) if dot else binding.bind(method, is_stale)
+                )
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         raise AttributeError(f"{name!r} is no replicated method: reach the state by one with `@epaxos.reads`")
@@ -89,40 +113,58 @@ def replicate(
             log=log,
             network=network,
         ) as replica:
-            caller = Caller(replica, timeout_s, reads_stale=replica.status()["role"] == READ_REPLICA)
-            yield caller
+            caller = Caller(replica, schema, timeout_s, reads_stale=replica.status()["role"] == READ_REPLICA)
+            async with bare_nursery() as nursery:
+                nursery.start_soon(Supervision(replica).run)
+                yield caller
+                nursery.cancel_scope.cancel()
             await caller.close()
+
+    def for_asyncio(bridge: Bridge[Caller]) -> Proxy:
+        caller = bridge.opened.result()
+        ask_stale = functools.partial(bridge.wait, caller.ask_one)
+        return _awaited(schema, caller, asyncio_replica(caller.replica, bridge), Grouping(bridge).put, ask_stale)
 
     return Opening(
         opening,
-        for_trio=lambda caller: _awaited(schema, caller.replica, caller.ask_one),
-        for_asyncio=lambda bridge: _awaited(
-            schema, asyncio_replica(bridge.opened.result().replica, bridge), Grouping(bridge).put
-        ),
+        for_trio=lambda caller: _awaited(schema, caller, caller.replica, caller.ask_one, caller.ask_one),
+        for_asyncio=for_asyncio,
         for_threads=lambda bridge: cast(T, _blocking(schema, bridge)),
     )
 
 
-def _awaited(schema: Schema, replica: Replica, ask: Callable[[bytes, list[bytes], bool], Awaitable[Any]]) -> Proxy:
-    def bind(method: Method) -> Any:
+def _awaited(schema: Schema, caller: Caller, replica: Replica, ask: _Ask, ask_alone: _Ask) -> Proxy:
+    """`ask` may group calls, and `ask_alone` is as `Caller.ask_one`."""
+
+    def bind(method: Method, is_stale: bool) -> Any:
+        asking = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else ask
+
         async def call(*args: Any, **kwargs: Any) -> Any:
-            data, keys = method.encode(args, kwargs)
-            outcome = await ask(data, keys, method.writes)
+            data, keys = method.encode(args, kwargs, caller.is_legacy())
+            outcome = await asking(data, keys, method.writes)
             return outcome if type(outcome) in SCALARS else result_of(schema.codec, outcome)
 
-        call.__qualname__ = method.function.__qualname__
+        call.__qualname__ = str(method)
         return call
 
-    return Proxy(schema, replica, bind)
+    return Proxy(Binding(schema, replica, bind))
 
 
 def _blocking(schema: Schema, bridge: Bridge[Caller]) -> Proxy:
     caller = bridge.opened.result()
 
-    def call(method: Method, /, *args: Any, **kwargs: Any) -> Any:
-        return result_of(schema.codec, bridge.block(caller.ask_one, *method.encode(args, kwargs), method.writes))
+    def call(method: Method, is_stale: bool, /, *args: Any, **kwargs: Any) -> Any:
+        data, keys = method.encode(args, kwargs, caller.is_legacy())
+        return result_of(schema.codec, bridge.block(caller.ask_one, data, keys, method.writes, is_stale))
 
-    return Proxy(schema, SyncReplica(caller.replica, bridge), lambda method: functools.partial(call, method))
+    return Proxy(Binding(schema, SyncReplica(caller.replica, bridge), functools.partial(functools.partial, call)))
+
+
+def binding_of(handle: Replicated | Proxy) -> Binding:
+    """Return the binding of a handle. Raises TypeError for anything else."""
+    if not isinstance(handle, Proxy):
+        raise TypeError(f"expected the handle that the block of `replicate` gets, not {handle!r}")
+    return cast(Binding, vars(handle)[_BINDING])
 
 
 @overload
@@ -131,6 +173,13 @@ def replica_of(handle: Replicated) -> SyncReplica: ...
 def replica_of(handle: Proxy) -> Replica: ...
 def replica_of(handle: Replicated | Proxy) -> SyncReplica | Replica:
     """Return the replica of a handle that `replicate` gave, for its `log`, `snapshot`, `status` and `serve_forever`."""
-    if not isinstance(handle, Proxy):
-        raise TypeError(f"expected the handle that the block of `replicate` gets, not {handle!r}")
-    return cast(SyncReplica | Replica, vars(handle)[_REPLICA])
+    return binding_of(handle).replica
+
+
+def stale(handle: H) -> H:
+    """Return a handle whose methods that read see this replica's state, with no round trip and without a quorum.
+
+    That state may be stale by any time, but has every write that this replica has answered. Writes are as at `handle`.
+    """
+    binding_of(handle)
+    return cast(H, vars(handle)[_STALE])

@@ -40,7 +40,7 @@ _ORDERS: Final = 2
 _ROUND_TRIPS: Final = 25
 _SHRINKS: Final = 200
 _SHOWN_COMMANDS: Final = 10
-_SHOWN_BYTES: Final = 200
+SHOWN_BYTES: Final = 200
 
 
 class MachineFault(AssertionError):
@@ -392,8 +392,8 @@ def _reordered(drawn: Sequence[Proposal], rng: Random) -> list[Proposal]:
 
 
 def _short(data: bytes) -> str:
-    shown = repr(data[:_SHOWN_BYTES])
-    return shown if len(data) <= _SHOWN_BYTES else f"{shown} and {len(data) - _SHOWN_BYTES} bytes more"
+    shown = repr(data[:SHOWN_BYTES])
+    return shown if len(data) <= SHOWN_BYTES else f"{shown} and {len(data) - SHOWN_BYTES} bytes more"
 
 
 def _states(one: tuple[bytes, ...], other: tuple[bytes, ...]) -> str:

@@ -38,7 +38,7 @@ class Lists(epaxos.Replicated):
 
     @epaxos.writes
     def exhaust(self):
-        raise MemoryError
+        bytes(1 << 62)
 
     @epaxos.writes
     def reenter(self):

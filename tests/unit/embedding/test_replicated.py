@@ -14,7 +14,9 @@ import cbor2
 import pytest
 
 import epaxos
-from epaxos.embedding.machine import ObjectMachine, array_of, result_of
+from epaxos.embedding.commands import array_of
+from epaxos.embedding.machine import ObjectMachine
+from epaxos.embedding.outcomes import result_of
 from epaxos.embedding.schema import schema_of
 from epaxos.embedding.values import Codec, UnknownType
 from epaxos.testing import MachineFault, check_machine, check_replicated
@@ -54,7 +56,9 @@ class Box(epaxos.Replicated):
     def fail(self, how: str):
         if how == "result":
             return object()
-        raise {"own": Overdrawn(missing=3), "key": KeyError("k"), "odd": ValueError(Box), "host": MemoryError()}[how]
+        if how == "host":
+            return bytes(1 << 62)
+        raise {"own": Overdrawn(missing=3), "key": KeyError("k"), "odd": ValueError(Box)}[how]
 
 
 def call(machine, name, *args, **kwargs):

@@ -1,0 +1,120 @@
+"""The calls in the log of a replicated object, with their outcomes: `calls_of` for one entry, `follow` for all."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple, Self
+
+import cbor2
+
+from epaxos.embedding.commands import parse
+from epaxos.embedding.machine import decode
+from epaxos.embedding.outcomes import error_of
+from epaxos.embedding.proxy import Proxy, binding_of
+from epaxos.embedding.replicated import Replicated
+from epaxos.embedding.schema import Schema, schema_of
+from epaxos.engine.apply.applied_log import LogEntry
+
+
+class _Fields(NamedTuple):
+    id: str
+    method: str
+    arguments: dict[str, Any]
+
+
+class Call(_Fields):
+    """One call of a method that writes, as the log has it, and the tuple `(id, method, arguments)`."""
+
+    id: str
+    """The identifier of the call. It is the same at every replica."""
+    method: str
+    arguments: dict[str, Any]
+    """By the names of the parameters, defaults included."""
+    result: Any = None
+    """The value that the method has returned."""
+    error: Exception | None = None
+    """The exception that the method has raised, or None."""
+    has_outcome: bool = False
+    """False if the log lacks `result` and `error`: below cluster version 4, and for results above 1 MiB."""
+    checkpoint: int = 0
+    """The last checkpoint before the call. `follow(handle, checkpoint=…)` continues from there, at any replica."""
+    cursor: str = ""
+    """Set by `follow`. `follow(handle, after=…)` continues after the call, at the same replica."""
+
+
+def calls_of(cls: Callable[[], Replicated], entry: LogEntry) -> list[Call]:
+    """Return the calls in an entry of the log of a replicated object, in order."""
+    return _calls(schema_of(cls), entry)
+
+
+def _calls(schema: Schema, entry: LogEntry) -> list[Call]:
+    calls = []
+    for number, logged in enumerate(parse(entry.payload)[1]):
+        method, args, kwargs = decode(schema, logged)
+        bound = method.bind_logged(args, kwargs)
+        bound.apply_defaults()
+        calls.append(call := Call(f"{entry.id}.{number}", method.name, dict(bound.arguments)))
+        call.checkpoint = entry.checkpoint
+    if calls and entry.reply is not None:
+        for call, outcome in zip(calls, cbor2.loads(entry.reply), strict=True):
+            call.has_outcome, call.error = True, error_of(schema.codec, outcome)
+            if call.error is None:
+                call.result = schema.codec.restore(outcome)
+    return calls
+
+
+def follow(handle: Replicated | Proxy, *, after: str | None = None, checkpoint: int | None = None) -> Calls:
+    """Iterate over the calls that write, from now on, with `for` or `async for`. Each comes once it is durable here.
+
+    `after` continues behind the call with that `cursor`. `checkpoint` continues from a `Snapshot`, or with 0 from the
+    beginning. The iterator waits for more, and ends with the replica. Raises LogTruncated if the next calls are
+    compacted, or if the cursor is of another replica.
+    """
+    schema, replica, _ = binding_of(handle)
+    if after is None:
+        entries = replica.log(replica.cursor) if checkpoint is None else replica.log(checkpoint=checkpoint)
+        return Calls(schema, entries, replica.log_id, (0, 0))
+    if checkpoint is not None:
+        raise ValueError("give either `after` or `checkpoint`")
+    log_id, *numbers = str(after).split(".")
+    if len(numbers) != 2 or not all(map(str.isdecimal, numbers)):
+        raise ValueError(f"`after` is the cursor of a call that `follow` gave, not {after!r}")
+    cursor, number = map(int, numbers)
+    return Calls(schema, replica.log(cursor - 1, of=log_id), log_id, (cursor, number))
+
+
+class Calls:
+    """The iterator of `follow`. A wait that is cancelled loses no call."""
+
+    def __init__(self, schema: Schema, entries: Any, log_id: str, after: tuple[int, int]) -> None:
+        """`after` is the cursor of an entry, and the number of its last call that is left out."""
+        self._schema = schema
+        self._entries = entries
+        self._log_id = log_id
+        self._after = after
+        self._ready: deque[Call] = deque()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Call:
+        if not hasattr(self._entries, "__next__"):
+            raise TypeError("under trio, follow the calls with `async for`")
+        while not self._ready:
+            self._add(next(self._entries))
+        return self._ready.popleft()
+
+    async def __anext__(self) -> Call:
+        while not self._ready:
+            self._add(await anext(self._entries))
+        return self._ready.popleft()
+
+    def _add(self, entry: LogEntry) -> None:
+        for number, call in enumerate(_calls(self._schema, entry)):
+            if (entry.cursor, number) > self._after:
+                call.cursor = f"{self._log_id}.{entry.cursor}.{number}"
+                self._ready.append(call)

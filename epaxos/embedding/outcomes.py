@@ -1,0 +1,148 @@
+"""The outcome of a call: its result, or its exception as data that the caller raises again.
+
+An exception has the tag `_RAISED` and the content `[classes, text, fields]`. `classes` is the `[module, name]` of its
+class and of each base, and `fields` the encoding of `[args, attributes]`, or null. In the reply to a command with a
+header, two more items follow: the frames of its traceback, and a list of its cause and the members of a group.
+"""
+
+from __future__ import annotations
+
+import functools
+import opcode
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import MemberDescriptorType
+from typing import Any, Final
+
+import cbor2
+
+from epaxos.embedding.values import Codec
+from epaxos.errors import Refused, Rejected, Unknown
+
+HOST_ERRORS: Final = (MemoryError, OSError, RecursionError, ImportError, SystemError, KeyboardInterrupt)
+"""The classes of the exceptions by which a host fails. Another host may not raise them."""
+FRAMES_MAX: Final = 20
+"""The number of innermost frames that an outcome keeps."""
+NESTING_MAX: Final = 4
+"""The deepest nesting of causes and groups that an outcome keeps."""
+_RAISED: Final = 26
+_RAISE: Final = opcode.opmap["RAISE_VARARGS"]
+_UNENCODABLE: Final = (TypeError, ValueError, AttributeError)
+
+
+def is_host_failure(error: BaseException) -> bool:
+    """True if the interpreter or the standard library has raised one of `HOST_ERRORS`.
+
+    A `raise PermissionError` of the program is no failure: every replica reaches that statement.
+    """
+    if not isinstance(error, HOST_ERRORS):
+        return False
+    innermost = error.__traceback__
+    while innermost is not None and innermost.tb_next is not None:
+        innermost = innermost.tb_next
+    assert innermost is not None, "the error was never raised"
+    frame = innermost.tb_frame
+    is_library = frame.f_globals.get("__name__", "").partition(".")[0] in sys.stdlib_module_names
+    return is_library or frame.f_code.co_code[innermost.tb_lasti] != _RAISE
+
+
+def raised(error: BaseException, dumps: Callable[[Any], bytes], *, is_whole: bool) -> bytes:
+    """Return the outcome of a call that has raised. Only an outcome that `is_whole` has the traceback and the cause."""
+    return cbor2.dumps(cbor2.CBORTag(_RAISED, _content(error, dumps, NESTING_MAX if is_whole else None)))
+
+
+def _content(error: BaseException, dumps: Callable[[Any], bytes], nesting: int | None) -> list[Any]:
+    content = [[[each.__module__, each.__qualname__] for each in type(error).__mro__], _text(error)]
+    args = error.args[:1] if isinstance(error, BaseExceptionGroup) else error.args
+    if isinstance(error, OSError) and error.filename is not None:
+        args = (error.errno, error.strerror, error.filename, None, error.filename2)
+    attributes = {name: getattr(error, name) for name in _slots(type(error)) if hasattr(error, name)} | vars(error)
+    try:
+        fields = dumps([args, attributes])
+    except _UNENCODABLE:
+        kept = {name: _or_text(value, dumps) for name, value in attributes.items()}
+        fields = dumps([tuple(_or_text(each, dumps) for each in args), kept])
+    if nesting is None:
+        return [*content, fields]
+    cause = error.__cause__ if error.__suppress_context__ else error.__context__
+    related = [cause, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())] if nesting else [None]
+    nested = [None if each is None else _content(each, dumps, nesting - 1) for each in related]
+    return [*content, fields, _frames(error), nested]
+
+
+def _slots(kind: type) -> Iterator[str]:
+    for base in kind.__mro__:
+        if "__slots__" in vars(base):
+            yield from (name for name, each in vars(base).items() if isinstance(each, MemberDescriptorType))
+
+
+def _text(value: object) -> str:
+    with suppress(Exception):  # `__str__` is code of the program
+        return str(value).encode(errors="backslashreplace").decode()
+    return ""
+
+
+def _or_text(value: Any, dumps: Callable[[Any], bytes]) -> Any:
+    """Return a value that can be encoded, or else its text. The default text has an address, which is left out."""
+    try:
+        dumps(value)
+    except _UNENCODABLE:
+        return _text(value).replace(f" at {id(value):#x}", "")
+    return value
+
+
+def _frames(error: BaseException) -> list[str]:
+    """Return a line for each frame of the program's code, as in a traceback."""
+    return [
+        _text(f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_qualname}')
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if frame.f_globals.get("__package__") != __package__
+    ][-FRAMES_MAX:]
+
+
+def error_of(codec: Codec, outcome: Any) -> Exception | None:
+    """Return the exception in a decoded outcome, or None if the call has returned."""
+    if type(outcome) is cbor2.CBORTag and outcome.tag == _RAISED:
+        return _rebuilt(codec, outcome.value)
+    return None
+
+
+def result_of(codec: Codec, outcome: Any) -> Any:
+    """Return the result in a decoded outcome, or raise its exception."""
+    if (error := error_of(codec, outcome)) is not None:
+        raise error
+    return codec.restore(outcome)
+
+
+def _rebuilt(codec: Codec, content: Any) -> Exception:
+    """Return the exception of the first class that can be found and made. No `__init__` of the program runs."""
+    classes, text, fields, frames, (cause, *members) = content if len(content) > 3 else (*content, (), [None])
+    args, attributes = ((text,), {}) if fields is None else codec.loads(fields)
+    if members:
+        args = (*args, [_rebuilt(codec, each) for each in members])
+    error: Exception = Refused(f"{classes[0][1]}: {text}")  # SystemExit and the like would end the caller's program
+    for module, name in classes:
+        with suppress(KeyError, AttributeError, TypeError):
+            kind: Any = functools.reduce(getattr, name.split("."), sys.modules[module])
+            if issubclass(kind, Exception) and not issubclass(kind, Rejected | Unknown):  # the call was applied
+                error = _made(kind, args, attributes)
+                break
+    if frames:
+        vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), "\n".join(("The replica raised it at:", *frames))]
+    if cause is not None:
+        object.__setattr__(error, "__cause__", _rebuilt(codec, cause))
+    return error
+
+
+def _made(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any]) -> Exception:
+    """Return an instance. Its built-in base derives fields such as `errno` from the arguments."""
+    base = next(each for each in kind.__mro__ if each.__module__ == "builtins")
+    error: Exception = base.__new__(kind, *args)
+    base.__init__(error, *args)
+    slots = set(_slots(kind))
+    for name in slots & attributes.keys():
+        object.__setattr__(error, name, attributes[name])  # a frozen dataclass refuses `setattr`
+    vars(error).update({name: value for name, value in attributes.items() if name not in slots})
+    return error
