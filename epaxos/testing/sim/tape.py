@@ -8,8 +8,23 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import assert_never
 
-from epaxos.engine.submission import Backlog, Cancel, StaleRead, Submit
+from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.snapshot.backups import Pin, Unpin
+from epaxos.engine.submission import (
+    Backlog,
+    Cancel,
+    Change,
+    Clock,
+    HurrySnapshot,
+    PeerEpoch,
+    PullFrom,
+    StaleRead,
+    Submit,
+    Version,
+)
 from epaxos.engine.turn import Input
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import Durable, Now, PeerDown, PeerUp, Receive, Rtt, Timer
@@ -80,6 +95,7 @@ class Tape:
         self.events.append(events.Crash(me, keep + durable - self._durable[me]))
 
     def _told(self, me: ReplicaId, item: Input) -> Iterator[Event]:
+        """Yield the events that replay an input. The type checker refuses a type of input that is missing here."""
         match item:
             case Receive(peer=peer, message=message):
                 yield events.Deliver(peer, me, message)
@@ -105,6 +121,14 @@ class Tape:
                 yield events.LinkDown(me, peer)
             case Rtt(peer=peer, rtt_us=rtt_us):
                 yield events.Measure(me, peer, rtt_us)
+            case Version() | Change() | PeerEpoch() | PeerFitness() | PullFrom():
+                pass  # a run on tape has one release and one epoch
+            case Clock():
+                pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
+            case MemoryFull() | HurrySnapshot() | Pin() | Unpin():
+                raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
+            case _:
+                assert_never(item)
 
     def _number(self, waiter: object) -> int:
         if id(waiter) not in self._numbers:
