@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
 import click
+import hiredis
 import trio
 
 from epaxos.bench.harness.cell import READY_WITHIN_S
@@ -29,7 +30,8 @@ from epaxos.bench.harness.options import PROTOCOL
 from epaxos.bench.harness.sites import leader_of
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.bench.load.schedule import OUTCOME_UNKNOWN
-from epaxos.errors import ConfigError, Rejected, Unknown
+from epaxos.client.link import failure
+from epaxos.errors import ConfigError
 from epaxos.terminal.amount import POSITIVE
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Outcome
@@ -287,9 +289,7 @@ async def _execute(connection: RespConnection, *words: bytes) -> Any:
     try:
         return await connection.call(*words)
     except ErrorReply as error:
-        if str(error).startswith(OUTCOME_UNKNOWN):
-            raise Unknown(str(error)) from error
-        raise Rejected("refused", str(error)) from error
+        raise failure(hiredis.ReplyError(str(error))) from error
 
 
 async def _converge(cluster: LocalCluster, result: KillResult, shared: Load) -> None:

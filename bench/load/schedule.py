@@ -11,7 +11,7 @@ from itertools import accumulate
 from random import Random
 from typing import Final, NamedTuple
 
-NOT_APPLIED: Final = frozenset({"BUSY", "REJECTED", "NOQUORUM", "MISCONF"})
+NOT_APPLIED: Final = frozenset({"BUSY", "REJECTED", "NOQUORUM", "MISCONF", "OOM"})
 """The error codes of a command that was certainly not applied."""
 
 OUTCOME_UNKNOWN: Final = "UNKNOWN"
