@@ -23,8 +23,11 @@ def bench() -> None:
     """
 
 
-for _command in (diff, report, matrix, *(each.command() for each in EXPERIMENTS.values() if each.options)):
+for _command in diff, report, matrix:
     bench.add_command(_command)
+for _experiment in EXPERIMENTS.values():
+    for _name in _experiment.commands or [_experiment.name]:
+        bench.add_command(_experiment.command(_name))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from epaxos.bench.experiments import (
     compare,
     contention,
     elections,
-    ending,
+    expiry,
     failover,
     growth,
     hotkey,
@@ -24,7 +24,7 @@ from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.soak import command as soak, members
 
 _MODULES: Final = (
-    *(compare, site, failover, throughput, peers, redis_load, growth, ending, comeback),
+    *(compare, site, failover, throughput, peers, redis_load, growth, expiry, comeback),
     *(catchup, checkpoint, elections, contention, hotkey, recovery, kill, powercut, sessions, soak, members),
 )
 EXPERIMENTS: Final[dict[str, Experiment]] = {each.EXPERIMENT.name: each.EXPERIMENT for each in _MODULES}

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import MATRIX
+from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, Flag, flags_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.ids import Lane, ReplicaId, Vector
@@ -44,12 +44,13 @@ RATE_MAX: Final = INTERNAL_LIMITS.catch_up_ids * SECOND_US // STEP_US
 class CatchupOptions:
     """The settings of the catch-up experiment."""
 
-    matrix: str = "gryff5"
-    away: int = 20_000
-    """Instances to miss."""
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    away: Annotated[
+        int, Flag("Instances that the replica misses while it is down.", click.IntRange(100, 1_000_000))
+    ] = 20_000
     rate_per_s: float = 100.0
     """The commands a second at each site. Every command has a key of its own."""
-    seed: int = 1
+    seed: Annotated[int, Flag("Seed of the arrival times.")] = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -231,15 +232,7 @@ def to_json(result: CatchupResult) -> dict[str, Any]:
 
 
 @click.command()
-@MATRIX
-@click.option(
-    "--away",
-    default=20_000,
-    show_default=True,
-    type=click.IntRange(100, 1_000_000),
-    help="Instances that the replica misses while it is down.",
-)
-@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
+@flags_of(CatchupOptions)
 def catchup(**chosen: Any) -> CatchupOptions:
     """Measure how soon a returning replica catches up, and the latency at the others meanwhile, in virtual time.
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import MATRIX
+from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, Flag, flags_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
@@ -31,13 +31,13 @@ SHARES: Final = (0.5, 0.99, 0.999)
 class CheckpointOptions:
     """The settings of the experiment on checkpoints."""
 
-    matrix: str = "gryff5"
-    seconds: float = 60.0
-    """The simulated time under load."""
-    rate_per_s: float = 100.0
-    """At each site."""
-    checkpoint_bytes: int = 1 << 22
-    seed: int = 1
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    seconds: Annotated[float, Flag("Simulated time of load.", Amount(1, 3600))] = 60.0
+    rate_per_s: Annotated[float, Flag("Commands per second at each site.", POSITIVE, "--rate")] = 100.0
+    checkpoint_bytes: Annotated[
+        int, Flag("limits.checkpoint_bytes: the log growth between two checkpoints.", click.IntRange(1))
+    ] = 1 << 22
+    seed: Annotated[int, Flag("Seed of the arrival times.")] = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,19 +113,7 @@ def as_table(result: CheckpointResult) -> str:
 
 
 @click.command()
-@MATRIX
-@click.option("--seconds", default=60.0, show_default=True, type=Amount(1, 3600), help="Simulated time of load.")
-@click.option(
-    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands per second at each site."
-)
-@click.option(
-    "--checkpoint-bytes",
-    default=CheckpointOptions.checkpoint_bytes,
-    show_default=True,
-    type=click.IntRange(1),
-    help="limits.checkpoint_bytes: the log growth between two checkpoints.",
-)
-@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
+@flags_of(CheckpointOptions)
 def checkpoint(**chosen: Any) -> CheckpointOptions:
     """Measure the effect of checkpoints on tail latency, in virtual time.
 

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -24,12 +24,13 @@ import trio
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, has_executed, local_cluster
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.bench.harness.processors import pin, used_s
 from epaxos.bench.load import closed_loop, open_loop
 from epaxos.bench.load.closed_loop import ClosedLoad
 from epaxos.bench.load.schedule import Arrival, Shape, draw
 from epaxos.bench.load.tally import Tally, percentile
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import Column, ms, render
 
@@ -53,17 +54,18 @@ SEED: Final = "1"
 class ComebackOptions:
     """The settings of the experiment on a long downtime."""
 
-    commands: int = 1_000_000
-    """How many to miss, at least."""
-    window: int = 250
-    """How many of them each client has in flight. With few, the replica misses many small batches."""
-    rate: float = 100.0
-    """The steady load, in commands a second at each of the two others."""
-    seconds: float = 20.0
-    """The length of each period. The return takes as long as it takes."""
-    snapshot: bool = False
-    """True if the others delete what the replica misses, so that it has to fetch a snapshot."""
-    protocol: str = "epaxos"
+    commands: Annotated[int, Flag("Commands to miss.", click.IntRange(1))] = 1_000_000
+    window: Annotated[
+        int,
+        Flag(
+            "Missed commands in flight of each client. With few, the replica misses many small batches.",
+            click.IntRange(1, 10_000),
+        ),
+    ] = 250
+    rate: Annotated[float, Flag("Commands per second of the steady load at each other replica.", POSITIVE)] = 100.0
+    seconds: Annotated[float, Flag("Length of each period except the catch-up.", Amount(1))] = 20.0
+    snapshot: Annotated[bool, Flag("Compact the log, so that the replica must fetch a snapshot.")] = False
+    protocol: Annotated[str, PROTOCOL] = DEFAULT_PROTOCOL
 
     @property
     def limits(self) -> dict[str, int]:
@@ -273,32 +275,7 @@ def as_table(result: ComebackResult) -> str:
 
 
 @click.command()
-@click.option(
-    "--commands", default=ComebackOptions.commands, show_default=True, type=click.IntRange(1), help="Commands to miss."
-)
-@click.option(
-    "--window",
-    default=ComebackOptions.window,
-    show_default=True,
-    type=click.IntRange(1, 10_000),
-    help="Missed commands in flight of each client. With few, the replica misses many small batches.",
-)
-@click.option(
-    "--rate",
-    default=ComebackOptions.rate,
-    show_default=True,
-    type=POSITIVE,
-    help="Commands per second of the steady load at each other replica.",
-)
-@click.option(
-    "--seconds",
-    default=ComebackOptions.seconds,
-    show_default=True,
-    type=Amount(1),
-    help="Length of each period except the catch-up.",
-)
-@click.option("--snapshot", is_flag=True, help="Compact the log, so that the replica must fetch a snapshot.")
-@PROTOCOL
+@flags_of(ComebackOptions)
 def comeback(**chosen: Any) -> ComebackOptions:
     """Measure client latency while a replica catches up after a long downtime.
 

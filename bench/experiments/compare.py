@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import median_low
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -22,14 +23,24 @@ from epaxos.bench.harness.cell import CellError, Progress
 from epaxos.bench.harness.cluster import local_cluster
 from epaxos.bench.harness.comparison import Cell, Comparison, Seen, summed
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import BACKEND, MATRIX, SEVERAL_PROTOCOLS, load_options, numbers
+from epaxos.bench.harness.options import (
+    BACKEND,
+    DEFAULT_MATRIX,
+    MATRIX,
+    SEVERAL_PROTOCOLS,
+    Flag,
+    flags_of,
+    numbers,
+)
 from epaxos.bench.load.grpc_put import EtcdDialect
-from epaxos.bench.load.workload import HOT_KEY, YCSB, CellLoad
+from epaxos.bench.load.schedule import ZIPF_KEYS_MAX
+from epaxos.bench.load.workload import COMMAND_BYTES_MAX, HOT_KEY, KEYS_MAX, YCSB, CellLoad
 from epaxos.bench.report.compare import metrics, section
 from epaxos.bench.report.findings import Findings
 from epaxos.errors import ConfigError
 from epaxos.observe.metrics import fast_share
 from epaxos.protocols.registry import BASELINES, RAFT, spec_of
+from epaxos.terminal.amount import PERCENT, POSITIVE, Amount
 from epaxos.topology import Matrix, bounds, load as load_matrix
 from epaxos.topology.lab import Lab
 
@@ -38,29 +49,54 @@ from epaxos.topology.lab import Lab
 class CompareOptions:
     """The cells to compare. `CellLoad` explains the fields that it shares. Raises ConfigError for impossible values."""
 
-    matrix: str = "gryff5"
-    backend: str = "auto"
-    """The way to emulate the links of the matrix: see `options.BACKENDS`."""
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    backend: Annotated[str, BACKEND] = "auto"
     conflicts: tuple[float, ...] = (0.0, 0.02, 0.25)
-    zipf: tuple[float, ...] = ()
+    zipf: Annotated[
+        tuple[float, ...],
+        Flag(
+            "Zipf exponents of keys that all sites share.",
+            parse=partial(numbers, "--zipf", kind=float),
+            metavar="θ,θ,…",
+        ),
+    ] = ()
     workloads: tuple[str, ...] = ()
     """Shares of the hot key, Zipf exponents, and names of `YCSB`. Each is a workload."""
-    rates: tuple[float, ...] = ()
+    rates: Annotated[
+        tuple[float, ...],
+        Flag(
+            "Several values of --rate, for latency by offered load.",
+            parse=partial(numbers, "--rates", kind=float),
+            metavar="N,N,…",
+        ),
+    ] = ()
     """Each workload runs at each of these in place of `rate_per_s`."""
-    protocols: tuple[str, ...] = BASELINES
-    leaders: tuple[str, ...] = ("best", "worst")
-    """The sites of the leader, or best, worst, all. Without any, protocols with a leader are left out."""
-    etcd: bool = False
-    tls: bool = False
-    read_share: float | None = None
-    value_bytes: int | None = None
-    keys: int = 1
-    zipf_keys: int = 10_000
-    seconds: float = 15.0
-    clients: int = 10
-    rate_per_s: float = 2.5
-    seed: int = 1
-    seeds: int = 1
+    protocols: Annotated[tuple[str, ...], SEVERAL_PROTOCOLS] = BASELINES
+    leaders: Annotated[
+        tuple[str, ...],
+        Flag(
+            "Leaders: sites, best, worst, all, none.",
+            parse=lambda text: tuple(word.strip() for word in text.split(",")),
+        ),
+    ] = ("best", "worst")
+    """Without any leader, protocols that need one are left out."""
+    etcd: Annotated[bool, Flag("Also measure a real etcd under the same leaders. It needs a lab.")] = False
+    tls: Annotated[bool, Flag("Encrypt the connections of peers and of clients.")] = False
+    read_share: Annotated[
+        float | None, Flag("Percent of the commands that read. Default: 0, or that of --workload.", PERCENT, "--reads")
+    ] = None
+    value_bytes: Annotated[int | None, Flag("Default: 16, or 1000 for YCSB.", click.IntRange(1, COMMAND_BYTES_MAX))] = (
+        None
+    )
+    keys: Annotated[int, Flag("Keys of each command. Several make it MGET or MSET.", click.IntRange(1, KEYS_MAX))] = 1
+    zipf_keys: Annotated[int, Flag("Keys to draw from, by Zipf or for YCSB.", click.IntRange(1, ZIPF_KEYS_MAX))] = (
+        10_000
+    )
+    seconds: Annotated[float, Flag("Measured time for each seed.", Amount(1, 3600))] = 15.0
+    clients: Annotated[int, Flag("Open-loop clients of a site.", click.IntRange(1, 1000))] = 10
+    rate_per_s: Annotated[float, Flag("Commands per second of each client.", POSITIVE, "--rate")] = 2.5
+    seed: Annotated[int, Flag("First seed of the arrival times and keys.")] = 1
+    seeds: Annotated[int, Flag("Number of seeds. Several give 95 % confidence intervals.", click.IntRange(1, 100))] = 1
 
     def __post_init__(self) -> None:
         if self.tls and self.backend == "virtual":
@@ -224,22 +260,14 @@ def as_table(result: Comparison) -> str:
 
 
 @click.command()
-@MATRIX
-@BACKEND
-@SEVERAL_PROTOCOLS
-@click.option("--etcd", is_flag=True, help="Also measure a real etcd under the same leaders. It needs a lab.")
-@click.option("--leaders", default="best,worst", show_default=True, help="Leaders: sites, best, worst, all, none.")
+@flags_of(CompareOptions)
 @click.option("--workload", default="", metavar="NAME,…", help=f"`all`, or some of {', '.join(YCSB)}.")
 @click.option(
     "--conflicts",
     metavar="%,%,…",
     help="Shares of the hot key in percent, or none. Default without --workload: 0,2,25.",
 )
-@click.option("--zipf", default="", metavar="θ,θ,…", help="Zipf exponents of keys that all sites share.")
-@load_options
-@click.option("--rates", default="", metavar="N,N,…", help="Several values of --rate, for latency by offered load.")
-@click.option("--tls", is_flag=True, help="Encrypt the connections of peers and of clients.")
-def compare(conflicts: str | None, zipf: str, workload: str, rates: str, leaders: str, **chosen: Any) -> CompareOptions:
+def compare(conflicts: str | None, workload: str, **chosen: Any) -> CompareOptions:
     """Compare the latency of EPaxos with that of Raft and other protocols, on the same links under the same load.
 
     Each value of --conflicts, --zipf and --workload is a workload. Reads and writes are reported apart.
@@ -253,10 +281,7 @@ def compare(conflicts: str | None, zipf: str, workload: str, rates: str, leaders
         conflicts = "none" if workload else "0,2,25"
     return CompareOptions(
         conflicts=tuple(share / 100 for share in numbers("--conflicts", conflicts, float)),
-        zipf=numbers("--zipf", zipf, float),
         workloads=tuple(YCSB if workload == "all" else workload.replace(",", " ").split()),
-        rates=numbers("--rates", rates, float),
-        leaders=tuple(word.strip() for word in leaders.split(",")),
         **chosen,
     )
 

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+import click
 
 from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, PROTOCOL, Flag, flags_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.command import Payload
@@ -36,17 +39,17 @@ NOT_DETECTED_US: Final = 10**12
 class ElectionOptions:
     """The settings of the election experiment."""
 
-    matrix: str = "gryff5"
-    protocol: str = "raft"
-    runs: int = 200
-    """The number of crashes, each in a cluster of its own."""
-    detect_ms: int | None = None
-    """The time from the crash until links to the dead leader break. With None only the leader's silence shows it."""
-    leader: str | None = None
-    """The site of the leader, or None for any."""
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    protocol: Annotated[str, Flag("A protocol with a leader.", PROTOCOL.kind)] = "raft"
+    runs: Annotated[int, Flag("Crashes, each in a cluster of its own.", click.IntRange(1, 10_000))] = 200
+    detect_ms: Annotated[
+        int | None,
+        Flag("Time until the links break. Default: only silence shows the crash.", click.IntRange(0, 60_000)),
+    ] = None
+    leader: Annotated[str | None, Flag("The leader that dies. Default: any.", metavar="SITE")] = None
     rate_per_s: float = 10.0
     """The commands a second at each site. Each has its own key."""
-    seed: int = 1
+    seed: Annotated[int, Flag("Seed of the first run.")] = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,4 +218,15 @@ def to_json(result: ElectionResult) -> dict[str, Any]:
     }
 
 
-EXPERIMENT: Final = Experiment("elections", None, run_elections, as_table, to_json)
+@click.command()
+@flags_of(ElectionOptions)
+def election(**chosen: Any) -> ElectionOptions:
+    """Kill the leader of many clusters for good, in virtual time, and measure the time until the next commit.
+
+    \b
+    Example: epaxos bench election --runs 200
+    """
+    return ElectionOptions(**chosen)
+
+
+EXPERIMENT: Final = Experiment("elections", election, run_elections, as_table, to_json, commands=("election",))

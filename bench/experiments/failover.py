@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import click
 import trio
@@ -20,13 +20,13 @@ from epaxos.bench.experiments import elections
 from epaxos.bench.harness import outage, places, virtual_outage
 from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import BACKEND, MATRIX, SEVERAL_PROTOCOLS
+from epaxos.bench.harness.options import BACKEND, DEFAULT_MATRIX, MATRIX, SEVERAL_PROTOCOLS, Flag, flags_of
 from epaxos.bench.harness.outage import Progress, Record, Script
 from epaxos.bench.harness.timeline import KINDS, OTHER, SHARED, Bucket, Gap, Outage, buckets, gaps
 from epaxos.bench.load.workload import HOT_KEY
 from epaxos.bench.report.failover import capacity_words, cautions, metrics, section
 from epaxos.errors import ConfigError
-from epaxos.protocols.registry import BASELINES, PROTOCOLS, spec_of
+from epaxos.protocols.registry import BASELINES, spec_of
 from epaxos.terminal.amount import PERCENT, Amount
 from epaxos.terminal.tables import Column, ms, render, sparks
 from epaxos.topology import Matrix, bounds, load as load_matrix
@@ -45,21 +45,21 @@ _T = TypeVar("_T")
 class FailoverOptions:
     """The settings of the failover experiment."""
 
-    matrix: str = "gryff5"
-    backend: str = "auto"
-    protocols: tuple[str, ...] = BASELINES
-    phase_s: float = 5.0
-    """The length of each of the five phases: quiet, a site dead, back, the leader dead, back."""
-    rate_per_s: float | None = None
-    """The commands a second at each site, or None for half of the capacity, which is measured first."""
-    shared: float = 0.1
-    """The share of the commands that write the key of all sites."""
-    leader: str | None = None
-    """The site of Raft's leader, which dies second, or None for the best-placed one."""
-    victim: str | None = None
-    """The first site to die, or None for the one nearest to the leader: most commands wait for its answers."""
-    bucket_ms: int = 250
-    seed: int = 1
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    backend: Annotated[str, BACKEND] = "auto"
+    protocols: Annotated[tuple[str, ...], SEVERAL_PROTOCOLS] = BASELINES
+    phase_s: Annotated[float, Flag("Length of each phase.", Amount(1, 600), "--seconds")] = 5.0
+    rate_per_s: Annotated[
+        float | None, Flag("Commands per second at each site; default half of capacity.", Amount(1), "--rate")
+    ] = None
+    shared: Annotated[float, Flag("% on a key that all sites write.", PERCENT)] = 0.1
+    leader: Annotated[
+        str | None, Flag("Raft's leader, the second site to die. Default: the best-placed.", metavar="SITE")
+    ] = None
+    victim: Annotated[str | None, Flag("The first site to die. Default: the leader's nearest.", metavar="SITE")] = None
+    """Most commands wait for the answers of the site nearest to the leader."""
+    bucket_ms: Annotated[int, Flag("Resolution of the timeline.", click.IntRange(10, 10_000))] = 250
+    seed: Annotated[int, Flag("Seed of the arrival times.")] = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -323,47 +323,25 @@ def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
 
 
 @click.command()
-@MATRIX
-@BACKEND
-@SEVERAL_PROTOCOLS
-@click.option("--seconds", "phase_s", default=5.0, show_default=True, type=Amount(1, 600), help="Length of each phase.")
-@click.option(
-    "--rate", "rate_per_s", type=Amount(1), help="Commands per second at each site; default half of capacity."
-)
-@click.option("--shared", default=10.0, show_default=True, type=PERCENT, help="% on a key that all sites write.")
-@click.option("--leader", metavar="SITE", help="Raft's leader, the second site to die. Default: the best-placed.")
-@click.option("--victim", metavar="SITE", help="The first site to die. Default: the leader's nearest.")
-@click.option(
-    "--bucket-ms", default=250, show_default=True, type=click.IntRange(10, 10_000), help="Resolution of the timeline."
-)
-@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
-@click.option("--virtual", is_flag=True, help="Run many crashes of a leader in virtual time instead.")
-@click.option(
-    "--protocol",
-    type=click.Choice(list(PROTOCOLS)),
-    default="raft",
-    show_default=True,
-    help="With --virtual: a protocol with a leader.",
-)
-@click.option("--runs", default=200, show_default=True, type=click.IntRange(1, 10_000), help="With --virtual: crashes.")
-@click.option("--detect-ms", type=click.IntRange(0, 60_000), help="With --virtual: time until links break.")
-def failover(virtual: bool, shared: float, **chosen: Any) -> FailoverOptions:
+@flags_of(FailoverOptions)
+@click.option("--virtual", is_flag=True, hidden=True, help="Run `epaxos bench election` instead.")
+@flags_of(elections.ElectionOptions, "protocol", "runs", "detect_ms", hidden=True)
+def failover(virtual: bool, **chosen: Any) -> FailoverOptions:
     """Kill replicas under load, with EPaxos and with Raft, and measure the gaps at the other sites.
 
-    There are five phases of equal length: quiet; a site dead; back; Raft's leader dead; back. With --virtual, many
-    clusters in virtual time lose their leader for good, and the time until the next commit is measured.
+    There are five phases of equal length: quiet; a site dead; back; Raft's leader dead; back. `epaxos bench
+    election` measures only the election of a leader, over many crashes.
 
     \b
     Examples: epaxos bench failover --matrix gryff5
               epaxos bench failover --backend virtual --rate 100
-              epaxos bench failover --virtual --runs 200
     """
     crashes = {name: chosen.pop(name) for name in ("protocol", "runs", "detect_ms")}
-    if virtual:
+    if virtual:  # the released spelling of `epaxos bench election`
         crashes |= {name: chosen[name] for name in ("matrix", "leader", "seed")}
         flags = click.get_current_context().params
         elections.EXPERIMENT.perform(elections.ElectionOptions(**crashes), flags["out"], flags["as_json"])
-    return FailoverOptions(shared=shared / 100, **chosen)
+    return FailoverOptions(**chosen)
 
 
 EXPERIMENT: Final = Experiment("failover", failover, run_failover, as_table, FailoverResult.to_json, metrics, section)

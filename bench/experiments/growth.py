@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -18,9 +18,10 @@ import trio
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.experiment import Experiment, check_writable
-from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.bench.load.closed_loop import COMMANDS_AHEAD, ClosedLoad, run
 from epaxos.bench.report import charts, plain
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.terminal.tables import Column, render
 
 CLIENTS: Final = 12
@@ -35,10 +36,11 @@ SHOWN: Final = 12
 class GrowthOptions:
     """The settings of the experiment on the growth of disk and memory."""
 
-    commands: int = 5_000_000
-    """How many to write, at least."""
-    protocol: str = "epaxos"
-    plot: Path | None = None
+    commands: Annotated[int, Flag("Commands to write.", click.IntRange(1))] = 5_000_000
+    protocol: Annotated[str, PROTOCOL] = DEFAULT_PROTOCOL
+    plot: Annotated[Path | None, Flag("Also draw the result, as SVG.", click.Path(dir_okay=False, path_type=Path))] = (
+        None
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,11 +150,7 @@ def section(result: plain.Result) -> Iterator[str | charts.Chart]:
 
 
 @click.command()
-@click.option(
-    "--commands", default=GrowthOptions.commands, show_default=True, type=click.IntRange(1), help="Commands to write."
-)
-@PROTOCOL
-@click.option("--plot", type=click.Path(dir_okay=False, path_type=Path), help="Also draw the result, as SVG.")
+@flags_of(GrowthOptions)
 def growth(**chosen: Any) -> GrowthOptions:
     """Measure disk and memory while replicas write for a long time.
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import MATRIX
+from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, Flag, flags_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
@@ -39,13 +39,17 @@ UNBOUNDED: Final = 1 << 16
 class HotkeyOptions:
     """The settings of the hot-key experiment."""
 
-    matrix: str = "gryff5"
-    seconds: float = 20.0
-    """The simulated time under load."""
-    rate_per_s: float = 100.0
-    """At each site."""
-    window: int = DEFAULT_LIMITS.entangled_window
-    seed: int = 1
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    seconds: Annotated[float, Flag("Simulated time of load.", Amount(1, 600))] = 20.0
+    rate_per_s: Annotated[float, Flag("Commands per second at each site.", POSITIVE, "--rate")] = 100.0
+    window: Annotated[
+        int,
+        Flag(
+            "limits.entangled_window: the most unexecuted batches of a replica on one contended key.",
+            click.IntRange(1, 1 << 16),
+        ),
+    ] = DEFAULT_LIMITS.entangled_window
+    seed: Annotated[int, Flag("Seed of the arrival times.")] = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -194,19 +198,7 @@ def to_json(result: HotkeyResult) -> dict[str, Any]:
 
 
 @click.command()
-@MATRIX
-@click.option("--seconds", default=20.0, show_default=True, type=Amount(1, 600), help="Simulated time of load.")
-@click.option(
-    "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands per second at each site."
-)
-@click.option(
-    "--window",
-    default=DEFAULT_LIMITS.entangled_window,
-    show_default=True,
-    type=click.IntRange(1, 1 << 16),
-    help="limits.entangled_window: the most unexecuted batches of a replica on one contended key.",
-)
-@click.option("--seed", default=1, show_default=True, help="Seed of the arrival times.")
+@flags_of(HotkeyOptions)
 def hotkey(**chosen: Any) -> HotkeyOptions:
     """Load one hot key under classic EPaxos, open loop, in virtual time: every command must execute within a bound.
 

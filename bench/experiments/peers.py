@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -24,7 +24,7 @@ from epaxos.bench.harness import processors
 from epaxos.bench.harness.comparison import percentiles
 from epaxos.bench.harness.contenders import WITH_TLS, Embedded, Epaxos, Etcd, Machine, Redis, Running, System
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import numbers
+from epaxos.bench.harness.options import Flag, flags_of, numbers
 from epaxos.bench.load.closed_loop import GET, SET, Closed, ClosedLoad
 from epaxos.bench.report.peers import HEAD, NOTES, figures, in_order, metrics, section
 from epaxos.errors import ConfigError
@@ -99,15 +99,17 @@ SYSTEMS: Final[dict[str, Callable[[], System]]] = {
 class PeersOptions:
     """The systems and loads to run. Raises ConfigError for impossible values."""
 
-    systems: tuple[str, ...] = tuple(SYSTEMS)
+    systems: Annotated[tuple[str, ...], Flag("Systems, with commas.", parse=lambda text: tuple(text.split(",")))] = (
+        tuple(SYSTEMS)
+    )
     against: tuple[Path, ...] = ()
     """Other checkouts of this project to measure."""
-    tls: bool = False
-    """True to measure this project with TLS, too."""
-    replicas: tuple[int, ...] = (3, 5)
-    runs: int = 3
-    seconds: float = 2.0
-    """Counted, a load."""
+    tls: Annotated[bool, Flag("Also measure this project with TLS: for peers, and for clients too.")] = False
+    replicas: Annotated[
+        tuple[int, ...], Flag("Sizes of the clusters.", parse=partial(numbers, "--replicas", kind=int), metavar="N,N,…")
+    ] = (3, 5)
+    runs: Annotated[int, Flag("Runs of each system.", click.IntRange(1, 100))] = 3
+    seconds: Annotated[float, Flag("Measured time for each load.", Amount(0.1, 30))] = 2.0
     loads: tuple[Load, ...] = tuple(LOADS[name] for name in USUAL)
 
     def __post_init__(self) -> None:
@@ -307,10 +309,7 @@ def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 @click.command()
-@click.option("--replicas", default="3,5", show_default=True, metavar="N,N,…", help="Sizes of the clusters.")
-@click.option("--runs", default=3, show_default=True, type=click.IntRange(1, 100), help="Runs of each system.")
-@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 30), help="Measured time for each load.")
-@click.option("--systems", default=",".join(SYSTEMS), show_default=True, help="Systems, with commas.")
+@flags_of(PeersOptions)
 @click.option("--loads", default=",".join(USUAL), show_default=True, help=f"`all`, or some of: {', '.join(LOADS)}.")
 @click.option(
     "--against",
@@ -318,8 +317,7 @@ def _builds(result: dict[str, Any]) -> list[dict[str, Any]]:
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Another checkout of this project to measure.",
 )
-@click.option("--tls", is_flag=True, help="Also measure this project with TLS: for peers, and for clients too.")
-def peers(replicas: str, systems: str, loads: str, **chosen: Any) -> PeersOptions:
+def peers(loads: str, **chosen: Any) -> PeersOptions:
     """Compare this project with etcd, Redis and PySyncObj on this machine: rate, latency, CPU time, syncs.
 
     Systems that are not installed are skipped, with the command that installs them.
@@ -331,7 +329,7 @@ def peers(replicas: str, systems: str, loads: str, **chosen: Any) -> PeersOption
     if unknown := set(names) - set(LOADS):
         raise ConfigError(f"no load is called {', '.join(sorted(unknown))}: there are {', '.join(LOADS)}")
     chosen["loads"] = tuple(LOADS[name] for name in names)
-    return PeersOptions(replicas=numbers("--replicas", replicas, int), systems=tuple(systems.split(",")), **chosen)
+    return PeersOptions(**chosen)
 
 
 EXPERIMENT: Final = Experiment("peers", peers, run_peers, as_table, PeersResult.to_json, metrics, section)

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from random import Random
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import MATRIX
+from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, Flag, flags_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.command import NOP, Payload
@@ -41,16 +41,16 @@ WAIT_US: Final = 20_000_000
 class RecoveryOptions:
     """The settings of the recovery experiment."""
 
-    matrix: str = "gryff5"
-    runs: int = 100
-    """The number of crashes, each in a cluster of its own. The sites take turns."""
-    detect_ms: int = 500
-    """The time from the crash until the other replicas notice it."""
+    matrix: Annotated[str, MATRIX] = DEFAULT_MATRIX
+    runs: Annotated[int, Flag("Number of crashes.", click.IntRange(1, 10_000))] = 100
+    detect_ms: Annotated[
+        int, Flag("Time from the crash until the other replicas notice.", click.IntRange(0, 60_000))
+    ] = 500
     rate_per_s: float = 20.0
     """At each site."""
     hot_share: float = 0.3
     """The share of the commands on two keys that all sites share. The others have keys of their own."""
-    seed: int = 1
+    seed: Annotated[int, Flag("Seed of the first run. Each further run adds 1.")] = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -212,16 +212,7 @@ def to_json(result: RecoveryResult) -> dict[str, Any]:
 
 
 @click.command()
-@MATRIX
-@click.option("--runs", default=100, show_default=True, type=click.IntRange(1, 10_000), help="Number of crashes.")
-@click.option(
-    "--detect-ms",
-    type=click.IntRange(0, 60_000),
-    default=500,
-    show_default=True,
-    help="Time from the crash until the other replicas notice.",
-)
-@click.option("--seed", default=1, show_default=True, help="Seed of the first run. Each further run adds 1.")
+@flags_of(RecoveryOptions)
 def recovery(**chosen: Any) -> RecoveryOptions:
     """Measure how soon the other replicas finish the instances of a dead coordinator, in virtual time.
 

@@ -12,7 +12,7 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -20,8 +20,9 @@ import trio
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.terminal.tables import Column, render
 
 NAMES: Final = ("CA", "VA", "IR")
@@ -50,9 +51,9 @@ LOADS: Final = (
 class RedisOptions:
     """The settings of the runs of `redis-benchmark`."""
 
-    runs: int = 3
+    runs: Annotated[int, Flag("Runs of each load.", click.IntRange(1, 100))] = 3
     loads: tuple[Load, ...] = LOADS
-    protocol: str = "epaxos"
+    protocol: Annotated[str, PROTOCOL] = DEFAULT_PROTOCOL
 
 
 @dataclass
@@ -144,8 +145,7 @@ def to_json(result: RedisResult) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--runs", default=3, show_default=True, type=click.IntRange(1, 100), help="Runs of each load.")
-@PROTOCOL
+@flags_of(RedisOptions)
 def redis(**chosen: Any) -> RedisOptions:
     """Measure the requests a second of three durable replicas with redis-benchmark.
 

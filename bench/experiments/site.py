@@ -19,7 +19,7 @@ from epaxos.bench.harness.cell import Progress, send
 from epaxos.bench.harness.comparison import Seen
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.live import LiveReplica
-from epaxos.bench.harness.options import load_options
+from epaxos.bench.harness.options import flags_of
 from epaxos.bench.load.open_loop import Resp, Site
 from epaxos.bench.load.schedule import Kind
 from epaxos.bench.load.tally import Tally
@@ -165,7 +165,8 @@ def _start_s(text: str) -> int | None:
 @click.option("--workload", type=click.Choice(list(YCSB)), help="A workload of YCSB.")
 @click.option("--conflicts", type=PERCENT, help="Or: percent of the commands on one hot key. Default: 0.")
 @click.option("--zipf", type=NOT_NEGATIVE, help="Or: the Zipf exponent of keys that all sites share.")
-@load_options
+@flags_of(CompareOptions, "read_share", "value_bytes", "keys", "zipf_keys", "seconds", "clients", "rate_per_s")
+@flags_of(CompareOptions, "seed", "seeds")
 def site(name: str, path: str, start: str, prefix: str, **chosen: Any) -> SiteOptions:
     """Measure the latency of an existing cluster at the replica NAME.
 

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -20,7 +20,7 @@ from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.comparison import Percentiles, percentiles
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import SEVERAL_PROTOCOLS, numbers
+from epaxos.bench.harness.options import SEVERAL_PROTOCOLS, Flag, flags_of, numbers
 from epaxos.bench.load.closed_loop import Closed, ClosedLoad, run
 from epaxos.bench.report.throughput import metrics, section
 from epaxos.errors import ConfigError
@@ -36,15 +36,14 @@ REPLICAS_MAX: Final = 13
 class ThroughputOptions:
     """The clusters and loads to run. Raises ConfigError for impossible values."""
 
-    replicas: int = 3
-    clients: tuple[int, ...] = (1, 8, 64, 256, 1024)
-    """The numbers of clients, spread over the replicas. Each is a step."""
-    seconds: float = 2.0
-    """Counted, a step."""
-    conflict: float = 0.0
-    """The share of the commands on the key that all clients share."""
-    protocols: tuple[str, ...] = BASELINES
-    seed: int = 1
+    replicas: Annotated[int, Flag("Size of the cluster.", click.IntRange(1, REPLICAS_MAX))] = 3
+    clients: Annotated[
+        tuple[int, ...], Flag("Numbers of clients.", parse=partial(numbers, "--clients", kind=int), metavar="N,N,…")
+    ] = (1, 8, 64, 256, 1024)
+    seconds: Annotated[float, Flag("Measured time for each step.", Amount(0.1, 600))] = 2.0
+    conflict: Annotated[float, Flag("Percent on one key.", PERCENT)] = 0.0
+    protocols: Annotated[tuple[str, ...], SEVERAL_PROTOCOLS] = BASELINES
+    seed: Annotated[int, Flag("Seed of the keys.")] = 1
 
     def __post_init__(self) -> None:
         if not 1 <= self.replicas <= REPLICAS_MAX:
@@ -165,22 +164,14 @@ def as_table(result: ThroughputResult) -> str:
 
 
 @click.command()
-@click.option(
-    "--replicas", default=3, show_default=True, type=click.IntRange(1, REPLICAS_MAX), help="Size of the cluster."
-)
-@click.option("--clients", default="1,8,64,256,1024", show_default=True, metavar="N,N,…", help="Numbers of clients.")
-@click.option("--seconds", default=2.0, show_default=True, type=Amount(0.1, 600), help="Measured time for each step.")
-@click.option("--conflict", default=0.0, show_default=True, type=PERCENT, help="Percent on one key.")
-@SEVERAL_PROTOCOLS
-@click.option("--seed", default=1, show_default=True, help="Seed of the keys.")
-def throughput(clients: str, conflict: float, **chosen: Any) -> ThroughputOptions:
+@flags_of(ThroughputOptions)
+def throughput(**chosen: Any) -> ThroughputOptions:
     """Measure throughput and latency of replicas on the loopback for a growing number of clients.
 
     \b
     Example: epaxos bench throughput --clients 1,64,1024 --seconds 5
     """
-    steps = numbers("--clients", clients, int)
-    return ThroughputOptions(clients=steps, conflict=conflict / 100, **chosen)
+    return ThroughputOptions(**chosen)
 
 
 EXPERIMENT: Final = Experiment("throughput", throughput, run_throughput, as_table, asdict, metrics, section)

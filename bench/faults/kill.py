@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import click
 import hiredis
@@ -26,12 +26,13 @@ import trio
 from epaxos.bench.harness.cell import READY_WITHIN_S
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.bench.harness.sites import leader_of
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.bench.load.schedule import OUTCOME_UNKNOWN
 from epaxos.client.link import failure
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.terminal.amount import POSITIVE
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Outcome
@@ -53,17 +54,17 @@ Progress = Callable[[str], None]
 class KillOptions:
     """The load, the interval of the kills, and the victims."""
 
-    matrix: str = "epaxos5"
-    protocol: str = "epaxos"
-    victims: str = "1"
-    """The replicas to kill: a number (the sites take turns), names of sites with commas (always these), or `leader`."""
-    seconds: float = 15.0
-    """Of load. It lasts longer if that is too short for all kills that fit into it."""
-    every_s: float = 10.0
-    """The time between two kills. The first comes after half of it, and the victims are down for half of it, and until
-    clients at all other sites were answered. The next kill waits until the victims serve again."""
-    clients: int = 1
-    """The number of clients at each site, of each kind."""
+    matrix: Annotated[str, Flag("A latency matrix by name or path.")] = "epaxos5"
+    protocol: Annotated[str, PROTOCOL] = DEFAULT_PROTOCOL
+    victims: Annotated[
+        str, Flag("The number of sites to kill at a time, in turn; or names of sites, with commas; or `leader`.")
+    ] = "1"
+    seconds: Annotated[float, Flag("Time under load.", POSITIVE)] = 15.0
+    """The load lasts longer if this time is too short for all kills that fit into it."""
+    every_s: Annotated[float, Flag("Seconds between kills; half of it down.", POSITIVE, "--every")] = 10.0
+    """The first kill comes after half of this time. The victims are down for half of it, and until clients at all other
+    sites were answered. The next kill waits until the victims serve again."""
+    clients: Annotated[int, Flag("Clients at each site, of each kind.", click.IntRange(1, 100))] = 1
     seed: int = 1
 
 
@@ -382,21 +383,7 @@ def to_json(result: KillResult) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--matrix", default="epaxos5", show_default=True, help="A latency matrix by name or path.")
-@PROTOCOL
-@click.option(
-    "--victims",
-    default="1",
-    show_default=True,
-    help="The number of sites to kill at a time, in turn; or names of sites, with commas; or `leader`.",
-)
-@click.option(
-    "--every", "every_s", type=POSITIVE, default=10.0, show_default=True, help="Seconds between kills; half of it down."
-)
-@click.option("--seconds", type=POSITIVE, default=15.0, show_default=True, help="Time under load.")
-@click.option(
-    "--clients", default=1, show_default=True, type=click.IntRange(1, 100), help="Clients at each site, of each kind."
-)
+@flags_of(KillOptions)
 def kill(**chosen: Any) -> KillOptions:
     """Kill replicas with -9 under load: measure the gaps at the other sites, and check that nothing is lost.
 

@@ -23,13 +23,14 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
 
 from epaxos.bench.faults.powercut_guest import SHARED, SITES, WORD
 from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import Flag, flags_of
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.terminal.tables import Column, render
 from epaxos.topology.lab import machine
@@ -59,10 +60,9 @@ class PowercutError(EpaxosError):
 class PowercutOptions:
     """The settings of the test with power cuts."""
 
-    cuts: int = 20
-    control: bool = True
-    """Also without syncs?"""
-    seed: int = 1
+    cuts: Annotated[int, Flag("Number of power cuts.", click.IntRange(1, 1_000))] = 20
+    control: Annotated[bool, Flag("Also run a store that never syncs.", name="--control/--no-control")] = True
+    seed: Annotated[int, Flag("Seed of the times of the cuts.")] = 1
 
 
 @dataclass(kw_only=True)
@@ -306,9 +306,7 @@ def to_json(result: PowercutResult) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--cuts", default=20, show_default=True, type=click.IntRange(1, 1_000), help="Number of power cuts.")
-@click.option("--control/--no-control", default=True, show_default=True, help="Also run a store that never syncs.")
-@click.option("--seed", default=1, show_default=True, help="Seed of the times of the cuts.")
+@flags_of(PowercutOptions)
 def powercut(**chosen: Any) -> PowercutOptions:
     """Cut the power of a machine with five replicas under load, and check that nothing acknowledged is lost.
 

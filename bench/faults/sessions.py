@@ -11,7 +11,7 @@ import math
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -20,7 +20,8 @@ import epaxos
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.terminal.amount import POSITIVE
 from epaxos.terminal.tables import Column, render
 
@@ -33,11 +34,10 @@ SHARED: Final = "shared"
 class SessionOptions:
     """The length of the load, the interval of the kills, and the number of clients."""
 
-    protocol: str = "epaxos"
-    seconds: float = 60.0
-    every_s: float = 2.0
-    """Between two kills, or longer: every counter is incremented in between."""
-    clients: int = 6
+    protocol: Annotated[str, PROTOCOL] = DEFAULT_PROTOCOL
+    seconds: Annotated[float, Flag("Time under load.", POSITIVE)] = 60.0
+    every_s: Annotated[float, Flag("Seconds between two kills.", POSITIVE, "--every")] = 2.0
+    clients: Annotated[int, Flag("Clients of all sites together.", click.IntRange(1, 100))] = 6
 
 
 @dataclass
@@ -149,12 +149,7 @@ def to_json(result: SessionResult) -> dict[str, Any]:
 
 
 @click.command()
-@PROTOCOL
-@click.option("--seconds", type=POSITIVE, default=60.0, show_default=True, help="Time under load.")
-@click.option("--every", "every_s", type=POSITIVE, default=2.0, show_default=True, help="Seconds between two kills.")
-@click.option(
-    "--clients", default=6, show_default=True, type=click.IntRange(1, 100), help="Clients of all sites together."
-)
+@flags_of(SessionOptions)
 def sessions(**chosen: Any) -> SessionOptions:
     """Increment counters through three replicas that are killed in turn with -9. Every counter must be exact.
 

@@ -29,8 +29,8 @@ class Experiment:
     """One measurement or fault test."""
 
     name: str
-    options: click.Command | None
-    """Its help and flags, with a callback that returns the options. None if another command starts it."""
+    options: click.Command
+    """Its help and flags, with a callback that returns the options."""
     run: Callable[[Any, Callable[[str], None]], object | Awaitable[object]]
     """(options, a function that shows progress) -> the outcome."""
     table: Callable[[Any], str]
@@ -42,13 +42,14 @@ class Experiment:
     """Yields the HTML and the charts for `report`."""
     format: int = 1
     """The version of the result file. It grows when a field changes its meaning."""
+    commands: tuple[str, ...] = ()
+    """The names of its command, if they differ from `name`, which result files have. The help lists only the first."""
 
-    def command(self) -> click.Command:
-        """Return the command of an experiment that has `options`."""
-        declared = self.options
-        assert declared is not None
+    def command(self, name: str = "") -> click.Command:
+        """Return the command that runs the experiment, under its first name or another of `commands`."""
+        declared, first = self.options, (*self.commands, self.name)[0]
 
-        @click.command(self.name, params=list(declared.params), help=declared.help)
+        @click.command(name or first, params=list(declared.params), help=declared.help, hidden=name not in ("", first))
         @OUT
         @JSON
         def command(out: Path | None, as_json: bool, **chosen: Any) -> None:

@@ -1,19 +1,19 @@
-"""Options that several commands of the bench share."""
+"""Declares each option of an experiment once, as a field with a `Flag`. The flags that several share are here too."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar, get_origin, get_type_hints
 
 import click
 
-from epaxos.bench.load.schedule import ZIPF_KEYS_MAX
-from epaxos.bench.load.workload import COMMAND_BYTES_MAX, KEYS_MAX
-from epaxos.protocols.registry import BASELINES, DEFAULT_PROTOCOL, PROTOCOLS, chosen
-from epaxos.terminal.amount import PERCENT, POSITIVE, Amount
+from epaxos.protocols.registry import PROTOCOLS, chosen
+from epaxos.terminal.amount import PERCENT
 
 N = TypeVar("N", int, float)
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 BACKENDS: Final = ("auto", "netem", "tun", "none", "virtual")
 
@@ -21,48 +21,71 @@ JSON = click.option("--json", "as_json", is_flag=True, help="Print one JSON obje
 OUT = click.option(
     "--out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the result to this file, as JSON."
 )
-PROTOCOL = click.option(
-    "--protocol", type=click.Choice(list(PROTOCOLS)), default=DEFAULT_PROTOCOL, show_default=True, help="Protocol."
-)
-SEVERAL_PROTOCOLS = click.option(
-    "--protocols",
-    default=",".join(BASELINES),
-    show_default=True,
-    callback=lambda _context, _option, text: chosen(text),
-    help="Protocols, with commas, or all.",
-)
-MATRIX = click.option("--matrix", default="gryff5", show_default=True, help="A latency matrix by name or path.")
-BACKEND = click.option(
-    "--backend",
-    type=click.Choice(BACKENDS),
-    default="auto",
-    show_default=True,
-    help="The emulation of the links. `virtual` runs whole engines in virtual time.",
-)
 
 
-def load_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of an open-loop load. They are fields of `CellLoad`, and None leaves one to the workload."""
-    for flag, name, default, kind, text in reversed(_LOAD):
-        command = click.option(flag, name, default=default, show_default=True, type=kind, help=text)(command)
-    return click.option(
-        "--reads",
-        "read_share",
-        type=PERCENT,
-        callback=lambda _context, _option, value: None if value is None else value / 100,
-        help="Percent of the commands that read. Default: 0, or that of --workload.",
-    )(command)
+@dataclass(frozen=True)
+class Flag:
+    """The flag that sets a field of an options class: `seconds: Annotated[float, Flag("Time of load.")] = 5.0`.
+
+    The field gives the flag its name and its default. A tuple is written with commas, and a share in percent.
+    """
+
+    help: str
+    kind: click.ParamType | None = None
+    """The type of the value, if the default does not tell it. `PERCENT` makes the field a share from 0 to 1."""
+    name: str = ""
+    """The spelling on the command line, if it is not that of the field."""
+    parse: Callable[[str], object] | None = None
+    """Turns the text of a list into the field's tuple."""
+    metavar: str | None = None
+
+    def option(self, field: str, default: object, *, hidden: bool = False) -> Decorator:
+        """Return the click option for a field with that default."""
+        name = self.name or f"--{field.replace('_', '-')}"
+        if isinstance(default, tuple):
+            default = ",".join(map(str, default))
+        elif self.kind is PERCENT and isinstance(default, float):
+            default *= 100
+        return click.option(
+            name,
+            field,
+            default=default,
+            show_default=bool(default) or self.kind is PERCENT,
+            type=self.kind,
+            metavar=self.metavar,
+            callback=self._value,
+            help=self.help,
+            hidden=hidden,
+            **({"is_flag": True} if isinstance(default, bool) else {}),
+        )
+
+    def _value(self, context: click.Context, option: click.Parameter, given: Any) -> object:
+        if given is None:
+            return None
+        if self.parse is not None:
+            return self.parse(given)
+        return given / 100 if self.kind is PERCENT else given
 
 
-_LOAD: Final = (
-    ("--value-bytes", "value_bytes", None, click.IntRange(1, COMMAND_BYTES_MAX), "Default: 16, or 1000 for YCSB."),
-    ("--keys", "keys", 1, click.IntRange(1, KEYS_MAX), "Keys of each command. Several make it MGET or MSET."),
-    ("--zipf-keys", "zipf_keys", 10_000, click.IntRange(1, ZIPF_KEYS_MAX), "Keys to draw from, by Zipf or for YCSB."),
-    ("--seconds", "seconds", 15.0, Amount(1, 3600), "Measured time for each seed."),
-    ("--clients", "clients", 10, click.IntRange(1, 1000), "Open-loop clients of a site."),
-    ("--rate", "rate_per_s", 2.5, POSITIVE, "Commands per second of each client."),
-    ("--seed", "seed", 1, click.INT, "First seed of the arrival times and keys."),
-    ("--seeds", "seeds", 1, click.IntRange(1, 100), "Number of seeds. Several give 95 % confidence intervals."),
+def flags_of(options: type, *only: str, hidden: bool = False) -> Decorator:
+    """Return a decorator that gives a command the flags of an options class: all, or those of the fields `only`."""
+    hints = get_type_hints(options, include_extras=True)
+    flags = {name: hint.__metadata__[0] for name, hint in hints.items() if get_origin(hint) is Annotated}
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        for name in reversed(only or tuple(flags)):
+            command = flags[name].option(name, getattr(options, name), hidden=hidden)(command)
+        return command
+
+    return decorate
+
+
+DEFAULT_MATRIX: Final = "gryff5"
+MATRIX: Final = Flag("A latency matrix by name or path.")
+PROTOCOL: Final = Flag("Protocol.", click.Choice(list(PROTOCOLS)))
+SEVERAL_PROTOCOLS: Final = Flag("Protocols, with commas, or all.", parse=chosen)
+BACKEND: Final = Flag(
+    "The emulation of the links. `virtual` runs whole engines in virtual time.", click.Choice(BACKENDS)
 )
 
 

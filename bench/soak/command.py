@@ -9,13 +9,14 @@ from typing import Any, Final, TypeVar
 import click
 
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import MATRIX, PROTOCOL
+from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, PROTOCOL
 from epaxos.bench.soak.faults import FAULTS
 from epaxos.bench.soak.options import MB, SoakOptions
 from epaxos.bench.soak.run import SoakResult, run_soak
 from epaxos.config import Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import ABSENT, Column, render
@@ -110,8 +111,8 @@ def number_option(flag: str, name: str, default: float, text: str, kind: Amount 
 
 
 @click.command()
-@PROTOCOL
-@MATRIX
+@PROTOCOL.option("protocol", DEFAULT_PROTOCOL)
+@MATRIX.option("matrix", DEFAULT_MATRIX)
 @click.option("--sites", default="", metavar="A,B,…", help="Sites of the matrix. Default: its first three.")
 @number_option("--mbit", "mbit_per_s", 200, "Bandwidth of each link and direction, in Mbit/s.", Amount(1, 100_000))
 @number_option(

@@ -96,7 +96,7 @@ def commands(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[tu
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            if below := command.get_command(context, name):
+            if (below := command.get_command(context, name)) and not below.hidden:
                 yield from commands(below, (*path, name))
 
 

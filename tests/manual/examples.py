@@ -24,8 +24,8 @@ SMALLER: Final = {
     "epaxos bench catchup": "--away 100 --matrix mine.toml",
     "epaxos bench (checkpoint|hotkey)": "--seconds 1 --rate 20 --matrix mine.toml",
     "epaxos bench compare": "--backend virtual --seconds 1 --clients 1 --matrix mine.toml",
-    "epaxos bench failover.* --virtual": "--runs 1 --matrix mine.toml",
-    "epaxos bench failover(?!.* --virtual)": "--backend virtual --rate 2 --seconds 2 --matrix mine.toml",
+    "epaxos bench election": "--runs 1 --matrix mine.toml",
+    "epaxos bench failover": "--backend virtual --rate 2 --seconds 2 --matrix mine.toml",
     "epaxos bench recovery": "--runs 1 --matrix mine.toml",
     "epaxos bench site": "--start now --seconds 1 --clients 1",
     "epaxos bench throughput": "--clients 1 --seconds 0.3 --replicas 1",
@@ -49,7 +49,7 @@ NOT_RUN: Final = {
     "epaxos mutants": "it takes minutes; tests/sim/test_mutants.py runs the quick mutants",
     "epaxos topology machine": "it boots a kernel; tests/e2e/test_netem.py runs such a machine",
     "epaxos bench powercut": "it boots a kernel for each cut; `make powercut` runs it",
-    "epaxos bench (comeback|ending|growth|kill|members|peers|redis|sessions|soak)": (
+    "epaxos bench (comeback|expiry|growth|kill|members|peers|redis|sessions|soak)": (
         "it loads real clusters for a long time; tests/e2e runs the experiment at a smaller size"
     ),
 }

@@ -36,8 +36,9 @@ def _median_us(result: ElectionResult) -> float:
     return median(each.commits_us or NEXT_WITHIN_US for each in result.elections)
 
 
-def test_the_command_line_says_the_same() -> None:
-    ran = CliRunner().invoke(bench, ["failover", "--virtual", "--runs", "2", "--json"])
+@pytest.mark.parametrize("command", [["election"], ["failover", "--virtual"]], ids=" ".join)
+def test_the_command_line_says_the_same(command: list[str]) -> None:
+    ran = CliRunner().invoke(bench, [*command, "--runs", "2", "--json"])
     assert ran.exit_code == 0, ran.output
     said = json.loads(ran.stdout)
     assert len(said["runs"]) == 2 and said["wrong"] == []

@@ -2,7 +2,10 @@
 
 import json
 import signal
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Annotated
 
 import click
 import pytest
@@ -12,7 +15,9 @@ from click.testing import CliRunner
 from epaxos.bench.__main__ import bench
 from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.options import Flag, flags_of, numbers
 from epaxos.errors import ConfigError
+from epaxos.terminal.amount import PERCENT
 
 
 def invoke(*arguments, command=bench):
@@ -38,6 +43,31 @@ def test_a_record_is_all_that_a_new_experiment_needs(tmp_path, monkeypatch):
     assert "1 of 1 metrics changed" in invoke("diff", good, bad).output
     invoke("report", good, bad, "--out", page)
     assert "&lt;2&gt;" in page.read_text()
+
+
+@dataclass(frozen=True)
+class Declared:
+    rate_per_s: Annotated[float, Flag("Rate.", name="--rate")] = 2.5
+    hot_share: Annotated[float, Flag("Share.", PERCENT)] = 0.1
+    sizes: Annotated[tuple[int, ...], Flag("Sizes.", parse=partial(numbers, "--sizes", kind=int))] = (3, 5)
+    tls: Annotated[bool, Flag("TLS.")] = False
+    internal: int = 7
+
+
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [("", Declared()), ("--rate 4 --hot-share 50 --sizes 1 --tls", Declared(4.0, 0.5, (1,), tls=True))],
+)
+def test_a_field_is_all_that_an_option_needs(line, options):
+    command = click.command()(flags_of(Declared)(lambda **chosen: Declared(**chosen)))
+    assert [each.opts for each in command.params] == [["--rate"], ["--hot-share"], ["--sizes"], ["--tls"]]
+    assert command(line.split(), standalone_mode=False) == options
+
+
+def test_a_released_name_of_a_command_works_and_is_not_listed():
+    assert bench.commands["ending"].params[:-2] == bench.commands["expiry"].params[:-2]
+    listed = [line.split()[0] for line in invoke("--help").output.partition("Commands:\n")[2].splitlines()]
+    assert {"election", "expiry"} <= set(listed) and "ending" not in listed
 
 
 def test_a_file_that_cannot_be_written_is_refused_before_the_run(tmp_path):

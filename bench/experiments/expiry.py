@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import click
 import trio
@@ -17,10 +17,11 @@ import trio
 from epaxos.bench.harness.cell import READY_WITHIN_S, Progress, load_sites
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import PROTOCOL
+from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.bench.load.resp import pack
 from epaxos.bench.load.schedule import Shape
 from epaxos.bench.load.tally import Tally, percentile
+from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.terminal.amount import Amount
 from epaxos.terminal.tables import Column, ms, render
 
@@ -38,15 +39,14 @@ GONE_WITHIN_S: Final = 120.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class EndingOptions:
+class ExpiryOptions:
     """The settings of the experiment on expiring keys."""
 
-    keys: int = 1_000_000
-    seconds: float = 60.0
-    """The time in which all keys expire, and the length of both loads."""
+    keys: Annotated[int, Flag("Keys that expire.", click.IntRange(1))] = 1_000_000
+    seconds: Annotated[float, Flag("Time in which all expire.", Amount(1))] = 60.0
     rate: float = 50.0
     """Other commands a second, at each replica."""
-    protocol: str = "epaxos"
+    protocol: Annotated[str, PROTOCOL] = DEFAULT_PROTOCOL
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,10 +60,10 @@ class Latency:
 
 
 @dataclass(frozen=True, kw_only=True)
-class EndingResult:
+class ExpiryResult:
     """A whole run."""
 
-    options: EndingOptions
+    options: ExpiryOptions
     without: Latency
     """The load before there was any key with a TTL."""
     ending: Latency
@@ -74,13 +74,13 @@ class EndingResult:
     """The memory of the largest replica: before there were keys, with all of them, and without them again."""
 
 
-async def run_ending(options: EndingOptions, progress: Progress = lambda words: None) -> EndingResult:
+async def run_expiry(options: ExpiryOptions, progress: Progress = lambda words: None) -> ExpiryResult:
     """Load three replicas twice: before any key has a TTL, and while they expire.
 
     Raises ClusterError if a replica ends, or if keys stay.
     """
     shape = Shape(clients=2, rate_per_s=options.rate / 2, duration_s=options.seconds)
-    with TemporaryDirectory(prefix="epaxos-ending-") as directory:
+    with TemporaryDirectory(prefix="epaxos-expiry-") as directory:
         spec = ClusterSpec(names=("r1", "r2", "r3"), directory=Path(directory), protocol=options.protocol)
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=READY_WITHIN_S)
@@ -98,7 +98,7 @@ async def run_ending(options: EndingOptions, progress: Progress = lambda words: 
                     raise ClusterError(f"some keys are still there {GONE_WITHIN_S:.0f} s after their expiry time")
                 await trio.sleep(POLL_S)
             gone_s = max(0.0, time.time() - last_s)
-            return EndingResult(
+            return ExpiryResult(
                 options=options,
                 without=without,
                 ending=ending,
@@ -107,7 +107,7 @@ async def run_ending(options: EndingOptions, progress: Progress = lambda words: 
             )
 
 
-def _write(connection: socket.socket, options: EndingOptions) -> float:
+def _write(connection: socket.socket, options: ExpiryOptions) -> float:
     """Write all keys, each to expire within `options.seconds`. Return the wall time of the first expiry.
 
     Raises ClusterError if that comes before the last key is written, or if a reply is an error.
@@ -163,7 +163,7 @@ def _latency(tallies: dict[str, Tally]) -> Latency:
     )
 
 
-def as_table(result: EndingResult) -> str:
+def as_table(result: ExpiryResult) -> str:
     """Return the result as text."""
     options = result.options
     rows = [
@@ -186,24 +186,16 @@ def as_table(result: EndingResult) -> str:
 
 
 @click.command()
-@click.option("--keys", default=EndingOptions.keys, show_default=True, type=click.IntRange(1), help="Keys that expire.")
-@click.option(
-    "--seconds",
-    default=EndingOptions.seconds,
-    show_default=True,
-    type=Amount(1),
-    help="Time in which all expire.",
-)
-@PROTOCOL
-def ending(**chosen: Any) -> EndingOptions:
+@flags_of(ExpiryOptions)
+def expiry(**chosen: Any) -> ExpiryOptions:
     """Measure the latency of other commands while many keys expire.
 
     Three replicas get a steady load twice: before any key has a TTL, and while all of them expire.
 
     \b
-    Example: epaxos bench ending --keys 100000 --seconds 10
+    Example: epaxos bench expiry --keys 100000 --seconds 10
     """
-    return EndingOptions(**chosen)
+    return ExpiryOptions(**chosen)
 
 
-EXPERIMENT: Final = Experiment("ending", ending, run_ending, as_table)
+EXPERIMENT: Final = Experiment("ending", expiry, run_expiry, as_table, commands=("expiry", "ending"))
