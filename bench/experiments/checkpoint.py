@@ -13,7 +13,7 @@ import click
 
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, Flag, flags_of
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
+from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
@@ -69,21 +69,15 @@ def run_checkpoint(options: CheckpointOptions, progress: Callable[[str], None] =
     )
 
 
+def _key(site: int, number: int) -> bytes:
+    return b"%d/%d" % (site, number % KEYS)
+
+
 def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[str], None]) -> Tail:
     limits = DEFAULT_LIMITS._replace(checkpoint_bytes=checkpoint_bytes)
     lab = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed)
-    end_us = LINKS_UP_US + int(options.seconds * SECOND_US)
-    for site in range(lab.n):
-        lab.open_loop(
-            site,
-            rate_per_s=options.rate_per_s,
-            from_us=LINKS_UP_US,
-            until_us=end_us,
-            key=lambda number, site=site: b"%d/%d" % (site, number % KEYS),  # type: ignore[misc]
-        )
-    for at_us in range(LINKS_UP_US, end_us + DRAIN_US, SECOND_US):
-        lab.run_until(at_us)
-        progress(f"{(at_us - LINKS_UP_US) // SECOND_US} s of virtual time")
+    lab.run_load(rate_per_s=options.rate_per_s, seconds=options.seconds, key=_key, progress=progress)
+    lab.run_until(lab.now_us + DRAIN_US)
     took_us = sorted(each.took_us for each in lab.asked if each.took_us is not None)
     own = lab.nodes[0].engine.checkpoints.own
     return Tail(

@@ -16,7 +16,7 @@ import click
 
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, Flag, flags_of
-from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, VirtualBench
+from epaxos.bench.harness.virtual import SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
@@ -24,8 +24,6 @@ from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import bounds, load as load_matrix
 
 HOT_KEY: Final = b"hot"
-STEP_US: Final = 500_000
-"""Of simulated time, between two words on the progress."""
 DRAIN_US: Final = 20_000_000
 """The simulated time after the load in which open commands may finish."""
 SLOW_COMMITS: Final = 3
@@ -117,24 +115,20 @@ def _run(options: HotkeyOptions, window: int, seconds: float, progress: Callable
     timeout_us = int(seconds * SECOND_US) + 2 * DRAIN_US
     limits = DEFAULT_LIMITS._replace(hold_ms=0, entangled_window=window, window=max(window, DEFAULT_LIMITS.window))
     lab = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed, timeout_us=timeout_us)
-    end_us = LINKS_UP_US + int(seconds * SECOND_US)
-    for site in range(lab.n):
-        lab.open_loop(
-            site, rate_per_s=options.rate_per_s, from_us=LINKS_UP_US, until_us=end_us, key=lambda number: HOT_KEY
-        )
-    for at_us in range(LINKS_UP_US, end_us, STEP_US):
-        lab.run_until(at_us)
-        done = sum(each.answered_us is not None for each in lab.asked)
-        progress(f"window {window}: {(at_us - LINKS_UP_US) / SECOND_US:.1f} s, {done} of {len(lab.asked)} executed")
-    lab.run_until(end_us)
-    while_loaded = sum(each.answered_us is not None for each in lab.asked)
-    lab.run_until(end_us + DRAIN_US)
+    lab.run_load(
+        rate_per_s=options.rate_per_s,
+        seconds=seconds,
+        key=lambda site, number: HOT_KEY,
+        progress=lambda text: progress(f"window {window}: {text}"),
+    )
+    while_loaded = lab.answered
+    lab.run_until(lab.now_us + DRAIN_US)
     return Load(
         window=window,
         seconds=seconds,
         asked=len(lab.asked),
         while_loaded=while_loaded,
-        answered=sum(each.answered_us is not None for each in lab.asked),
+        answered=lab.answered,
         largest_group=max((ran.group for site in lab.ran for ran in site.values()), default=0),
         took_us={name: _took(lab.asked, site) for site, name in enumerate(lab.matrix.sites)},
     )

@@ -1,8 +1,7 @@
 """This project beside other replicated systems, on one machine in one run: latency, rate and cost of a command.
 
-The systems take turns. For each load a system starts on empty data, and is stopped afterwards: the heap that one load
-leaves behind can halve the cost of the next. Figures depend on the machine and its other work, so the ratios between
-systems of one run say more than the results.
+The systems take turns, and each load gets a new start (`harness/closed_run.py`). Figures depend on the machine and its
+other work, so the ratios between systems of one run say more than the results.
 """
 
 from __future__ import annotations
@@ -14,25 +13,21 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
 
 import click
-import trio
 
-from epaxos.bench.harness import processors
+from epaxos.bench.harness.closed_run import REPLICAS_MAX, Measured, run_load, warmup_s
 from epaxos.bench.harness.comparison import percentiles
-from epaxos.bench.harness.contenders import WITH_TLS, Embedded, Epaxos, Etcd, Machine, Redis, Running, System
+from epaxos.bench.harness.contenders import WITH_TLS, Embedded, Epaxos, Etcd, Machine, Redis, System
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import Flag, flags_of, numbers
-from epaxos.bench.load.closed_loop import GET, SET, Closed, ClosedLoad
+from epaxos.bench.load.closed_loop import GET, SET, ClosedLoad
 from epaxos.bench.report.peers import HEAD, NOTES, figures, in_order, metrics, section
 from epaxos.errors import ConfigError
 from epaxos.terminal.amount import Amount
 from epaxos.terminal.tables import Column, ratio, render
 
-WARMUP_S: Final = 0.5
-REPLICAS_MAX: Final = 13
 _COMPARED: Final = {"per_s": "rate", "p50": "p50", "p99": "p99", "link_bytes": "link bytes"}
 
 
@@ -53,7 +48,7 @@ class Load:
     def lasting(self, seconds: float) -> ClosedLoad:
         """Return the load with its times. The other fields are explained there."""
         shape = {name: value for name, value in asdict(self).items() if name != "title"}
-        return ClosedLoad(**shape, seconds=seconds, warmup_s=min(WARMUP_S, seconds / 4))
+        return ClosedLoad(**shape, seconds=seconds, warmup_s=warmup_s(seconds))
 
 
 _piped: Final = partial(Load, clients=15, window=200)
@@ -197,9 +192,8 @@ async def run_peers(options: PeersOptions, progress: Callable[[str], None] = lam
         closed_load = load.lasting(options.seconds)
         for replicas, system in _turns(options, [each for each in present if each.takes(closed_load)]):
             progress(f"round {round_ + 1} of {options.runs}: {load.title}: {system.label}, {replicas} replicas")
-            with TemporaryDirectory(prefix="epaxos-peers-") as directory:
-                async with system.started(replicas, Path(directory)) as running:
-                    await _measure(running, closed_load, _row(result, system, replicas, load, running))
+            measured = await run_load(system, replicas, closed_load)
+            _add(_row(result, system, replicas, load, measured.compiled), measured)
     return result
 
 
@@ -212,43 +206,29 @@ def _turns(options: PeersOptions, systems: Sequence[System]) -> Iterator[tuple[i
                 yield 1, system
 
 
-def _row(result: PeersResult, system: System, replicas: int, load: Load, running: Running) -> Row:
-    for row in result.rows:
-        if (row.system, row.replicas, row.load) == (system.label, replicas, load.title):
-            return row
-    row = Row(system=system.label, replicas=replicas, load=load.title, compiled=running.compiled)
-    result.rows.append(row)
-    return row
-
-
-async def _measure(running: Running, closed_load: ClosedLoad, row: Row) -> None:
-    if closed_load.command == GET:
-        await running.load(_piped(title="", shared_keys=closed_load.shared_keys).lasting(0.2))
-        await trio.sleep(WARMUP_S)  # the last of these writes are still in flight
-    before_bytes = await running.link_bytes()
-    before_syncs, before_s = await running.syncs(), processors.used_s(running.pids)
-    closed = await running.load(closed_load)
-    after_s, after_syncs = processors.used_s(running.pids), await running.syncs()
-    took_us = percentiles(sorted(closed.took_us))
+def _add(row: Row, measured: Measured) -> None:
+    closed, took_us = measured.closed, percentiles(sorted(measured.closed.took_us))
     row.errors = dict(Counter(row.errors) + closed.errors)
     row.runs.append(
         Run(
             per_s=closed.per_s,
             p50=took_us["p50"],
             p99=took_us["p99"],
-            cpu_us=_each(closed, before_s, after_s, 1e6),
-            syncs=_each(closed, before_syncs, after_syncs),
+            cpu_us=measured.cpu_us,
+            syncs=measured.syncs,
             load_us=closed.load_us,
-            link_bytes=_each(closed, before_bytes, await running.link_bytes()),
+            link_bytes=measured.link_bytes,
         )
     )
 
 
-def _each(closed: Closed, before: float | None, after: float | None, unit: float = 1.0) -> float | None:
-    """Return the growth of a counter for each command."""
-    if before is None or after is None or not closed.all_answered:
-        return None
-    return unit * (after - before) / closed.all_answered
+def _row(result: PeersResult, system: System, replicas: int, load: Load, compiled: str | None) -> Row:
+    for row in result.rows:
+        if (row.system, row.replicas, row.load) == (system.label, replicas, load.title):
+            return row
+    row = Row(system=system.label, replicas=replicas, load=load.title, compiled=compiled)
+    result.rows.append(row)
+    return row
 
 
 def as_table(outcome: PeersResult) -> str:

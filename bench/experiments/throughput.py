@@ -8,28 +8,22 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
 
 import click
-import trio
 
-from epaxos.bench.harness import processors
-from epaxos.bench.harness.cell import READY_WITHIN_S, Progress
-from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.cell import Progress
+from epaxos.bench.harness.closed_run import REPLICAS_MAX, run_load, warmup_s
 from epaxos.bench.harness.comparison import Percentiles, percentiles
+from epaxos.bench.harness.contenders import Epaxos
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import SEVERAL_PROTOCOLS, Flag, flags_of, numbers
-from epaxos.bench.load.closed_loop import Closed, ClosedLoad, run
+from epaxos.bench.load.closed_loop import ClosedLoad
 from epaxos.bench.report.throughput import metrics, section
 from epaxos.errors import ConfigError
-from epaxos.protocols.registry import BASELINES, spec_of
+from epaxos.protocols.registry import BASELINES
 from epaxos.terminal.amount import PERCENT, Amount
 from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
-
-WARMUP_S: Final = 0.5
-REPLICAS_MAX: Final = 13
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,52 +76,33 @@ class ThroughputResult:
 
 
 async def run_throughput(options: ThroughputOptions, progress: Progress = lambda words: None) -> ThroughputResult:
-    """Run all steps, for each protocol in a cluster of its own. Raises ClusterError if a replica ends."""
+    """Run all steps, each in a cluster of its own. Raises ClusterError if a replica ends."""
     result = ThroughputResult(options=options)
     for protocol in options.protocols:
         curve = Curve(protocol=protocol)
         result.curves.append(curve)
-        with TemporaryDirectory(prefix="epaxos-throughput-") as directory:
-            names = [f"r{number}" for number in range(1, options.replicas + 1)]
-            leader = names[0] if spec_of(protocol).has_leader else None
-            spec = ClusterSpec(names=names, directory=Path(directory), protocol=protocol, leader=leader)
-            progress(f"{protocol}: starting {options.replicas} replicas")
-            async with local_cluster(spec) as cluster:
-                await cluster.wait_ready(within_s=READY_WITHIN_S)
-                for clients in options.clients:
-                    progress(f"{protocol}: {clients} clients")
-                    curve.steps.append(await _step(cluster, options, clients))
+        for clients in options.clients:
+            progress(f"{protocol}: {clients} clients")
+            curve.steps.append(await _step(options, protocol, clients))
     return result
 
 
-async def _step(cluster: LocalCluster, options: ThroughputOptions, clients: int) -> Step:
+async def _step(options: ThroughputOptions, protocol: str, clients: int) -> Step:
     load = ClosedLoad(
         clients=clients,
         seconds=options.seconds,
-        warmup_s=WARMUP_S,
+        warmup_s=warmup_s(options.seconds),
         hot_share=options.conflict,
         seed=options.seed,
     )
-    connects = [partial(cluster.socket_to, name) for name in cluster.spec.names]
-    pids = [cluster.pid(name) for name in cluster.spec.names]
-    before_s = processors.used_s(pids)
-    closed: Closed = await trio.to_thread.run_sync(partial(run, connects, load))
-    after_s = processors.used_s(pids)
-    cluster.check()
+    measured = await run_load(Epaxos(protocol=protocol), options.replicas, load)
     return Step(
         clients=clients,
-        per_s=closed.per_s,
-        took_us=percentiles(sorted(closed.took_us)),
-        cpu_us=_cpu_us(closed, before_s, after_s),
-        errors=dict(closed.errors),
+        per_s=measured.closed.per_s,
+        took_us=percentiles(sorted(measured.closed.took_us)),
+        cpu_us=measured.cpu_us,
+        errors=dict(measured.closed.errors),
     )
-
-
-def _cpu_us(closed: Closed, before_s: float | None, after_s: float | None) -> float | None:
-    """Return the CPU time for each command, including the warm-up."""
-    if before_s is None or after_s is None or not closed.all_answered:
-        return None
-    return 1e6 * (after_s - before_s) / closed.all_answered
 
 
 def as_table(result: ThroughputResult) -> str:

@@ -37,6 +37,7 @@ from epaxos.bench.load.closed_loop import GET, SET, Closed, ClosedLoad, RedisSpe
 from epaxos.bench.load.grpc_put import EtcdSpeech
 from epaxos.bench.load.native import run_native
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, spec_of
 
 HERE: Final = "127.0.0.1"
 SETTLE_S: Final = 1.2
@@ -96,9 +97,12 @@ class System(abc.ABC):
 class Epaxos(System):
     """Replicas of a checkout of this project, loaded through their Redis front end."""
 
-    def __init__(self, checkout: Path | None = None, *, tls: str | None = None) -> None:
+    def __init__(
+        self, checkout: Path | None = None, *, tls: str | None = None, protocol: str = DEFAULT_PROTOCOL
+    ) -> None:
         self.label = WITH_TLS[tls] if tls else "epaxos" if checkout is None else f"epaxos in {checkout.resolve().name}"
         self._tls = tls
+        self._protocol = protocol
         self.checkout = checkout
         self._program = (sys.executable, "-m", "epaxos") if checkout is None else program_of(checkout)
 
@@ -110,7 +114,15 @@ class Epaxos(System):
     async def started(self, replicas: int, directory: Path) -> AsyncIterator[Running]:
         """As `System.started`."""
         names = [f"r{number}" for number in range(1, replicas + 1)]
-        spec = ClusterSpec(names=names, directory=directory, program=self._program, tls=self._tls)
+        leader = names[0] if spec_of(self._protocol).has_leader else None
+        spec = ClusterSpec(
+            names=names,
+            directory=directory,
+            program=self._program,
+            tls=self._tls,
+            protocol=self._protocol,
+            leader=leader,
+        )
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=READY_WITHIN_S)
             running = _Replicas(cluster)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from epaxos.command import READ, Entry
@@ -181,6 +182,28 @@ class VirtualBench(SimCluster):
             value = None if read_share and rng.random() < read_share else b"%d/%d" % (site, number)
             self.at(int(at_us), self.ask, site, key(number), value)
             at_us, number = at_us + rng.expovariate(rate_per_s) * SECOND_US, number + 1
+
+    def run_load(
+        self,
+        *,
+        rate_per_s: float,
+        seconds: float,
+        key: Callable[[ReplicaId, int], bytes],
+        progress: Callable[[str], None],
+    ) -> None:
+        """Load every site in an open loop, and run until the load ends. Command i writes `key(site, i)`."""
+        end_us = LINKS_UP_US + int(seconds * SECOND_US)
+        for site in range(self.n):
+            self.open_loop(site, rate_per_s=rate_per_s, from_us=LINKS_UP_US, until_us=end_us, key=partial(key, site))
+        for at_us in range(LINKS_UP_US, end_us, SECOND_US // 2):
+            self.run_until(at_us)
+            progress(f"{(at_us - LINKS_UP_US) / SECOND_US:.1f} s, {self.answered} of {len(self.asked)} executed")
+        self.run_until(end_us)
+
+    @property
+    def answered(self) -> int:
+        """The number of commands that have a reply."""
+        return sum(each.answered_us is not None for each in self.asked)
 
     def cut_power(self, site: ReplicaId) -> None:
         """Kill the replica of `site`. Its unsynced data is lost, and its peers notice after `detect_us`."""
