@@ -225,6 +225,8 @@ def troubles(status: Status, found: Sequence[Status]) -> Iterator[str]:
         yield f"it is a {status['role']}"
     yield from broken_links(status, found)
     yield from defects(status)
+    if late := [_lanes(status, ())[lane] for lane in status.get("detail", {}).get("late", ())]:
+        yield f"its hot keys avoid {' and '.join(late)}, whose answers are late: check the disk, load and link there"
     ahead_us = status.get("clock_ahead_us") or 0
     if abs(ahead_us) >= _CLOCK_OFF_US:
         word = "ahead of" if ahead_us > 0 else "behind"

@@ -1,9 +1,10 @@
 """The choice of a replica: a client uses the nearest one that serves, over one connection.
 
 A replica fails if it cannot be reached, if its connection is lost or silent (`failover.py`), if it refuses a command
-for a reason of its own, or if it does not know an outcome. The client then leaves it and tries it last for the next
-60 s. While the client uses another replica, it probes the nearest one at growing intervals. When that one serves again
-the client moves back. Commands in flight get their replies on the connection that carried them.
+for a reason of its own, or if it does not know an outcome. So does one that replies slowly and says that it is not
+ready. The client then leaves it and tries it last for the next 60 s. While the client uses another replica, it probes
+the nearest one at growing intervals. When that one is ready and serves again the client moves back. Commands in flight
+get their replies on the connection that carried them.
 
 The client follows the members, also while it is idle. Every new connection tells it of them, and it asks again every
 `FOLLOW_S`. It reconnects as soon as a connection ends: a replica that leaves the cluster names its successors.
@@ -345,8 +346,7 @@ class Route:
         link = self._link
         if link is not None and trio.current_time() - self._role_s >= PAUSE_S:
             self._role_s = trio.current_time()
-            reply = await link.ask(encode(ROLE))
-            if isinstance(reply, bytes) and not serves(reply):
+            if await _is_not_ready(link):
                 self._leave(link)
 
     async def has_crashed(self, name: str) -> bool:
@@ -364,7 +364,10 @@ class Route:
         """Abandon the connection when its replica has failed silently. No command needs a timer of its own."""
         while await link.wait_in_flight():
             if await _is_stalled(link, link.progress(), SUSPECT_S):
+                is_slow = not link.is_blocked and not self._config.is_pinned
                 await self._suspect(link)
+                if is_slow and link is self._link and self._nursery is not None:  # its disk may lag
+                    self._nursery.start_soon(self.leave_if_not_ready)
         with suppress(trio.WouldBlock):
             self._tell_ended.send_nowait(link)
 
@@ -397,25 +400,26 @@ class Route:
         return link is not None and link.name == self._places.names[self._near]
 
     async def _return(self) -> None:
-        """Probe the nearest replica until it serves again and is in use."""
+        """Probe the nearest replica until it is ready, serves, and is in use."""
         while not self._is_home(self._link):
             await trio.sleep(self._probe_s * random.uniform(0.5, 1.5))
             self._probe_s = min(2 * self._probe_s, _PROBE_MAX_S)
             with suppress(TooManyClients):
-                link = await self._probe(self._near, QUESTION)
+                link = await self._probe(self._near, QUESTION, if_ready=True)
                 if link is not None and not link.lost:
                     async with self._connecting.lock:
                         if self._nursery is not None:
                             self._use(link)
         self._returning = False
 
-    async def _probe(self, at: ReplicaId, question: tuple[str, ...]) -> Link | None:
-        """See `failover.Probe`."""
+    async def _probe(self, at: ReplicaId, question: tuple[str, ...], *, if_ready: bool = False) -> Link | None:
+        """See `failover.Probe`. With `if_ready`, a replica also fails if it says that it is not ready."""
         link, passed = None, False
         try:
             with trio.move_on_after(self._timeout_s):
                 link = await self._start(at, await self._dial(at))
-                passed = serves(await link.ask(encode(question)))
+                if not (if_ready and await _is_not_ready(link)):
+                    passed = serves(await link.ask(encode(question)))
         except TooManyClients:
             raise
         except (OSError, EpaxosError):
@@ -424,6 +428,12 @@ class Route:
             if link is not None and not passed:
                 link.end()
         return link if passed else None
+
+
+async def _is_not_ready(link: Link) -> bool:
+    """True if the replica says so. An error says nothing: the user may lack the permission to ask."""
+    reply = await link.ask(encode(ROLE))
+    return isinstance(reply, bytes) and not serves(reply)
 
 
 async def _is_stalled(link: Link, progress: tuple[int, int], seconds: float) -> bool:

@@ -385,6 +385,7 @@ class Engine:
             self.snapshot_transfer.on_message(item.peer, message, self._out.now.mono_us)
 
     def _durable(self, item: Durable) -> None:
+        self.preflight.write_times.on_durable(item.mark, self._out.now.mono_us)
         self._reconfiguration.runner.durable(item.mark)
         if self.checkpoints.snapshots.durable(item.mark):
             self.snapshot_transfer.kept(self._out.now.mono_us)
@@ -495,6 +496,7 @@ class Engine:
             out.write = self._gate.flush(now_us, self.applier.cursor, at_once=at_once)
             if out.write is not None:
                 checkpoints.snapshots.written(out.write.mark)
+                self.preflight.write_times.on_write(out.write.mark, now_us)
 
     # -- views, and the end
 

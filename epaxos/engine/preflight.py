@@ -32,6 +32,7 @@ from epaxos.engine.learner.pull import PullClient
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.submission import Limits
+from epaxos.engine.write_times import WriteTimes
 from epaxos.ids import PeerId
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
@@ -87,6 +88,7 @@ class Preflight:
         self._clock = clock
         self._memory = memory
         self._reserve_bytes = limits.reserve_bytes
+        self.write_times = WriteTimes()
         self._reports: dict[PeerId, Fitness] = {}
         """The last report of each peer."""
         self._heard_us: dict[PeerId, int] = {}
@@ -128,6 +130,7 @@ class Preflight:
             oversized_bytes=offered_bytes if offered_bytes > checkpoints.room.free_bytes else 0,
             is_disk_stalled=is_waiting and now_us - since_us > LAG_MAX_US,
             is_disk_full=pressure(checkpoints.room, self._reserve_bytes) is Pressure.FULL,
+            write_us=self.write_times.longest_us,
             is_memory_full=self._memory.is_full(self._peers.me),
             lag_us=None if current_us is None else now_us - current_us,
             behind=self._pull_client.behind if self._history.current.lane is None else 0,
@@ -136,6 +139,19 @@ class Preflight:
 
     def _report(self, peer: PeerId) -> Fitness:
         return self.fitness(self._out.now.mono_us) if peer == self._peers.me else self._reports.get(peer, _UNREPORTED)
+
+    # -- this replica beside its peers, for its readiness
+
+    def disk_lag_us(self, now_us: int) -> int:
+        """Return the time of a write here if the disk is slow and a majority of the voters has faster ones, or 0."""
+        reports = (self._report(peer) for peer in self._peers.linked.intersection(self._peers.lanes))
+        others_us = [each.write_us for each in reports if each.write_us is not None and not each.is_disk_stalled]
+        return self.write_times.lag_us(others_us, quorums(self._history.current.configuration.n).majority, now_us)
+
+    def commands_behind(self, now_us: int) -> int:
+        """Return by how many commands another voter is ahead, or 0 if this replica counts as caught up."""
+        is_close = self._lags[self._peers.me].is_small(now_us, max(self._peers.rtts_us.values(), default=0), None)
+        return 0 if is_close else self._most_executed() - self._applier.commands
 
     # -- the check
 

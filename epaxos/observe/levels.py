@@ -15,6 +15,7 @@ INFO: Final = {
     "learning",
     "listening",
     "memory_ok",
+    "peer_late_ended",
     "peer_up",
     "reading",
     "ready",

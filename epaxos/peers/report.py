@@ -35,12 +35,13 @@ class Report(NamedTuple):
     executed: int | None = None
     """The number of commands that the sender has executed.
 
-    This field and the next eight are copied from `engine.epochs.fitness.Fitness`, which explains them.
+    This field and the next nine are copied from `engine.epochs.fitness.Fitness`, which explains them.
     """
     lacks_state: bool = False
     oversized_bytes: int = 0
     is_disk_stalled: bool = False
     is_disk_full: bool = False
+    write_us: int | None = None
     lag_us: int | None = None
     behind: int = 0
     fetched_bytes: int = 0

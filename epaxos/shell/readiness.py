@@ -18,6 +18,8 @@ from epaxos.observe.health import NO_MAJORITY, NO_QUORUM
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
+from epaxos.runtime.clock import now_us
+from epaxos.shell.late_peers import LatePeers
 from epaxos.storage.interface import LiveStore
 
 DISK_STALL_S: Final = 3
@@ -45,6 +47,7 @@ class Readiness:
         self._membership = membership
         self._store = store
         self._log = log
+        self._late_peers = LatePeers(log)
         self._durable = store.durable
         """The store's durable sequence number at the last sample."""
         self._disk_stall_s = 0
@@ -72,6 +75,8 @@ class Readiness:
         is_starting = not self.not_ready_s and trio.current_time() < self._membership.entered_s + NEW_EPOCH_S
         if self._membership.is_voter and not is_starting and (obstacle := self._protocol_obstacle()):
             return obstacle
+        if self._membership.is_voter and (lag := self._lag()):
+            return lag
         if self._stall_s >= self._timeout_s and not self.has_executed:
             return f"commands wait, and none has executed for {self._stall_s} s: check the other replicas"
         return ""
@@ -94,6 +99,15 @@ class Readiness:
             return f"its link to the leader {voters[lane].name} is down"
         return engine.protocol.obstacle()
 
+    def _lag(self) -> str:
+        """Return how a voter lags behind the others, or an empty text. Under a leader, no client waits for its disk."""
+        preflight, configuration = self._engine.preflight, self._engine.configuration
+        is_leaderless = configuration is not None and not spec_of(configuration.protocol).has_leader
+        if is_leaderless and (took_us := preflight.disk_lag_us(now_us())):
+            return f"its disk takes {took_us // 1_000} ms for a write, and those of most voters are much faster"
+        behind = preflight.commands_behind(now_us())
+        return f"it is catching up: {behind} commands to go" if behind else ""
+
     async def run(self) -> None:
         """Take a sample every second until cancelled, and log when the replica stops or resumes being ready."""
         while True:
@@ -111,3 +125,6 @@ class Readiness:
         self._disk_stall_s = self._disk_stall_s + 1 if store.backlog_bytes and store.durable == self._durable else 0
         self._stall_s = self._stall_s + 1 if self._engine.has_work and not self.has_executed else 0
         self._durable, self.has_executed = store.durable, False
+        voters = self._membership.roster.voters(self._engine.configuration)
+        lanes = self._engine.protocol.status().get("late")
+        self._late_peers.sample(voters[lane].name for lane in (lanes if isinstance(lanes, list) else ()))

@@ -20,7 +20,7 @@ def measured(*words: str) -> Any:
 @pytest.mark.slow
 def test_a_hot_key_is_ahead_of_the_best_raft_leader() -> None:
     hot = measured("--loads", "hot", "--seconds", "2")["hot"]
-    assert hot["epaxos"]["core_us"] <= 3_000_000 and "core_us" not in hot["classic"]
+    assert hot["epaxos"]["core_us"] == 0 and "core_us" not in hot["classic"]
     for metric in ("p50_us", "p99_us"):
         assert hot["epaxos"][metric] < hot["raft"][metric] < hot["classic"][metric]
 
@@ -29,9 +29,16 @@ def test_a_hot_key_is_ahead_of_the_best_raft_leader() -> None:
 def test_faults_cost_a_bounded_time() -> None:
     cells = measured("--loads", "death,skew,jump-back", "--systems", "epaxos", "--seconds", "2")
     death, skew, jump = (cell["epaxos"] for cell in cells.values())
-    assert death["other_max_us"] < 400_000 < death["hot_max_us"] < 3_000_000
+    assert death["other_max_us"] < 250_000 < death["hot_max_us"] < 800_000
     assert skew["p50_us"] < 135_000
     assert jump["hot_max_us"] < 300_000
+
+
+@pytest.mark.slow
+def test_slow_disks_cost_a_bounded_time() -> None:
+    cells = measured("--loads", "slow-disk,slow-disks", "--systems", "epaxos", "--seconds", "2")
+    assert cells["slow-disk"]["epaxos"]["hot_max_us"] < 800_000
+    assert cells["slow-disks"]["epaxos"]["hot_max_us"] < 600_000
 
 
 @pytest.mark.parametrize("words", [["--loads", "warm"], ["--systems", ""], ["--matrix", "gryff5:9"]])

@@ -41,6 +41,8 @@ class Fitness(NamedTuple):
     """True if one of its write batches has waited for the disk for longer than `LAG_MAX_US`."""
     is_disk_full: bool = False
     """True while disk pressure makes it refuse writes."""
+    write_us: int | None = None
+    """The longest time that one of its last three writes took, if it has written."""
     is_memory_full: bool = False
     """True while it is at its memory limit."""
     lag_us: int | None = None

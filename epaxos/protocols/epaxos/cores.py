@@ -17,7 +17,7 @@ from epaxos.protocols.epaxos.kinds import members, options_of
 from epaxos.protocols.epaxos.messages import Survey, SurveyOK
 from epaxos.protocols.epaxos.peers import NEAR_US
 from epaxos.protocols.epaxos.state import State
-from epaxos.protocols.interface import NOTHING, Reconfigure
+from epaxos.protocols.interface import NOTHING, ProtocolConfig, Reconfigure
 from epaxos.quorums import quorums
 
 SURVEY_US: Final = 10_000_000
@@ -45,6 +45,15 @@ STEADY_US: Final = 600_000_000
 
 The end of an epoch delays all commands by about three round trips.
 """
+FOUNDING_US: Final = 4_000_000
+"""The time for which a new cluster must be connected, far apart and idle before it gets a core without contention.
+
+That is eight pings, so a busy machine does not pass for a distant one.
+"""
+APART_US: Final = 50_000
+"""The round trip to the farthest voter from which on that is done. Below it, a later change of epoch costs little."""
+FOUNDING_SINCE: Final = 4
+"""The cluster version from which on that is done. A cluster changes no epoch by itself for being half upgraded."""
 FAR_US: Final = 10_000_000
 """The round trip of a link that neither end has measured."""
 
@@ -94,11 +103,15 @@ def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], l
 class Chooser:
     """Surveys the round trips of all replicas, asks for a better core by `Reconfigure`, and answers others' surveys."""
 
-    def __init__(self, state: State, contention: Contention, *, is_first: bool) -> None:
-        """`is_first` is true if these voters have never had a core. The first one does not wait."""
+    def __init__(self, state: State, contention: Contention, config: ProtocolConfig) -> None:
         self.state = state
         self._contention = contention
-        self._is_first = is_first
+        self._is_first = not config.options
+        """True if these voters have never had a core. The first one does not wait."""
+        self._is_new = self._is_first and config.first is None
+        """True if the cluster has never changed its epoch either."""
+        self._idle: tuple[int, int] | None = None
+        """The monotonic time since which a new cluster is connected, far and idle, and the batches seen before."""
         self._began_us: int | None = None
         self._period_us = 0
         """The monotonic time at which the present period ends. Each period has one survey at most."""
@@ -116,7 +129,7 @@ class Chooser:
         if self._began_us is None:
             self._began_us = now_us
         seen, scheduled = self._contention.seen - self._counts[0], self._contention.scheduled - self._counts[1]
-        is_contended = scheduled >= max(SCHEDULED_MIN, SHARE_MIN * seen)
+        is_contended = self._is_founding() or scheduled >= max(SCHEDULED_MIN, SHARE_MIN * seen)
         if now_us < self._period_us and (self._has_asked or not is_contended):
             return
         if self._answers:
@@ -132,6 +145,19 @@ class Chooser:
             state.send(state.others, Survey(epoch=EPOCH), NOTHING)  # measurements need no disk
         else:
             self._unhappy_us = None
+
+    def _is_founding(self) -> bool:
+        """True if a new cluster should get its core now, while the end of the epoch delays no command."""
+        state, seen = self.state, self._contention.seen
+        if not self._is_new or state.now.version < FOUNDING_SINCE:
+            return False
+        row = self._row()
+        if row.count(0) > 1 or max(row) < APART_US or not self._contention.gains():
+            self._idle = None
+            return False
+        if self._idle is None or self._idle[1] != seen:
+            self._idle = state.now.mono_us, seen
+        return state.now.mono_us - self._idle[0] >= FOUNDING_US
 
     def _row(self) -> Vector:
         """Return the round trip to each replica, with 0 for one that is unlinked, unmeasured or avoided."""

@@ -103,7 +103,7 @@ class EPaxos(Protocol):
         self._config = config
         self.state = State(config, rng, log)
         self.lead = Coordinator(self.state)
-        self.chooser = Chooser(self.state, self.lead.contention, is_first=not config.options)
+        self.chooser = Chooser(self.state, self.lead.contention, config)
         self.query = Query(self.state)
         self.recovery = Recoverer(self.state)
         self.trigger = Trigger(self.state, self.recovery)
@@ -449,7 +449,7 @@ class EPaxos(Protocol):
         twin = EPaxos(self._config, self.state.rng, log)
         twin.state = self.state.copy(self._config, log)
         twin.lead = self.lead.copy(twin.state)
-        twin.chooser = Chooser(twin.state, twin.lead.contention, is_first=not self._config.options)
+        twin.chooser = Chooser(twin.state, twin.lead.contention, self._config)
         twin.query = self.query.copy(twin.state)
         twin.recovery = self.recovery.copy(twin.state)
         twin.trigger = self.trigger.copy(twin.state, twin.recovery)

@@ -49,6 +49,37 @@ def test_the_first_core_comes_at_once_and_survives_a_restart() -> None:
     assert cluster.restart(0).protocol.status()["core"] == [1, 2]
 
 
+@pytest.mark.parametrize("why", ["", "close", "near majority", "off", "old version", "busy", "link down"])
+def test_a_new_cluster_chooses_its_core_without_contention_if_it_is_far_apart_and_idle(why: str) -> None:
+    at_ms = {"close": (0, 30, 40), "near majority": (0, 1, 130)}.get(why, (0, 100, 130))
+    cluster = placed(*at_ms, hold_ms=0 if why == "off" else 400)
+    for site in range(3) if why == "old version" else ():
+        cluster.turn(site, Version(3))
+    if why == "link down":
+        cluster.turn(0, PeerDown(peer=2))
+    for _ in range(10):
+        contend(cluster, 1, SECOND_US, sites=(1,) if why == "busy" else ())
+    assert status(cluster, "core") == [[] if why else [1, 2]] * 3
+
+
+def test_a_key_stays_contended_for_seconds() -> None:
+    cluster = placed(0, 30, 130)
+    contend(cluster, 6)
+    for pause_s, scheduled in ((5, 1), (13, 0)):
+        contend(cluster, 1, pause_s * SECOND_US)
+        before = cluster.sites[0].protocol.lead.scheduled
+        contend(cluster, 1, sites=(0,))
+        assert cluster.sites[0].protocol.lead.scheduled - before == scheduled
+
+
+@pytest.mark.parametrize(("n", "way_ms"), [(3, 50), (5, 55)])
+def test_among_three_a_batch_does_not_wait_for_the_slowest_tenth_of_the_transits(n: int, way_ms: int) -> None:
+    protocol = placed(*range(0, 100 * n, 100)).sites[0].protocol
+    for number in range(100):
+        protocol.lead.contention.arrived(1, 55_000 if number % 20 == 0 else 50_000)
+    assert (protocol.lead.contention.time_us(0b10) - protocol.state.now.cluster_us) // 1_000 == way_ms
+
+
 @pytest.mark.parametrize("why", ["near", "off", "old version", "in turn", "one site"])
 def test_nothing_is_scheduled(why: str) -> None:
     cluster = placed(0, 1, 2) if why == "near" else placed(0, 100, 130, hold_ms=0 if why == "off" else 400)
