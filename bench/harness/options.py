@@ -31,7 +31,7 @@ class Flag:
     """
 
     help: str
-    kind: click.ParamType | None = None
+    kind: click.ParamType[Any] | None = None
     """The type of the value, if the default does not tell it. `PERCENT` makes the field a share from 0 to 1."""
     name: str = ""
     """The spelling on the command line, if it is not that of the field."""
@@ -56,7 +56,7 @@ class Flag:
             callback=self._value,
             help=self.help,
             hidden=hidden,
-            **({"is_flag": True} if isinstance(default, bool) else {}),
+            is_flag=isinstance(default, bool) or None,
         )
 
     def _value(self, context: click.Context, option: click.Parameter, given: Any) -> object:

@@ -21,6 +21,7 @@ from epaxos.engine.submission import (
     HurrySnapshot,
     PeerEpoch,
     PullFrom,
+    SaveRecord,
     StaleRead,
     Submit,
     Version,
@@ -125,7 +126,7 @@ class Tape:
                 pass  # a run on tape has one release and one epoch
             case Clock():
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
-            case MemoryFull() | HurrySnapshot() | Pin() | Unpin():
+            case MemoryFull() | HurrySnapshot() | Pin() | Unpin() | SaveRecord():
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
             case _:
                 assert_never(item)
