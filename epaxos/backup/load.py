@@ -27,9 +27,7 @@ def load_state(
     Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError and MachineError.
     """
     if isinstance(machine, Replicated):
-        summary = load_state(source, inner := ObjectMachine(type(machine)), progress=progress)
-        machine.__dict__ = vars(inner.state)
-        return summary
+        return load_state(source, ObjectMachine(lambda: machine), progress=progress)
     if not isinstance(machine, StateMachine | BatchMachine):
         raise TypeError(f"machine is a new StateMachine or Replicated object, not {machine!r}")
     path, progress = Path(source), progress or quiet

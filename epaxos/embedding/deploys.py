@@ -16,7 +16,7 @@ from typing import Any, Final
 import cbor2
 
 from epaxos.embedding.schema import Schema
-from epaxos.embedding.values import SCALARS
+from epaxos.embedding.values import SCALARS, lacking
 
 _KINDS: Final = {int(kind): kind for kind in type(Parameter.KEYWORD_ONLY)}
 
@@ -28,7 +28,7 @@ def capabilities_of(schema: Schema) -> bytes:
         for name, method in sorted(schema.methods.items())
         if method.writes
     }
-    return zlib.compress(cbor2.dumps({"methods": methods, "names": []}))
+    return zlib.compress(cbor2.dumps({"methods": methods, "names": sorted(schema.codec.names())}))
 
 
 def _default(parameter: Parameter) -> str | None:
@@ -60,7 +60,7 @@ def obstacle(schema: Schema, call: bytes, voters: Mapping[str, bytes]) -> str:
 
 
 def _lacking(schema: Schema, call: bytes, decoded: list[Any], capabilities: bytes) -> str:
-    signatures, _ = _read(capabilities)
+    signatures, names = _read(capabilities)
     method = schema.methods[decoded[0]]
     args, kwargs = range(len(decoded[1])), {name: name for name in decoded[2]} if len(decoded) > 2 else {}
     if (signature := signatures.get(method.name)) is None:
@@ -77,4 +77,4 @@ def _lacking(schema: Schema, call: bytes, decoded: list[Any], capabilities: byte
             return f"has `{name}` in another place (pass the arguments by name)"
         if name not in own and _default(parameter) != signature.parameters[name].default:
             return f"has another default for `{name}` (pass it)"
-    return ""
+    return f"lacks {missing}" if (missing := lacking(names, call)) else ""

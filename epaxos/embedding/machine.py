@@ -39,11 +39,7 @@ class ObjectMachine(DescribedMachine):
         """The number of commands that have run here, reads included."""
         self.warnings: dict[tuple[str, str], str] = {}
         """The text of each event that `supervision.py` has not logged yet, by the event's name and its methods."""
-        vars(self).update(machine_name=self.stored.name)
-
-    @property
-    def snapshot_version(self) -> int:  # type: ignore[override]  # it depends on the format that is in use
-        return self.stored.snapshot_version
+        vars(self).update(machine_name=self.stored.name, snapshot_version=self.stored.snapshot_version)
 
     def apply(self, command: bytes) -> bytes:
         header, calls = parse(command)

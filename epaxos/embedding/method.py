@@ -8,6 +8,7 @@ import types
 import typing
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from datetime import date
 from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
@@ -83,7 +84,7 @@ class Method:
             data = dumps([self.name, list(args), kwargs] if kwargs else [self.name, list(args)])
         keys: list[bytes] = []
         for place in self._places:
-            _add_keys(values[place], keys)
+            _add_keys(values[place], keys, self._codec)
         return data, keys if len(keys) <= KEYS_MAX else []
 
     def _checked(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
@@ -97,26 +98,27 @@ class Method:
         return tuple(bound.arguments.values())
 
 
-def _add_keys(value: Any, keys: list[bytes]) -> None:
+def _add_keys(value: Any, keys: list[bytes], codec: Codec) -> None:
     """Append the keys of an argument. Values that are equal, such as 1 and 1.0, must give equal keys."""
-    if isinstance(value, str):
+    if type(value) is not str and isinstance(value, enum.Enum):
+        # The value may equal another argument. The name is the same in a class whose members have moved.
+        _add_keys([value.value, *codec.stored_names(value)], keys, codec)
+    elif isinstance(value, str):
         keys.append(value.encode()[:KEY_BYTES_MAX])
     elif isinstance(value, bytes):
         keys.append(value[:KEY_BYTES_MAX])
-    elif isinstance(value, enum.Enum):
-        _add_keys(value.value, keys)
     elif isinstance(value, int) or (isinstance(value, float) and value.is_integer()):
-        _add_keys(str(int(value)), keys)
-    elif value is None or isinstance(value, UUID | float):
-        _add_keys(str(value), keys)
+        _add_keys(str(int(value)), keys, codec)
+    elif value is None or isinstance(value, UUID | float) or type(value) is date:
+        _add_keys(str(value), keys, codec)
     elif isinstance(value, list | tuple | set | frozenset | dict):
         for item in value:
-            _add_keys(item, keys)
+            _add_keys(item, keys, codec)
         if not value:
             keys.append(b"")
     else:
         raise TypeError(
-            f"a key is a str, bytes, number, UUID, enum or a collection of them, not {type(value).__name__}"
+            f"a key is a str, bytes, number, UUID, date, enum or a collection of them, not {type(value).__name__}"
         )
 
 

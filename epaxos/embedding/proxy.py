@@ -70,7 +70,7 @@ class Proxy:
 
 
 def replicate(
-    cls: type[T],
+    cls: Callable[[], T],
     config: Config | str | Path,
     name: str,
     *,
@@ -85,6 +85,9 @@ def replicate(
     network: Network | None = None,
 ) -> Opening[T, Proxy]:
     """Run the replica `name` of an object of `cls` for a block, which gets a handle with the marked methods.
+
+    `cls` is the class, or a function that returns a new instance, such as `functools.partial(Ledger, cache)`. It is
+    called several times, and must give each replica the same state.
 
     With `with` its calls block, and may come from many threads. With `async with`, under asyncio or trio, they are
     awaited. A call takes effect once, and returns or raises as its method does. It is retried for `timeout_s`; then it

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, MutableMapping, MutableSequence, MutableSet
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
 from functools import cached_property
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar, overload
 
-from epaxos.embedding.values import builtin_base
+from epaxos.embedding.encoding.forms import SCALARS, Converter, builtin_base
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+Migration = Callable[[dict[str, Any]], None]
+"""Changes the attributes of an earlier snapshot in place."""
+
 _ACCESS: Final = "__epaxos_access__"
+_OPTIONS: Final = "__epaxos_options__"
 
 
 class Access(NamedTuple):
@@ -27,20 +31,48 @@ def access_of(function: object) -> Access | None:
     return getattr(function, _ACCESS, None)
 
 
+class Options(NamedTuple):
+    """The options of a replicated class, with those of its bases. `Replicated` explains them."""
+
+    transient: frozenset[str]
+    converters: dict[type, Converter]
+    stored_as: dict[str, str]
+    migrations: tuple[Migration, ...]
+
+
+def options_of(cls: type[Replicated]) -> Options:
+    """Return the options of a class."""
+    return getattr(cls, _OPTIONS, None) or Options(frozenset(), {}, {}, ())
+
+
 class Replicated:
     """The base of a class whose attributes are replicated state. `replicate` runs it.
 
-    `__init__` takes no arguments. Methods that are marked with `writes` or `reads` can be called, and must be
-    deterministic.
+    Methods that are marked with `writes` or `reads` can be called, and must be deterministic. The class statement takes
+    these options, as in `class Jobs(epaxos.Replicated, transient=["cache"])`:
+
+    - `transient` names attributes that are no part of the state.
+    - `converters` maps further types to two functions: one to a value that can be replicated, and its inverse.
+    - `stored_as` maps a renamed attribute, type, field or enum member to the name that it had first.
+    - `migrations` are functions that change the dict of a snapshot's attributes. Each runs once: only append to them.
     """
 
     machine_name: ClassVar[str] = ""
     """As `StateMachine.machine_name`. By default it is the name of the class: set it before you rename that."""
     snapshot_version: ClassVar[int] = 0
-    """As `StateMachine.snapshot_version`. Raise it when the state gets a new attribute or field."""
+    """As `StateMachine.snapshot_version`. Raise it when a converter gives other values than before."""
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
+    def __init_subclass__(
+        cls,
+        *,
+        transient: Iterable[str] = (),
+        converters: Mapping[type, Converter] | None = None,
+        stored_as: Mapping[str, str] | None = None,
+        migrations: Iterable[Migration] | None = None,
+        **others: Any,
+    ) -> None:
+        super().__init_subclass__(**others)
+        setattr(cls, _OPTIONS, _options(cls, transient, converters or {}, stored_as or {}, migrations))
         if any(vars(base).get("__slots__") for base in cls.__mro__):
             raise TypeError(f"{cls.__name__} has __slots__, whose values a snapshot would lack")
         if base := builtin_base(cls):
@@ -56,6 +88,35 @@ class Replicated:
                 raise TypeError(f"{cls.__name__}.{name} would change the state when it is read: use `property`")
             if access_of(getattr(value, "fget", None) or getattr(value, "__func__", None)):
                 raise TypeError(f"{cls.__name__}.{name} is a {type(value).__name__}: only plain methods are replicated")
+
+
+def _options(
+    cls: type[Replicated],
+    transient: Iterable[str],
+    converters: Mapping[type, Converter],
+    stored_as: Mapping[str, str],
+    migrations: Iterable[Migration] | None,
+) -> Options:
+    """Return the options of a class statement, added to those of the bases. Raises TypeError."""
+    if isinstance(transient, str):
+        raise TypeError(f"transient of {cls.__name__} is a list of names, such as [{transient!r}]")
+    for kind, pair in converters.items():
+        if not isinstance(kind, type) or kind in SCALARS or kind in (list, dict):
+            raise TypeError(f"the converters of {cls.__name__} are for classes other than scalars, list and dict")
+        if not (isinstance(pair, tuple) and len(pair) == 2 and all(map(callable, pair))):
+            raise TypeError(f"the converter of {kind.__name__} is a pair of functions, such as (str, {kind.__name__})")
+    if not all(type(name) is str and name.replace(".", "_").isidentifier() for name in stored_as.values()):
+        raise TypeError(f"stored_as of {cls.__name__} maps names to names, such as {{'Job.worker': 'owner'}}")
+    bases = [options_of(base) for base in reversed(cls.__bases__)]
+    steps = options_of(cls).migrations if migrations is None else tuple(migrations)
+    if not all(map(callable, steps)):
+        raise TypeError(f"migrations of {cls.__name__} is a list of functions")
+    return Options(
+        frozenset(transient).union(*(base.transient for base in bases)),
+        {kind: pair for each in (*(base.converters for base in bases), converters) for kind, pair in each.items()},
+        {new: old for each in (*(base.stored_as for base in bases), stored_as) for new, old in each.items()},
+        steps,
+    )
 
 
 @overload

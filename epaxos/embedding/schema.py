@@ -1,16 +1,103 @@
-"""The methods and types of a replicated class."""
+"""The methods, attributes and types of a replicated class, and of the replicated objects that it has as attributes."""
 
 from __future__ import annotations
 
-import functools
+import dataclasses
+import dis
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator
+from types import CodeType
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
+from epaxos.embedding.encoding.forms import is_record, name_of
 from epaxos.embedding.method import Method, hints_of
-from epaxos.embedding.replicated import Replicated, access_of
-from epaxos.embedding.values import Codec, is_record
+from epaxos.embedding.replicated import Replicated, access_of, options_of
+from epaxos.embedding.values import Codec
+
+
+class Schema:
+    """The replicated methods of a class, and the codec of its values."""
+
+    def __init__(self, new: Replicated) -> None:
+        """`new` is a new instance. Raises TypeError."""
+        self.cls = type(new)
+        objects = dict(_objects(new, "", {}))
+        self.parts = {path: type(each) for path, each in objects.items() if path}
+        """The class of each replicated object among the attributes, by a path such as `jobs` or `jobs.lock`."""
+        self.attributes = {type(each): _attributes(each) for each in objects.values()}
+        """For each class, the names of the attributes that it has or may assign."""
+        options = [options_of(cls) for cls in self.attributes]
+        records = list(_records((each for cls in self.attributes for each in _candidates(cls)), set()))
+        converters = {kind: pair for each in reversed(options) for kind, pair in each.converters.items()}
+        types = {name for kind in (*records, *converters) for name in _names(kind)}
+        for cls, attributes in self.attributes.items():
+            _check_options(cls, attributes, types)
+        stored_as = {new: old for each in reversed(options) for new, old in each.stored_as.items() if new in types}
+        self.codec = Codec(records, converters, stored_as)
+        self.methods = {
+            (dotted := f"{path}.{name}" if path else name): Method(dotted, function, access, self.codec)
+            for path, each in objects.items()
+            for name, function in inspect.getmembers(type(each))
+            if (access := access_of(function))
+        }
+        if not self.methods:
+            raise TypeError(f"{self.cls.__name__} has no method with `@epaxos.writes` or `@epaxos.reads`")
+
+
+_schemas: Final[WeakKeyDictionary[Callable[[], Replicated], Schema]] = WeakKeyDictionary()
+
+
+def schema_of(make: Callable[[], Replicated]) -> Schema:
+    """Return the schema of a class, or of a function that returns a new instance. Raises TypeError."""
+    is_factory = issubclass(make, Replicated) if isinstance(make, type) else callable(make)
+    if is_factory and make in _schemas:
+        return _schemas[make]
+    if not (is_factory and isinstance(new := make(), Replicated)):
+        raise TypeError(f"expected a class that derives from epaxos.Replicated, not {make!r}")
+    return _schemas.setdefault(make, Schema(new))
+
+
+def _objects(root: Replicated, path: str, paths: dict[int, str]) -> Iterator[tuple[str, Replicated]]:
+    """Yield an object and the replicated objects in its attributes, each with its path."""
+    if paths.setdefault(id(root), path) != path:
+        places = f"{paths[id(root)] or 'self'} and {path}"
+        raise TypeError(f"one {type(root).__name__} is in two places, {places}: keep it in one attribute")
+    yield path, root
+    for name, value in vars(root).items():
+        if isinstance(value, Replicated) and name not in options_of(type(root)).transient:
+            yield from _objects(value, f"{path}.{name}" if path else name, paths)
+
+
+def _attributes(new: Replicated) -> frozenset[str]:
+    """Return the attributes of a new instance, and those that only a later call of a method gives it."""
+    members = (each for cls in type(new).__mro__ for each in vars(cls).values())
+    functions = [inspect.unwrap(each) for each in members if inspect.isfunction(each)]
+    return frozenset(vars(new)).union(*(_assigned(each.__code__) for each in functions if inspect.isfunction(each)))
+
+
+def _assigned(code: CodeType) -> Iterator[str]:
+    """Yield the attributes that a method assigns to `self`, as in `self.name = …` or `self.name += …`."""
+    for one, two, three in zip(steps := list(dis.get_instructions(code)), steps[1:], steps[2:], strict=False):
+        loaded = one.argval[-1:] if type(one.argval) is tuple else (one.argval,)  # one step may load two variables
+        if "LOAD_" in one.opname and loaded == code.co_varnames[:1]:
+            if two.opname == "STORE_ATTR":
+                yield two.argval
+            elif (two.opname, three.opname) == ("COPY", "LOAD_ATTR"):
+                yield three.argval
+
+
+def _candidates(cls: type[Replicated]) -> Iterator[Any]:
+    """Yield the annotations and classes among which the records of a class are found. The order decides ties."""
+    members = [each for _, each in inspect.getmembers(cls)]
+    marked = [each for each in members if access_of(each)]
+    yield from (hint for owner in (cls, *marked) for hint in hints_of(owner).values())
+    yield from members
+    modules = [sys.modules.get(base.__module__) for base in cls.__mro__ if Replicated in base.__mro__[1:]]
+    for names in [inspect.unwrap(each).__globals__ for each in marked] + [vars(each) for each in modules if each]:
+        yield from [each for each in names.values() if isinstance(each, type)]
 
 
 def _records(candidates: Iterable[Any], seen: set[type]) -> Iterator[type]:
@@ -24,28 +111,25 @@ def _records(candidates: Iterable[Any], seen: set[type]) -> Iterator[type]:
             yield from _records((origin, *typing.get_args(each)), seen)
 
 
-class Schema:
-    """The replicated methods of a class, and the codec of its values."""
-
-    def __init__(self, cls: type[Replicated]) -> None:
-        self.cls = cls
-        members = inspect.getmembers(cls)
-        marked = [(name, each, access) for name, each in members if (access := access_of(each))]
-        if not marked:
-            raise TypeError(f"{cls.__name__} has no method that is marked with `@epaxos.writes` or `@epaxos.reads`")
-        candidates = [hint for owner in (cls, *(each for _, each, _ in marked)) for hint in hints_of(owner).values()]
-        candidates += [each for _, each in members]
-        for _, function, _ in marked:
-            candidates += [each for each in inspect.unwrap(function).__globals__.values() if isinstance(each, type)]
-        self.codec = Codec(_records(candidates, set()))
-        self.methods = {name: Method(name, each, access, self.codec) for name, each, access in marked}
+def _names(kind: type) -> Iterator[str]:
+    """Yield the names of a type and of its fields or members, as `stored_as` spells them."""
+    fields = [field.name for field in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else []
+    yield name_of(kind)
+    for name in (*fields, *getattr(kind, "_fields", ()), *getattr(kind, "__members__", ())):
+        yield f"{name_of(kind)}.{name}"
 
 
-_schema: Final[Callable[..., Schema]] = functools.cache(Schema)
-
-
-def schema_of(cls: Callable[[], Replicated]) -> Schema:
-    """Return the schema of a class. Raises TypeError if it is no replicated one."""
-    if not (isinstance(cls, type) and issubclass(cls, Replicated)):
-        raise TypeError(f"expected a class that derives from epaxos.Replicated, not {cls!r}")
-    return _schema(cls)
+def _check_options(cls: type[Replicated], attributes: frozenset[str], types: set[str]) -> None:
+    """Raise TypeError if an option names something that does not exist, or gives two attributes one stored name."""
+    options = options_of(cls)
+    if unknown := options.transient - attributes:
+        raise TypeError(f"transient names {min(unknown)!r}, but {cls.__name__} assigns no such attribute")
+    if unknown := frozenset(options.stored_as) - attributes - types:
+        raise TypeError(
+            f"stored_as names {min(unknown)!r}, but {cls.__name__} has no such attribute, type, field or enum member. "
+            "It maps the present name to the first one"
+        )
+    stored: dict[str, str] = {}
+    for name in sorted(attributes):
+        if (other := stored.setdefault(options.stored_as.get(name, name), name)) != name:
+            raise TypeError(f"{cls.__name__}.{other} and .{name} are stored under one name: correct `stored_as`")

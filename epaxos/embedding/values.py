@@ -1,217 +1,170 @@
-"""Python values as canonical CBOR: the arguments, results and state of a replicated object.
+"""Python values as CBOR: the arguments, results and state of a replicated object.
 
-A value comes back with exactly its type, or is refused: a replica that has loaded a snapshot must behave like one that
-has not. Types that CBOR lacks have tag 27, `[name, item, …]`. Decoding imports nothing and calls no constructor of a
-dataclass or named tuple.
+A value comes back with exactly its type and order, or is refused: a replica that has loaded a snapshot must behave like
+one that has not. `Codec` ties together the parts in `encoding/`, for the types of one program.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import enum
-from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping
-from datetime import date, datetime, time, timedelta, timezone
-from decimal import Decimal
-from fractions import Fraction
-from typing import Any, Final, NamedTuple
-from uuid import UUID
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import takewhile
+from typing import Any, Final
 
 import cbor2
 
-DEPTH_MAX: Final = 64
-"""The deepest nesting of a value."""
-SCALARS: Final = frozenset({str, bytes, int, bool, float, type(None)})
+from epaxos.accel import choose
+from epaxos.embedding.encoding.decoder import Decoder, StoredValue
+from epaxos.embedding.encoding.encoder import PyEncoder
+from epaxos.embedding.encoding.forms import (
+    BUILT_IN,
+    BUILT_IN_FORMS,
+    MEMBER,
+    RECORD,
+    SCALARS,
+    UNUSED,
+    Converter,
+    Form,
+    UnknownType,
+    converted_form,
+    form_of,
+    is_record,
+    paired,
+)
+from epaxos.embedding.encoding.legacy import LEGACY_TAG, LegacyEncoder, legacy_form
+from epaxos.embedding.replicated import Replicated
+
+__all__ = ["SCALARS", "VALUES_SINCE", "Codec", "UnknownType", "lacking"]
+
 VALUES_SINCE: Final = 4
 """The cluster version from which on values and snapshots have their present format."""
-_TAG: Final = 27
-_UNUSED: Final = "?"
-"""Ends the name of a field that has its default. A release that lacks the field may drop it."""
+_REQUIRED: Final = "!"
+"""In `Codec.names`, ends the name of a field that has no default."""
 
-
-class UnknownType(LookupError):
-    """The data has a type or a field that this release of the program lacks."""
-
-
-class _Form(NamedTuple):
-    """How the values of one type are taken apart and put together."""
-
-    items: Callable[[Any], Iterable[Any]]
-    build: Callable[[list[Any]], Any]
-    is_ordered: bool = True
-    is_mutable: bool = False
-
-
-def _pairs(value: Mapping[Any, Any]) -> Iterable[Any]:
-    return value.items()
-
-
-def _iso(value: datetime | time) -> Iterable[Any]:
-    if not isinstance(value.tzinfo, timezone | None):
-        raise TypeError("the rules of a time zone differ between hosts: use `.astimezone(datetime.UTC)`")
-    return (value.isoformat(),)
-
-
-_FORMS: Final[dict[type, _Form]] = {
-    tuple: _Form(iter, tuple),
-    frozenset: _Form(iter, frozenset, is_ordered=False),
-    set: _Form(iter, set, is_ordered=False, is_mutable=True),
-    dict: _Form(_pairs, dict, is_ordered=False, is_mutable=True),
-    Counter: _Form(_pairs, lambda items: Counter(dict(items)), is_ordered=False, is_mutable=True),
-    OrderedDict: _Form(_pairs, OrderedDict, is_mutable=True),
-    deque: _Form(lambda value: (value.maxlen, *value), lambda items: deque(items[1:], items[0]), is_mutable=True),
-    bytearray: _Form(lambda value: (bytes(value),), lambda items: bytearray(items[0]), is_mutable=True),
-    Decimal: _Form(lambda value: (str(value),), lambda items: Decimal(items[0])),
-    Fraction: _Form(Fraction.as_integer_ratio, lambda items: Fraction(*items)),
-    UUID: _Form(lambda value: (value.bytes,), lambda items: UUID(bytes=items[0])),
-    datetime: _Form(_iso, lambda items: datetime.fromisoformat(items[0])),
-    time: _Form(_iso, lambda items: time.fromisoformat(items[0])),
-    date: _Form(lambda value: (value.isoformat(),), lambda items: date.fromisoformat(items[0])),
-    timedelta: _Form(lambda value: (value.days, value.seconds, value.microseconds), lambda items: timedelta(*items)),
-}
-
-
-def is_record(kind: object) -> bool:
-    """Return True for the types that a program may add: dataclasses, named tuples and enums."""
-    return isinstance(kind, type) and (
-        dataclasses.is_dataclass(kind)
-        or issubclass(kind, enum.Enum)
-        or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
-    )
-
-
-def _form_of(kind: Any) -> _Form:
-    if issubclass(kind, enum.Enum):
-        return _Form(lambda value: (value.value,), lambda items: kind(items[0]))
-    if issubclass(kind, tuple):
-        return _Form(iter, lambda items: _named_tuple(kind, items))
-    fields = {field.name: field for field in dataclasses.fields(kind)}
-    defaults = {name: _simple_default(field) for name, field in fields.items()}
-    base = builtin_base(kind)
-
-    def labelled(name: str, item: Any) -> tuple[str, Any]:
-        return name + _UNUSED if type(item) is type(defaults[name]) and item == defaults[name] else name, item
-
-    def items(value: Any) -> Iterable[Any]:
-        if base:
-            raise TypeError(f"{kind.__name__} derives from {base.__name__}, whose content would be lost")
-        if extra := getattr(value, "__dict__", {}).keys() - fields.keys() - {"__orig_class__"}:
-            raise TypeError(f"{kind.__name__}.{min(extra)} is no field of the dataclass, and would be lost")
-        return [each for name in fields for each in labelled(name, getattr(value, name))]
-
-    def build(items: list[Any]) -> Any:
-        value, given = object.__new__(kind), dict(zip(items[::2], items[1::2], strict=True))
-        for name, field in fields.items():
-            label = name if name in given else name + _UNUSED
-            object.__setattr__(value, name, given.pop(label) if label in given else _default(kind, field))
-        for label in given:
-            if not label.endswith(_UNUSED):
-                raise UnknownType(f"{kind.__name__} has no field {label!r} in this release of the program")
-        return value
-
-    return _Form(items, build, is_mutable=not kind.__dataclass_params__.frozen)
-
-
-def builtin_base(kind: type) -> type | None:
-    """Return a base class, such as dict, that keeps content outside of the attributes."""
-    return next((base for base in kind.__mro__[1:-1] if base.__module__ == "builtins" or base is deque), None)
-
-
-def _named_tuple(kind: Any, items: list[Any]) -> Any:
-    items += [kind._field_defaults[name] for name in kind._fields[len(items) :] if name in kind._field_defaults]
-    if len(items) != len(kind._fields):
-        raise UnknownType(f"{kind.__name__} has other fields in this release of the program")
-    return tuple.__new__(kind, items)
-
-
-def _simple_default(field: dataclasses.Field[Any]) -> Any:
-    """Return the default if comparing with it gives the same at every replica, or else MISSING."""
-    factory: Any = field.default_factory
-    if factory in (list, dict, set):
-        return factory()
-    is_simple = type(field.default) in SCALARS or isinstance(field.default, enum.Enum)
-    return field.default if is_simple else dataclasses.MISSING
-
-
-def _default(kind: type, field: dataclasses.Field[Any]) -> Any:
-    if isinstance(field.default_factory, type):  # a function, such as uuid4, may give each replica another value
-        return field.default_factory()
-    if field.default is dataclasses.MISSING:
-        raise UnknownType(f"stored values lack {kind.__name__}.{field.name}: give the field a constant default")
-    return field.default
-
-
-def _canonical(plain: Any) -> bytes:
-    return cbor2.dumps(plain, canonical=True)
+Encoder: Final = choose("encoder", "Encoder", PyEncoder)
 
 
 class Codec:
-    """Encodes the built-in types, and the records of one program."""
+    """Encodes the built-in types, and the types of one program."""
 
-    def __init__(self, records: Iterable[type]) -> None:
-        """Records are known by their class names. Of two with one name the first counts."""
-        self._by_name: dict[str, _Form] = {}
-        self._by_type: dict[type, tuple[str, _Form]] = {}
-        for kind in (*_FORMS, *records):
-            name = f".{kind.__name__}" if kind in _FORMS else kind.__name__
-            if name not in self._by_name:
-                form = self._by_name[name] = _FORMS.get(kind) or _form_of(kind)
-                self._by_type[kind] = name, form
+    def __init__(
+        self,
+        records: Iterable[type],
+        converters: Mapping[type, Converter] | None = None,
+        stored_as: Mapping[str, str] | None = None,
+    ) -> None:
+        """Types are known by their stored names. Of two with one name the first counts."""
+        converters, stored_as = converters or {}, stored_as or {}
+        self.forms: dict[type, Form] = {}
+        self._named: dict[tuple[int, str], Form] = {}
+        legacy: dict[type, Form] = {}
+        for kind, form in (
+            *BUILT_IN_FORMS.items(),
+            *((kind, form_of(kind, stored_as)) for kind in records),
+            *((kind, converted_form(kind, converter, stored_as)) for kind, converter in converters.items()),
+        ):
+            for forms, tag, each in (self.forms, form.tag, form), (legacy, LEGACY_TAG, legacy_form(kind, form)):
+                if self._named.setdefault((tag, each.name), each) is each:
+                    forms[kind] = each
+        self.encoder = Encoder(self.forms, _refusal)
+        self.legacy_encoder = LegacyEncoder(legacy, _refusal)
 
-    def dumps(self, value: Any, seen: set[int] | None = None) -> bytes:
-        """Return the encoding. Raises TypeError or ValueError.
+    def dumps(self, value: Any) -> bytes:
+        """Return the encoding. Raises TypeError or ValueError."""
+        return self.encoder.encode(value)[0]
 
-        With `seen`, a mutable object that occurs twice is refused: it would come back as two.
-        """
-        return _canonical(self._plain(value, DEPTH_MAX, seen))
+    def dumps_legacy(self, value: Any) -> bytes:
+        """As `dumps`, for a cluster below `VALUES_SINCE`."""
+        return self.legacy_encoder.encode(value)
 
-    dumps_legacy = dumps
+    def digest(self, value: Any) -> int:
+        """Return a hash that ignores the order of dicts and sets. Raises as `dumps`."""
+        return self.encoder.encode(value)[1]
 
     def loads(self, data: bytes) -> Any:
-        """Return the value of an encoding. Raises UnknownType."""
+        """Return the value of an encoding in either format. Raises UnknownType."""
         return self.restore(cbor2.loads(data))
-
-    def _plain(self, value: Any, depth: int, seen: set[int] | None) -> Any:
-        kind = type(value)
-        if kind in SCALARS:
-            return value
-        if not depth:
-            raise ValueError(f"a value is nested more than {DEPTH_MAX} levels deep, or contains itself")
-        if kind is not list and kind not in self._by_type:
-            raise TypeError(_why_not(kind))
-        if seen is not None and (kind is list or self._by_type[kind][1].is_mutable):
-            if id(value) in seen:
-                raise ValueError(f"one {kind.__name__} is in two places of the state: keep it in one, or copy it")
-            seen.add(id(value))
-        if kind is dict and SCALARS.issuperset(map(type, value)):
-            if SCALARS.issuperset(map(type, value.values())):
-                return value
-            return {key: self._plain(item, depth - 1, seen) for key, item in value.items()}
-        if kind is list:
-            return [self._plain(item, depth - 1, seen) for item in value]
-        name, form = self._by_type[kind]
-        items = [self._plain(item, depth - 1, seen) for item in form.items(value)]
-        return cbor2.CBORTag(_TAG, [name, *(items if form.is_ordered else sorted(items, key=_canonical))])
 
     def restore(self, plain: Any) -> Any:
         """As `loads`, for a value that `cbor2` has decoded."""
         if type(plain) in SCALARS:
             return plain
-        if isinstance(plain, list | tuple):  # the library makes the content of a tag immutable
-            return [self.restore(item) for item in plain]
-        if not isinstance(plain, cbor2.CBORTag):
-            return {key: self.restore(item) for key, item in plain.items()}
+        decoder = Decoder(self._named, self.dumps)
+        value = decoder.restore(plain)
+        if decoder.has_misfits:
+            self.dumps(value)
+        return value
+
+    def decoder(self, *, is_exact: bool) -> Decoder:
+        """Return a decoder for the values of one snapshot."""
+        return Decoder(self._named, self.dumps, is_exact=is_exact)
+
+    def stored_names(self, member: enum.Enum) -> list[str]:
+        """Return the names under which an enum member is stored. A flag has one for each bit."""
+        form = self.forms.get(type(member))
+        return [] if form is None or form.tag != MEMBER else [each for each in form.items(member) if type(each) is str]
+
+    def names(self) -> set[str]:
+        """Return the program's types, fields and enum members, such as `Job.due`, for `lacking` at a peer."""
+        found = set()
+        for (_, name), form in self._named.items():
+            if form.tag != BUILT_IN:
+                found |= {name, *(f"{name}.{each}" for each in (*form.members, *(field.name for field in form.fields)))}
+                found |= {f"{name}.{field.name}{_REQUIRED}" for field in form.fields if field.default is None}
+        return found
+
+    def layout(self) -> dict[str, dict[str, int]]:
+        """Return the fields of each record, with the digests of their defaults. They decide the digest of a value."""
+        found: dict[str, dict[str, int]] = {}
+        for form in self.forms.values():
+            for field in form.fields:
+                found.setdefault(form.name, {})[field.name] = 0
+                with suppress(TypeError):  # it has no simple default
+                    found[form.name][field.name] = self.digest(field.unused)
+        return found
+
+
+def lacking(names: Collection[str], data: bytes) -> str:
+    """Return what keeps a codec with these `names` from reading the encoded `data`, or an empty text."""
+    return next(_differences(names, cbor2.loads(data)), "")
+
+
+def _differences(names: Collection[str], plain: Any) -> Iterator[str]:
+    if type(plain) in SCALARS:
+        return
+    if not isinstance(plain, cbor2.CBORTag):
+        items = plain.values() if hasattr(plain, "values") else plain
+    else:
         name, *items = plain.value
-        if name not in self._by_name:
-            raise UnknownType(f"this release of the program has no class {name}")
-        return self._by_name[name].build(self.restore(items))
+        if plain.tag != BUILT_IN and not name.startswith(".") and name not in names:
+            yield name
+        elif plain.tag == MEMBER:
+            members = (f"{name}.{label}" for label in takewhile(lambda label: label is not None, items))
+            yield from (each for each in members if each not in names)
+        elif plain.tag == RECORD:
+            given = {f"{name}.{label.removesuffix(UNUSED)}": item for label, item in paired(items).items()}
+            used = (f"{name}.{label}" for label in items[::2] if not label.endswith(UNUSED))
+            yield from (each for each in used if each not in names)
+            required = (each.removesuffix(_REQUIRED) for each in names if each.endswith(_REQUIRED))
+            missing = (each for each in required if each.rpartition(".")[0] == name and each not in given)
+            yield from (f"a default for {each}" for each in sorted(missing))
+            items = [item for each, item in given.items() if each in names]
+    for item in items:
+        yield from _differences(names, item)
 
 
-def _why_not(kind: type) -> str:
-    if is_record(kind):
+def _refusal(value: Any) -> Exception:
+    """Return the error for a value that has no form."""
+    kind = type(value)
+    if kind is StoredValue:
+        return UnknownType(value.__reason__)
+    if issubclass(kind, Replicated):
+        advice = "a replicated object can only be an attribute that `__init__` assigns, and only one"
+    elif is_record(kind):
         advice = "define or import it, under a name of its own, in the module of the replicated class"
     elif issubclass(kind, dict):
         advice = "use a dict, Counter or OrderedDict"
     else:
-        advice = "use numbers, str, bytes, built-in collections, dataclasses, named tuples or enums"
-    return f"{kind.__name__} cannot be replicated: {advice}"
+        advice = "use numbers, str, bytes, collections, dataclasses or enums, or add it to the class's `converters`"
+    return TypeError(f"{kind.__name__} cannot be replicated: {advice}")

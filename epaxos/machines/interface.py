@@ -14,11 +14,16 @@ from __future__ import annotations
 import abc
 import hashlib
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
-from typing import ClassVar, NamedTuple, Protocol as Interface
+from typing import ClassVar, Final, NamedTuple, Protocol as Interface
 
 from epaxos.command import Batch, Command, Entry
 from epaxos.errors import MachineError
 from epaxos.storage.identity import MACHINE_KEY_VALUE, MACHINE_UNNAMED
+
+SNAPSHOT_VERSIONS: Final = 1 << 31
+"""The bound on `StateMachine.snapshot_version`."""
+LAYOUTS: Final = 1 << 31
+"""The bound on `FrozenChunks.layout`."""
 
 
 class StateMachine(abc.ABC):
@@ -130,6 +135,9 @@ class Frozen(Interface):
 
 class FrozenChunks:
     """A state whose chunks are canonical."""
+
+    layout = 0
+    """A hash of what else decides the digest, beside the state and the `snapshot_version`. Only a subclass has one."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = chunks

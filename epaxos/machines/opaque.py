@@ -12,7 +12,7 @@ from typing import Final
 
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
 from epaxos.errors import EpaxosError, MachineError, Refused
-from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks, StateMachine, has_snapshots
+from epaxos.machines.interface import SNAPSHOT_VERSIONS, BatchMachine, Frozen, FrozenChunks, StateMachine, has_snapshots
 from epaxos.packing import payloads, read_mask
 
 OPAQUE_OP: Final = 0x01
@@ -100,7 +100,7 @@ class OpaqueMachine(BatchMachine):
         self.machine = machine
         self._name = type(machine).__name__
         self.snapshot_version = machine.snapshot_version
-        if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < 1 << 31:
+        if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < SNAPSHOT_VERSIONS:
             raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
 
     def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:
@@ -122,7 +122,8 @@ class OpaqueMachine(BatchMachine):
     def freeze(self) -> Frozen:
         if not has_snapshots(self.machine):
             raise MachineError(f"{self._name} lacks `save` or `load`, so the log grows without a bound")
-        return FrozenChunks(self.machine.frozen_view())
+        view = self.machine.frozen_view()
+        return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
 
     def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
         """Return the reply to each command. `queries` has a byte for each: 1 if it only reads."""

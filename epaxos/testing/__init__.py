@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from epaxos.testing.machines import MachineFault, MachineReport, check_machine
     from epaxos.testing.replicated import check_replicated
     from epaxos.testing.simulation import Simulated, simulate
+    from epaxos.testing.upgrade import check_upgrade
 
 __all__ = [
     "History",
@@ -34,6 +35,7 @@ __all__ = [
     "Simulated",
     "check_machine",
     "check_replicated",
+    "check_upgrade",
     "simulate",
 ]
 
@@ -45,6 +47,7 @@ _HOMES: Final = {
     "Simulated": "epaxos.testing.simulation",
     "check_machine": "epaxos.testing.machines",
     "check_replicated": "epaxos.testing.replicated",
+    "check_upgrade": "epaxos.testing.upgrade",
     "simulate": "epaxos.testing.simulation",
 }
 

@@ -21,7 +21,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from epaxos.machines.durable import closing_database
-from epaxos.machines.interface import StateMachine, has_snapshots
+from epaxos.machines.interface import FrozenChunks, StateMachine, has_snapshots
 from epaxos.machines.opaque import reply_of
 from epaxos.testing.checkers.hash_seed import Elsewhere
 
@@ -187,10 +187,28 @@ def save(machine: StateMachine) -> tuple[bytes, ...]:
     """Return the saved state. Raises MachineFault if it is not one."""
     if not has_snapshots(machine):
         raise MachineFault("save", f"{type(machine).__name__} lacks `save` or `load`, by which states are compared")
-    chunks = tuple(machine.frozen_view())
+    chunks = tuple(view := machine.frozen_view())
     if any(type(chunk) is not bytes for chunk in chunks):
         raise MachineFault("save", f"gave {', '.join(type(chunk).__name__ for chunk in chunks)}; chunks are bytes")
+    if isinstance(view, FrozenChunks):
+        chunks = _Digested(chunks)
+        chunks.digest = view.digest()
     return chunks
+
+
+class _Digested(tuple[bytes, ...]):
+    """The chunks of a state that has a digest of its own. Equal states may have other chunks then."""
+
+    digest: bytes
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Digested) and self.digest == other.digest
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self.digest)
 
 
 @contextmanager
@@ -226,6 +244,9 @@ def check_elsewhere(make: Make, drawn: Sequence[Proposal], replies: list[bytes],
         there = elsewhere.run([proposal.command for proposal in drawn], hash_seed)
         if there is None:
             return 0
+        if isinstance(chunks, _Digested):
+            with _loaded(make, there[1]) as machine:
+                there = there[0], save(machine)
         where = f"run in a process with PYTHONHASHSEED={hash_seed}"
         _compare("determinism", where, drawn, (replies, chunks), there)
     return len(elsewhere.HASH_SEEDS)

@@ -295,9 +295,9 @@ class Applier:
 
     # -- snapshots
 
-    def freeze(self) -> Frozen:
+    def freeze(self) -> FrozenState:
         """Return the state of this moment: the session table, then the machine. Raises what the machine raises."""
-        return _FrozenState(self.sessions, self._machine.freeze())
+        return FrozenState(self.sessions, self._machine.freeze())
 
     def load(self, chunks: Iterator[bytes], commands: int, mark: CheckpointPosition) -> None:
         """Continue from the snapshot of a checkpoint. A database that is further keeps what it has."""
@@ -311,6 +311,8 @@ class Applier:
                 self._machine.load(chunks)
             except StorageError:
                 raise
+            except MachineError as error:  # it has its own advice
+                raise MachineError(f"the state machine cannot load its own snapshot: {error}") from error.__cause__
             except Exception as error:
                 raise MachineError(
                     f"the state machine cannot load its own snapshot: {error!r}. Correct its `load`, or run "
@@ -374,13 +376,15 @@ def _repair(batch: Batch, position: int | None) -> str:
     )
 
 
-class _FrozenState:
+class FrozenState:
     """The session table and the machine, as of one moment."""
 
     def __init__(self, sessions: Sessions, machine: Frozen) -> None:
         self._saved = sessions.save()
         self._digest = sessions.digest()
         self._machine = machine
+        self.layout: int = getattr(machine, "layout", 0)
+        """As `FrozenChunks.layout`."""
 
     def __iter__(self) -> Iterator[bytes]:
         yield self._saved

@@ -43,6 +43,7 @@ from epaxos.engine.submission import DEFAULT_LIMITS, Limits
 from epaxos.errors import MachineError, StorageError
 from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, PeerId
+from epaxos.machines.interface import SNAPSHOT_VERSIONS
 from epaxos.messages import Kept, KeptAs
 from epaxos.protocols.interface import NEVER, Delete, Forget, Install, Note, Order
 from epaxos.quorums import quorums
@@ -292,7 +293,7 @@ class Checkpoints:
         except Exception as error:  # noqa: BLE001  # from the code of the user; the log stays until it is corrected
             self._fail(f"the state machine cannot be saved: {error!r}")
             return False
-        version = self.snapshot_version if self.version >= PACKED_SINCE else None
+        version = frozen.layout * SNAPSHOT_VERSIONS + self.snapshot_version if self.version >= PACKED_SINCE else None
         self.snapshots.begin(frozen, self._applier.commands, executed, self.positions, version)
         self.pace.begin(self._applier.logged_bytes)
         return True
@@ -496,7 +497,7 @@ class Checkpoints:
         least = min(self._frontiers, default=self.number + 1)
         lanes = self._peers.lanes
         peers = [peer for peer, lane in lanes.items() if holders.numbers[lane] >= least]
-        peers.sort(key=lambda peer: holders.versions[lanes[peer]] != self.snapshot_version)
+        peers.sort(key=lambda peer: holders.versions[lanes[peer]] % SNAPSHOT_VERSIONS != self.snapshot_version)
         return list(dict.fromkeys(peers + offering))
 
     def can_use(self, head: Head) -> bool:

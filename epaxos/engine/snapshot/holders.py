@@ -3,7 +3,7 @@
 `Checkpoints` passes in each announcement (`Kept`), and compacts the log no further than `common` allows.
 
 The hashes of one checkpoint differ if a state machine is not deterministic, or if memory is damaged. Only hashes of the
-same `snapshot_version` are compared.
+same `snapshot_version` and layout are compared (`Head.version`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class SnapshotHolders:
         self.deleted = [0] * n
         """For each replica, the checkpoint up to which it has compacted the log."""
         self.versions = [0] * n
-        """For each replica, the `snapshot_version` of its newest snapshot."""
+        """For each replica, the `Head.version` of its newest snapshot."""
         self._digests: dict[int, dict[ReplicaId | None, tuple[int, int]]] = {}
         """Checkpoint -> replica -> (snapshot version, hash)."""
 

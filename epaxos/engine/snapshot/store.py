@@ -91,7 +91,7 @@ class Head(NamedTuple):
     checksum: int | None = None
     """The checksum of the parts. A snapshot from below cluster version 3 has none."""
     version: int = 0
-    """The machine's `snapshot_version`."""
+    """The machine's `snapshot_version`, plus `SNAPSHOT_VERSIONS` times `FrozenChunks.layout`."""
     configuration: Configuration | None = None
     """The configuration of the checkpoint's epoch. Only an offer has it, from cluster version 3 on."""
 

@@ -22,6 +22,7 @@ from epaxos.engine.snapshot.send import SnapshotSender
 from epaxos.engine.snapshot.store import UNDO, Condition, read_heads
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.ids import PeerId
+from epaxos.machines.interface import SNAPSHOT_VERSIONS
 from epaxos.messages import Fetch, FetchAny, Kept, KeptAs, Message, Part, Preparing, Retain
 from epaxos.protocols.interface import NEVER, Delete, Event, Fetches, Forget, Note
 
@@ -179,7 +180,7 @@ class SnapshotTransfer:
         except (cbor2.CBORDecodeError, ProtocolError, StorageError, ValueError, TypeError, IndexError):
             self._report("fetch_failed", "an unreadable snapshot head", now_us, peer)
             return
-        if head.version > checkpoints.snapshot_version and not fetcher.is_stalled(now_us):
+        if head.version % SNAPSHOT_VERSIONS > checkpoints.snapshot_version and not fetcher.is_stalled(now_us):
             return  # a last resort: its additions may make this state differ from others of the own version
         if not (is_useful and fetcher.accepts(peer, head, now_us)):
             return

@@ -17,11 +17,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, Final, Self
 
-from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.replicated import Replicated
 from epaxos.machines.durable import closing_database
 from epaxos.machines.interface import StateMachine
 from epaxos.machines.opaque import reply_of
+from epaxos.testing.checkers.objects import SortingMachine
 
 _NOT_FOUND: Final = 3
 
@@ -72,11 +72,11 @@ class Elsewhere:
 def main(module: str, name: str) -> int:
     """Run in the other process."""
     try:
-        machine = _find(module, name.split("."))()
+        machine = (make := _find(module, name.split(".")))()
     except (ImportError, AttributeError, KeyError):
         return _NOT_FOUND
     if isinstance(machine, Replicated):
-        machine = ObjectMachine(type(machine))
+        machine = SortingMachine(make)
     with closing_database(machine):
         replies = [reply_of(machine, bytes.fromhex(command)) for command in json.load(sys.stdin)]
         print(json.dumps([[reply.hex() for reply in replies], [chunk.hex() for chunk in machine.frozen_view()]]))

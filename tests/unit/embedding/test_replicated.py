@@ -90,19 +90,12 @@ def test_a_value_keeps_its_type_as_argument_result_and_state(value):
     assert repr(epaxos.state_of(Box, machine.save()).values) == repr({"k": [value]})
 
 
-def test_equal_values_have_equal_bytes():
-    dumps = Codec([]).dumps
-    assert dumps([{"a": 1, "b": 2}, {0, 8}, {(1,): 1, (2,): 2}]) == dumps(
-        [{"b": 2, "a": 1}, {8, 0}, {(2,): 2, (1,): 1}]
-    )
-
-
 def test_equal_arguments_are_equal_keys():
     def keys(value):
         return schema_of(Box).methods["put"].encode((), {"key": value})[1]
 
     assert keys(1) == keys(1.0) == keys(True) != keys(2)
-    assert keys(Colour.RED) == keys("red")
+    assert keys(Colour.RED) == keys("red") + keys("RED")
     assert keys(("a", "b")) == keys("a") + keys("b")
     assert keys(list(range(1000))) == []
 

@@ -1,0 +1,126 @@
+"""The encoder of values. One pass gives the CBOR of a value and its digest.
+
+The bytes keep the order of every dict. The digest ignores it, and that of sets and fields, since calls that commute
+insert in different orders at different replicas. So equal values have equal digests, and may have different bytes.
+
+The digest of a scalar is the length and the CRC-32 of its encoding. That of any other value is a sum of 64 bits over
+its groups of items (`Form.width`), in which each group mixes its items in order. It is meant to find mistakes, and is
+no defence against an attacker. Replicas compare it, so it never changes within a cluster version.
+
+`ext/encoder.pyx` is the compiled version.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any, Final
+
+import cbor2
+
+from epaxos.embedding.encoding.forms import DEPTH_MAX, REFERENCE, SCALARS, Form
+
+TOO_DEEP: Final = f"a value is nested more than {DEPTH_MAX} levels deep, or contains itself"
+LIST_SEED: Final = 0x9E3779B97F4A7C15
+MAP_SEED: Final = 0xC2B2AE3D27D4EB4F
+_MASK: Final = (1 << 64) - 1
+_TEXT, _ARRAY, _MAP, _TAG = 0x60, 0x80, 0xA0, 0xC0
+
+
+def _head(major: int, number: int) -> bytes:
+    if number < 24:
+        return bytes((major | number,))
+    power = 0 if number < 1 << 8 else 1 if number < 1 << 16 else 2 if number < 1 << 32 else 3
+    return bytes((major | 24 + power,)) + number.to_bytes(1 << power, "big")
+
+
+def _mix(number: int) -> int:
+    number &= _MASK
+    number = (number ^ number >> 32) * 0xD6E8FEB86659FD93 & _MASK
+    number = (number ^ number >> 32) * 0xD6E8FEB86659FD93 & _MASK
+    return number ^ number >> 32
+
+
+def scalar(value: Any) -> tuple[bytes, int]:
+    """Return the encoding and the digest of a scalar."""
+    if type(value) is str:
+        text = value.encode()
+        data = _head(_TEXT, len(text)) + text
+    else:
+        data = _head(0, value) if type(value) is int and 0 <= value <= _MASK else cbor2.dumps(value)
+    return data, (len(data) << 32 | zlib.crc32(data)) & _MASK
+
+
+def seed_of(form: Form) -> int:
+    """Return the number with which the digests of a form's values begin."""
+    return _mix(scalar(form.name)[1] + form.tag)
+
+
+class PyEncoder:
+    """Encodes the types of one program. Several threads may use it at once."""
+
+    def __init__(self, by_type: Mapping[type, Form], refusal: Callable[[Any], Exception]) -> None:
+        """`refusal` returns the error for a value without a form."""
+        self.forms = {kind: (form, scalar(form.name)[0], seed_of(form)) for kind, form in by_type.items()}
+        self.refusal = refusal
+
+    def encode(self, value: Any) -> tuple[bytes, int]:
+        """Return the encoding and the digest of a value. An object that occurs twice in it is written twice."""
+        return _Writer(self, None).whole(value)
+
+    def encode_shared(self, values: Iterable[Any]) -> Iterator[tuple[bytes, int]]:
+        """Yield the same for each value. An object that has occurred before is written as a reference."""
+        return map(_Writer(self, {}).whole, values)
+
+
+class _Writer:
+    """The state of one run of the encoder."""
+
+    def __init__(self, encoder: PyEncoder, seen: dict[int, tuple[int, int, Any]] | None) -> None:
+        self._encoder = encoder
+        self._seen = seen
+        """The number, the digest and the object, by its id. Holding the object keeps its id from being used again."""
+        self._out = bytearray()
+
+    def whole(self, value: Any) -> tuple[bytes, int]:
+        self._out.clear()
+        digest = self._write(value, DEPTH_MAX)
+        return bytes(self._out), digest
+
+    def _write(self, value: Any, depth: int) -> int:
+        if type(value) in SCALARS:
+            data, digest = scalar(value)
+            self._out += data
+            return digest
+        if self._seen and (known := self._seen.get(id(value))):
+            self._out += _head(_TAG, REFERENCE) + _head(0, known[0])
+            return known[1]
+        if not depth:
+            raise ValueError(TOO_DEEP)
+        items, seed, width = self._open(value)
+        total, group = 0, seed
+        for count, item in enumerate(items, 1):
+            group = _mix(group + self._write(item, depth - 1))
+            if width and count % width == 0:
+                total, group = total + group, seed
+        digest = _mix(total + group)
+        if self._seen is not None:
+            self._seen[id(value)] = len(self._seen), digest, value
+        return digest
+
+    def _open(self, value: Any) -> tuple[Iterable[Any], int, int]:
+        """Write what precedes the items of a value. Return them, the seed of its digest, and the width."""
+        if type(value) is list:
+            items = tuple(value)
+            self._out += _head(_ARRAY, len(items))
+            return items, LIST_SEED, 0
+        if type(value) is dict and SCALARS.issuperset(map(type, value)):
+            self._out += _head(_MAP, len(value))
+            return chain.from_iterable(value.items()), MAP_SEED, 2
+        if type(value) not in self._encoder.forms:
+            raise self._encoder.refusal(value)
+        form, name, seed = self._encoder.forms[type(value)]
+        items = tuple(form.items(value))
+        self._out += _head(_TAG, form.tag) + _head(_ARRAY, 1 + len(items)) + name
+        return items, seed, form.width

@@ -1,0 +1,260 @@
+"""Forms: how the values of each type that CBOR lacks are taken apart and put together.
+
+Such a value is a tagged array, `[name of its type, item, …]`. Nothing is stored by its position in a class: fields and
+enum members go by their names. Building a value imports nothing, and calls no constructor of a record.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import MISSING
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from fractions import Fraction
+from itertools import chain
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+DEPTH_MAX: Final = 64
+"""The deepest nesting of a value."""
+SCALARS: Final = frozenset({str, bytes, int, bool, float, type(None)})
+REFERENCE: Final = 6
+"""The tag of a value that occurred before. It holds the number of that value among those that are no scalars."""
+BUILT_IN: Final = 7
+RECORD: Final = 8
+"""The tag of a dataclass or named tuple. Its items are the name and the value of each field, in turn."""
+MEMBER: Final = 9
+"""The tag of an enum member. Its items are its names, then None and the rest of its value if that has no name."""
+CONVERTED: Final = 10
+"""The tag of a type that the program converts. Its one item is the converted value."""
+UNUSED: Final = "?"
+"""Ends the name of a field that has its default. A class that lacks the field may drop it."""
+
+Converter = tuple[Callable[[Any], Any], Callable[[Any], Any]]
+"""A function from a type to a value that can be replicated, and its inverse."""
+
+
+class UnknownType(LookupError):
+    """The data has a type, a field or an enum member that does not fit this release of the program."""
+
+
+class Field(NamedTuple):
+    """One field of a record."""
+
+    attribute: str
+    name: str
+    """The name under which it is stored."""
+    unused: Any
+    """Its default if comparing with that gives the same at every replica, or else MISSING."""
+    default: Callable[[], Any] | None
+    """Returns the value for data that lacks the field. None if the field is required."""
+
+
+class Form(NamedTuple):
+    """The encoding of one type."""
+
+    tag: int
+    name: str
+    items: Callable[[Any], Iterable[Any]]
+    build: Callable[[list[Any]], Any]
+    """Raises UnknownType for items that do not fit."""
+    width: int = 0
+    """0 if the order of the items counts. Otherwise they form groups of this size, whose order does not."""
+    fields: tuple[Field, ...] = ()
+    members: tuple[str, ...] = ()
+    """The stored names of an enum's members."""
+
+
+def is_record(kind: object) -> bool:
+    """Return True for the types that need no converter: dataclasses, named tuples and enums."""
+    return isinstance(kind, type) and (
+        dataclasses.is_dataclass(kind)
+        or issubclass(kind, enum.Enum)
+        or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+    )
+
+
+def builtin_base(kind: type) -> type | None:
+    """Return a base class, such as dict, that keeps content outside of the attributes."""
+    return next((base for base in kind.__mro__[1:-1] if base.__module__ == "builtins" or base is deque), None)
+
+
+def name_of(kind: type) -> str:
+    """Return the name of a type with those of the classes around it, such as `Order.Status`."""
+    return kind.__qualname__.rpartition("<locals>.")[2]
+
+
+def paired(items: list[Any]) -> dict[Any, Any]:
+    """Return the dict of items that are keys and values in turn."""
+    return dict(zip(items[::2], items[1::2], strict=True))
+
+
+# ---------------------------------------------------------------------------------------------------- built-in types
+
+
+def _unpaired(value: Mapping[Any, Any]) -> Iterable[Any]:
+    return chain.from_iterable(value.items())
+
+
+def _moment_items(value: datetime | time) -> Iterable[Any]:
+    """Return the ISO text, and what that lacks if it is set: the fold, and the name of the time zone."""
+    zone: Any = value.tzinfo
+    if (zone is None or zone is UTC) and not value.fold:
+        return (value.isoformat(),)
+    if not isinstance(zone, timezone | None):
+        raise TypeError("the rules of a time zone differ between hosts: use `.astimezone(datetime.UTC)`")
+    names = () if zone is None else zone.__getinitargs__()[1:]  # type: ignore[attr-defined]
+    return (value.isoformat(), value.fold, *names) if value.fold or names else (value.isoformat(),)
+
+
+def _moment(kind: Any, text: str, fold: int = 0, name: str | None = None) -> Any:
+    value = kind.fromisoformat(text)
+    if name is not None:
+        value = value.replace(tzinfo=timezone(value.utcoffset(), name))
+    return value.replace(fold=fold) if fold else value
+
+
+def _built_in(*rows: tuple[type, Callable[[Any], Iterable[Any]], Callable[[list[Any]], Any], int]) -> dict[type, Form]:
+    return {kind: Form(BUILT_IN, kind.__name__, items, build, width) for kind, items, build, width in rows}
+
+
+BUILT_IN_FORMS: Final = _built_in(
+    (tuple, tuple, tuple, 0),
+    (frozenset, tuple, frozenset, 1),
+    (set, tuple, set, 1),
+    (dict, _unpaired, paired, 2),
+    (Counter, _unpaired, lambda items: Counter(paired(items)), 2),
+    (OrderedDict, _unpaired, lambda items: OrderedDict(paired(items)), 0),
+    (deque, lambda value: (value.maxlen, *value), lambda items: deque(items[1:], items[0]), 0),
+    (bytearray, lambda value: (bytes(value),), lambda items: bytearray(items[0]), 0),
+    (Decimal, lambda value: (str(value),), lambda items: Decimal(items[0]), 0),
+    (Fraction, Fraction.as_integer_ratio, lambda items: Fraction(*items), 0),
+    (UUID, lambda value: (value.bytes,), lambda items: UUID(bytes=items[0]), 0),
+    (datetime, _moment_items, lambda items: _moment(datetime, *items), 0),
+    (time, _moment_items, lambda items: _moment(time, *items), 0),
+    (date, lambda value: (value.isoformat(),), lambda items: date.fromisoformat(items[0]), 0),
+    (timedelta, lambda value: (value.days, value.seconds, value.microseconds), lambda items: timedelta(*items), 0),
+)
+"""A dict has this form only if one of its keys is no scalar. Otherwise it is a CBOR map."""
+
+
+# ------------------------------------------------------------------------------------------------ the program's types
+
+
+def form_of(kind: Any, stored_as: Mapping[str, str]) -> Form:
+    """Return the form of a record. Raises TypeError if two of its fields or members have one stored name."""
+    present = name_of(kind)
+    name = stored_as.get(present, present)
+
+    def stored(attributes: Iterable[str]) -> dict[str, str]:
+        names = {each: stored_as.get(f"{present}.{each}", each) for each in attributes}
+        for each, count in Counter(names.values()).items():
+            if count > 1:
+                raise TypeError(f"{present} has two names that are stored as {each!r}: correct `stored_as`")
+        return names
+
+    defaults: dict[str, tuple[Any, Any]]
+    if issubclass(kind, enum.Enum):
+        return _enum_form(kind, name, stored(kind.__members__))
+    if issubclass(kind, tuple):
+        defaults = {each: (kind._field_defaults.get(each, MISSING), MISSING) for each in kind._fields}
+    else:
+        defaults = {each.name: (each.default, each.default_factory) for each in dataclasses.fields(kind)}
+    fields = tuple(_field(each, label, *defaults[each]) for each, label in stored(defaults).items())
+    return _record_form(kind, name, fields)
+
+
+def converted_form(kind: type, converter: Converter, stored_as: Mapping[str, str]) -> Form:
+    """Return the form of a type that the program converts."""
+    present, (to_value, from_value) = name_of(kind), converter
+
+    def items(value: Any) -> Iterable[Any]:
+        try:
+            return (to_value(value),)
+        except Exception as error:
+            raise TypeError(f"the converter of {present} raised {error!r}") from error
+
+    def build(items: list[Any]) -> Any:
+        try:
+            return from_value(items[0])
+        except Exception as error:
+            raise UnknownType(f"the converter of {present} raised {error!r} for a stored value") from error
+
+    return Form(CONVERTED, stored_as.get(present, present), items, build)
+
+
+def _enum_form(kind: Any, name: str, stored: dict[str, str]) -> Form:
+    members = {label: kind[each] for each, label in stored.items()}
+
+    def items(value: Any) -> Iterable[Any]:
+        if not isinstance(value, enum.Flag):
+            return (stored[value.name],) if members.get(stored.get(value.name, "")) is value else (None, value.value)
+        # A combination goes by its bits even if it has a name: a later release may give that name more bits.
+        bits: list[Any] = [each for each in kind if each in value]
+        rest = value.value - sum(each.value for each in bits)
+        return (*sorted(stored[each.name] for each in bits), *((None, rest) if rest else ()))
+
+    def build(items: list[Any]) -> Any:
+        labels, rest = (items[:-2], items[-1:]) if items[-2:-1] == [None] else (items, [])
+        for label in labels:
+            if label not in members:
+                raise UnknownType(f"{name_of(kind)} has no member {label!r} in this release of the program")
+        if issubclass(kind, enum.Flag):
+            return member_with(kind, sum(rest) + sum(members[label].value for label in labels))
+        return members[labels[0]] if labels else member_with(kind, rest[0])
+
+    return Form(MEMBER, name, items, build, members=tuple(members))
+
+
+def member_with(kind: Any, value: Any) -> Any:
+    """Return the member of an enum that has this value. Raises UnknownType."""
+    try:
+        return kind(value)
+    except ValueError:
+        raise UnknownType(f"{name_of(kind)} has no member with the value {value!r} in this release") from None
+
+
+def _field(attribute: str, name: str, default: Any, factory: Any) -> Field:
+    if isinstance(factory, type):  # a function, such as uuid4, may give each replica another value
+        return Field(attribute, name, factory() if factory in (list, dict, set) else MISSING, factory)
+    is_simple = type(default) in SCALARS or isinstance(default, enum.Enum)
+    return Field(attribute, name, default if is_simple else MISSING, None if default is MISSING else lambda: default)
+
+
+def _record_form(kind: Any, name: str, fields: tuple[Field, ...]) -> Form:
+    is_tuple, attributes = issubclass(kind, tuple), {"__orig_class__", *(each.attribute for each in fields)}
+    base = None if is_tuple else builtin_base(kind)
+
+    def items(value: Any) -> Iterable[Any]:
+        if base:
+            raise TypeError(f"{kind.__name__} derives from {base.__name__}, whose content would be lost")
+        if not is_tuple and (extra := getattr(value, "__dict__", {}).keys() - attributes):
+            raise TypeError(f"{kind.__name__}.{min(extra)} is no field of the dataclass, and would be lost")
+        found: list[Any] = []
+        for attribute, label, unused, _ in fields:
+            item = getattr(value, attribute)
+            found += label + UNUSED if type(item) is type(unused) and item == unused else label, item
+        return found
+
+    def build(items: list[Any]) -> Any:
+        given, values = paired(items), []
+        for field in fields:
+            if (label := field.name if field.name in given else field.name + UNUSED) in given:
+                values.append(given.pop(label))
+            else:
+                values.append(MISSING if field.default is None else field.default())
+        for label in given:
+            if not label.endswith(UNUSED):
+                raise UnknownType(f"{name_of(kind)} has no field {label!r} in this release of the program")
+        value = tuple.__new__(kind, values) if is_tuple else object.__new__(kind)
+        for field, item in zip(fields, values, strict=True):
+            if item is MISSING:
+                raise UnknownType(f"stored values lack {name_of(kind)}.{field.attribute}: give it a constant default")
+            if not is_tuple:
+                object.__setattr__(value, field.attribute, item)
+        return value
+
+    return Form(RECORD, name, items, build, 2, () if base else fields)

@@ -1,0 +1,101 @@
+"""A replicated object under test: its machine, and calls of it that are recorded instead of proposed."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable, Iterable
+from random import Random
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+import cbor2
+
+from epaxos.embedding.commands import SEED_BYTES, command_of
+from epaxos.embedding.encoding.forms import BUILT_IN, BUILT_IN_FORMS, RECORD, SCALARS
+from epaxos.embedding.machine import ObjectMachine
+from epaxos.embedding.method import Method
+from epaxos.embedding.schema import Schema
+
+_BEGAN_MS: Final = 1_800_000_000_000
+_STEP_MS: Final = (-2_000, 10_000)
+"""The least and the most by which the time of a call is after that of the call before."""
+_WIDTHS: Final = {form.name: form.width for form in BUILT_IN_FORMS.values()}
+
+
+class SortingMachine(ObjectMachine):
+    """Sorts the dicts and sets in its replies, so that equal results are equal bytes."""
+
+    def __init__(self, make: Callable[[], Any]) -> None:
+        super().__init__(make)
+        self.stored.is_legacy = False
+
+    def apply(self, command: bytes) -> bytes:
+        return _canonical(_sorted(cbor2.loads(super().apply(command))))
+
+
+def _canonical(plain: Any) -> bytes:
+    return cbor2.dumps(plain, canonical=True)
+
+
+def _sorted(plain: Any) -> Any:
+    if type(plain) in SCALARS:
+        return plain
+    if isinstance(plain, list | tuple):
+        return [_sorted(item) for item in plain]
+    if not isinstance(plain, cbor2.CBORTag):
+        return {key: _sorted(item) for key, item in plain.items()}
+    name, *items = _sorted(plain.value)
+    if width := 2 if plain.tag == RECORD else _WIDTHS[name] if plain.tag == BUILT_IN else 0:
+        groups = sorted((items[at : at + width] for at in range(0, len(items), width)), key=_canonical)
+        items = [item for group in groups for item in group]
+    return cbor2.CBORTag(plain.tag, [name, *items])
+
+
+class Recorded(NamedTuple):
+    """One call, as a command of its own."""
+
+    command: bytes
+    keys: list[bytes]
+    writes: bool
+    method: str
+    text: str
+    """The call as a program would write it."""
+
+    def conflicts(self, other: Recorded) -> bool:
+        """True if two writes run in one order at all replicas."""
+        return not self.keys or not other.keys or not set(self.keys).isdisjoint(other.keys)
+
+
+def record(schema: Schema, calls: Callable[[Any, Random], object], seed: int, count: int) -> list[Recorded]:
+    """Return at least `count` calls that `calls(handle, rng)` makes. Raises TypeError if it makes none."""
+    recorded: list[Recorded] = []
+    rng, chance = Random(seed), Random(f"headers {seed}")
+    times_ms = itertools.accumulate(iter(lambda: chance.randint(*_STEP_MS), None), initial=_BEGAN_MS)
+
+    def add(method: Method, /, *args: Any, **kwargs: Any) -> None:
+        call, keys = method.encode(args, kwargs)
+        command = command_of([call], next(times_ms), chance.randbytes(SEED_BYTES), keys)
+        arguments = [*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())]
+        recorded.append(Recorded(command, keys, method.writes, method.name, f"{method.name}({', '.join(arguments)})"))
+
+    handle = SimpleNamespace()
+    for name, method in schema.methods.items():
+        *path, last = name.split(".")
+        part = handle
+        for each in path:
+            part = vars(part).setdefault(each, SimpleNamespace())
+        setattr(part, last, functools.partial(add, method))
+    while (before := len(recorded)) < count:
+        calls(handle, rng)
+        if len(recorded) == before:
+            raise TypeError("calls(handle, rng) has called no method of the handle")
+    return recorded
+
+
+def reversed_order(writes: Iterable[Recorded]) -> list[Recorded]:
+    """Return the writes in an order that a replica may have: each one directly after the last that conflicts."""
+    order: list[Recorded] = []
+    for call in writes:
+        order.insert(next((at + 1 for at in reversed(range(len(order))) if order[at].conflicts(call)), 0), call)
+    return order
