@@ -96,6 +96,9 @@ SESSION_OPEN_OP: Final = 0xFD
 """The operation of the command that opens a session. A state machine never sees it."""
 SESSION_OP: Final = 0xFE
 """The operation of the last entry of a command with a session. A state machine never sees it."""
+REVOKE_OP: Final = 0xFE
+"""The operation of the command that revokes a leaseholder. It is alone in its batch, and no state machine sees it. All
+lower codes belong to state machines, so it shares its code with `SESSION_OP`, which never begins a command."""
 BARRIER_OP: Final = 0xFF
 """The operation of a Barrier, which is ordered against everything. Its payload, if any, is for the session table. A
 state machine never sees it."""
@@ -155,6 +158,16 @@ def first_operation(run: bytes) -> int:
 def is_barrier(run: bytes, at: int = 0) -> bool:
     """True if the sound run at that offset is a Barrier. The byte before its only entry's flags is the operation."""
     return run[at + _FIRST_OP] == BARRIER_OP
+
+
+def is_revocation(run: bytes, at: int = 0) -> bool:
+    """True if the sound run at that offset revokes a leaseholder."""
+    return run[at + _FIRST_OP] == REVOKE_OP
+
+
+def stands_alone(run: bytes) -> bool:
+    """True if the sound run needs a batch of its own: it is a Barrier or a revocation."""
+    return run[_FIRST_OP] >= REVOKE_OP
 
 
 def has_one_key(run: bytes) -> bool:

@@ -40,6 +40,7 @@ SECRET_BYTES: Final = 16
 _U64: Final = (1 << 64) - 1
 _ORDINARY: Final = bytes(f for f in range(256) if not f & WHOLE and not (f & CONT and f & READ))
 """All flags except those of an entry that reads one more key of its command, or touches the whole state."""
+_WITH_A_KEY: Final = bytes(f for f in range(256) if not f & WHOLE)
 _WITHOUT_READ: Final = bytes(f & ~READ for f in range(256))
 _ANY_KEY: Final = -1
 """Instead of a hash: the whole state."""
@@ -296,6 +297,11 @@ def _flags(run: bytes, at: int) -> slice:
     """Return the positions of the flags of all entries."""
     first = at + RUN_HEADER.size + ENTRY.size - 1
     return slice(first, first + RUN_HEADER.unpack_from(run, at)[0] * ENTRY.size, ENTRY.size)
+
+
+def touches_whole(run: bytes, at: int = 0) -> bool:
+    """True if some command touches the whole state."""
+    return bool(run[_flags(run, at)].translate(None, _WITH_A_KEY))
 
 
 def may_overtake(run: bytes, at: int = 0) -> bool:

@@ -60,17 +60,19 @@ class ClusterClock:
         self._offsets_us = {peer: us for peer, us in self._heard_us.items() if peer in others}
         self._median_us = None
 
-    def on_peer_clock(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> None:
-        """Take a reading of the peer's wall clock, as in `submission.Clock`.
+    def on_peer_clock(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> int:
+        """Take a reading of the peer's wall clock, as in `submission.Clock`. Return how far it has jumped ahead.
 
         A reading that has waited on a stalled link looks like a slow clock, and would shorten TTLs. So the known
         offset, at first the own one, changes only as far as no possible age of the reading explains it.
         """
+        is_first = peer not in self._heard_us
         known_us = self._heard_us.get(peer, offset_us if self._own_us is None else self._own_us)
         self._heard_us[peer] = min(max(known_us, offset_us), offset_us + age_us_max)
         if peer in self._voters:
             self._offsets_us[peer] = self._heard_us[peer]
         self._median_us = None
+        return 0 if is_first else self._heard_us[peer] - known_us
 
     def measured(self, peer: PeerId, rtt_us: int) -> None:
         """Record a round-trip time to the peer. The shortest recent one shows how long its readings travel."""
@@ -101,7 +103,7 @@ class ClusterClock:
                 self._agreed_us = self._median_us
             elif self._agreed_us is not None:  # the own wall clock has jumped, and the monotonic one seldom does
                 self._median_us = self._agreed_us
-        return Now(now.mono_us, now.wall_us, now.mono_us + self._median_us, version)
+        return Now(now.mono_us, now.wall_us, now.mono_us + self._median_us, version, now.device_us)
 
     def time_ms(self, now: Now, newest_ms: int) -> int:
         """Return the time in milliseconds since 1970, or 0 while the clocks of a majority are unknown.

@@ -27,6 +27,7 @@ from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, EpochLog
+from epaxos.engine.epochs.lease_table import LEASES_SINCE
 from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
 from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.freshness import Freshness
@@ -47,6 +48,7 @@ from epaxos.engine.submission import (
     Cancel,
     Change,
     Clock,
+    GiveUpLeases,
     HurrySnapshot,
     Limits,
     PeerEpoch,
@@ -64,7 +66,7 @@ from epaxos.execution.interface import Executor
 from epaxos.ids import Lane, PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.machines.interface import BatchMachine, Database
-from epaxos.messages import Compacted, Pull, Pulled
+from epaxos.messages import Compacted, Pull, Pulled, Seen, Unseen, UnseenOK
 from epaxos.packing import SECRET_BYTES
 from epaxos.protocols.interface import (
     NEVER,
@@ -86,7 +88,7 @@ from epaxos.storage.interface import FreeSpace
 
 CHECKPOINT_US: Final = 60_000_000
 """The time that a checkpoint of this replica may wait in the queue and in the protocol before it is given up."""
-_OWN_MESSAGES: Final = ITS_MESSAGES | {Pull, Pulled, Compacted}
+_OWN_MESSAGES: Final = ITS_MESSAGES | {Pull, Pulled, Compacted, Seen, Unseen, UnseenOK}
 
 
 class Engine:
@@ -100,7 +102,7 @@ class Engine:
 
     __slots__ = (
         "admission", "applied", "applier", "checkpoints", "epoch", "freshness", "history", "incarnation", "limits",
-        "me", "peers", "preflight", "pull_server", "snapshot_transfer", "snapshots",
+        "local_reads", "me", "peers", "preflight", "pull_server", "snapshot_transfer", "snapshots",
         "_active_expiry", "_backups", "_cancelled", "_cleaner", "_clock", "_cluster_version",
         "_expiry", "_gate", "_intake", "_memory", "_out", "_queue", "_reconfiguration", "_session_numbers", "_since",
         "_logs_replies", "_stale", "_takes", "_timed", "__weakref__",
@@ -119,6 +121,7 @@ class Engine:
         limits: Limits = DEFAULT_LIMITS,
         secret: bytes = bytes(SECRET_BYTES),
         ignore_snapshot: bool = False,
+        ignore_leases: bool = False,
         peer_of: Callable[[Member], PeerId] = by_member_id,
         identify: Callable[[Member], Member] = unchanged,
         source: PeerId | None = None,
@@ -130,7 +133,8 @@ class Engine:
         `founding` is the configuration of epoch 0, or None for a replica that joins as a learner.
 
         `database` is the state machine's own database, if it has one. `secret` is the key of the hash of keys. With
-        `ignore_snapshot` the stored snapshots are discarded, and the whole log is replayed.
+        `ignore_snapshot` the stored snapshots are discarded, and the whole log is replayed. With `ignore_leases` no
+        write waits for leaseholders, which is safe only while none of them runs.
 
         `peer_of` names the replica that has a member's disk. `identify` adds the disk id to a founder. A learner with a
         `source` copies only that peer, whether a majority has the same state or not. The links to the `linked`
@@ -177,7 +181,7 @@ class Engine:
         self.applied = AppliedView(self.applier, self.checkpoints)
         self.snapshots = SnapshotView(self.checkpoints)
         self._open_to_clients(machine, secret)
-        self._open_to_peers()
+        self._open_to_peers(ignore_leases=ignore_leases)
         self._takes = self._handlers()
         """The handler of each type of input."""
         self._adopt()
@@ -215,7 +219,7 @@ class Engine:
         self._cancelled: list[Cancel] = []
         """The cancellations of this turn. They are carried out together, since each pass looks at every command."""
 
-    def _open_to_peers(self) -> None:
+    def _open_to_peers(self, *, ignore_leases: bool) -> None:
         """Build the parts that deal with other replicas."""
         out, history, peers, checkpoints = self._out, self.history, self.peers, self.checkpoints
         self._cluster_version = FIRST_VERSION
@@ -243,8 +247,9 @@ class Engine:
             self._clock,
             self._memory,
             self._entered,
+            ignore_leases=ignore_leases,
         )
-        self.preflight = self._reconfiguration.preflight
+        self.preflight, self.local_reads = self._reconfiguration.preflight, self._reconfiguration.local_reads
 
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
@@ -265,6 +270,7 @@ class Engine:
             PeerEpoch: self._peer_epoch,
             PeerFitness: self.preflight.on_peer_fitness,
             Change: self._reconfiguration.change,
+            GiveUpLeases: self.local_reads.give_up,
             Rtt: self._take_rtt,
             Clock: self._on_clock,
             Backlog: self._intake.on_backlog,
@@ -331,6 +337,8 @@ class Engine:
         runner = reconfiguration.runner
         while runner.timers.next_us <= now_us:
             runner.step(Wake(timer=runner.timers.take()))
+        if runner.leases is not None and (probe := runner.leases.step()) is not None:
+            runner.step(probe)
         self.applier.durable(self._gate.delivered)
         if runner.is_dirty:
             runner.execute()
@@ -345,6 +353,7 @@ class Engine:
             runner.report_blocked()
         if self.freshness.wake_us <= now_us:
             runner.ask_how_fresh()
+        leases_us = NEVER if runner.leases is None else runner.leases.end_turn()
         self._write()
         out, following = self._out.turn, self.history.following
         if self._gate.piggybacked and (out.sends or self._gate.leave_us <= now_us):
@@ -357,6 +366,7 @@ class Engine:
             pull_us if following is None else reconfiguration.await_disk(following),
             self.pull_server.step() if self.pull_server.held else NEVER,
             runner.timers.next_us,
+            leases_us,
             self._gate.wake_us,
             self._gate.leave_us,
             self._queue.wake_us,
@@ -372,10 +382,12 @@ class Engine:
         return out
 
     def _receive(self, item: Receive) -> None:
-        """Route a message to the part that handles it. All but those about snapshots and pulls go to the protocol."""
+        """Route a message to the part that handles it. The protocol gets all that are not the engine's own."""
         message = item.message
         if type(message) not in _OWN_MESSAGES:
             self._reconfiguration.runner.receive(item)
+        elif isinstance(message, Seen | Unseen | UnseenOK):
+            self.local_reads.on_message(item.peer, item.epoch, message)
         elif isinstance(message, Pull):
             self.pull_server.on_pull(item.peer, message)
         elif isinstance(message, Pulled | Compacted):
@@ -391,7 +403,8 @@ class Engine:
             self.snapshot_transfer.kept(self._out.now.mono_us)
 
     def _on_clock(self, item: Clock) -> None:
-        self._clock.on_peer_clock(item.peer, item.offset_us, item.age_us_max)
+        jump_us = self._clock.on_peer_clock(item.peer, item.offset_us, item.age_us_max)
+        self.local_reads.on_clock_jump(item.peer, jump_us)
         self._queue.dirty = True
 
     def _take_rtt(self, item: Rtt) -> None:
@@ -426,6 +439,8 @@ class Engine:
         """Enable the operations and messages of this cluster version."""
         if self.epoch or not self.history.current.votes:
             version = max(version, EPOCHS_SINCE)
+        if self.history.current.configuration.leases is not None:  # its proposer knew that all members have agreed
+            version = max(version, LEASES_SINCE)
         self._cluster_version = self.admission.version = version
         self.checkpoints.version = version
         self.applier.logs_replies = self._logs_replies and version >= REPLIES_SINCE

@@ -29,9 +29,9 @@ PAUSE_MAX_US: Final = 8_000_000
 """The longest pause between two probes while none is answered."""
 OPEN_MAX: Final = 16
 """The most probes whose point is not reached yet. Beyond that, the oldest is given up."""
-_RUN: Final = RUN_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ | WHOLE)
+PROBE_RUN: Final = RUN_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ | WHOLE)
 """A command that reads everything. It is never executed; its footprint selects the commands that must be."""
-_EVERYTHING: Final = Batch.of(BatchNumber(0, 0, 0), _RUN)
+_EVERYTHING: Final = Batch.of(BatchNumber(0, 0, 0), PROBE_RUN)
 
 
 class Freshness:
@@ -84,7 +84,7 @@ class Freshness:
         self._asked_us = now.mono_us
         waited_us = now.mono_us - next(iter(self._open.values())).mono_us
         self.wake_us = now.mono_us + max(self._every_us, min(waited_us, PAUSE_MAX_US))
-        return Read(batch=Batch.of(name, _RUN), deadline_us=now.mono_us + LATELY_US)
+        return Read(batch=Batch.of(name, PROBE_RUN), deadline_us=now.mono_us + LATELY_US)
 
     def waits(self, serve: Serve, executor: Executor, sccs: int) -> bool:
         """Return True if `serve` answers an open probe whose point is not reached yet.

@@ -13,17 +13,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from epaxos.command import is_revocation
 from epaxos.engine.apply.applier import Applier
+from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.clock import ClusterClock
 from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
 from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
+from epaxos.engine.epochs.lease_table import LEASES_SINCE
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.segment import LogSegment
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.learner.pull import PullClient
 from epaxos.engine.learner.staging import Staged
+from epaxos.engine.leases.epoch import Surroundings
+from epaxos.engine.leases.local_reads import LocalReads
+from epaxos.engine.leases.reads import ReadCounters
 from epaxos.engine.output import Output
 from epaxos.engine.preflight import Preflight
 from epaxos.engine.runner import ProtocolRunner
@@ -79,6 +85,8 @@ class Reconfiguration:
         clock: ClusterClock,
         memory: MemoryPressure,
         entered: Callable[[], None],
+        *,
+        ignore_leases: bool,
     ) -> None:
         """`entered` is called when the present epoch has changed, after the start of its protocol."""
         self._out = out
@@ -94,6 +102,18 @@ class Reconfiguration:
         self.preflight = Preflight(
             out, history, peers, applier, checkpoints, self.pull_client, clock, memory, admission.limits
         )
+        around = Surroundings(
+            out=out,
+            history=history,
+            peers=peers,
+            admission=admission,
+            answers=Answers(admission.queue, applier),
+            checkpoints=checkpoints,
+            counters=ReadCounters(),
+            time_ms=lambda: clock.time_ms(out.now, applier.newest_ms),
+            propose_return=self._propose_return,
+        )
+        self.local_reads = LocalReads(around, incarnation, is_enabled=not ignore_leases)
         self.is_due = True
         """True if the next turn must first call `begin`."""
         self._open()
@@ -119,6 +139,7 @@ class Reconfiguration:
             self._applier,
             self._checkpoints,
             self._freshness,
+            self.local_reads.open(),
             self._reconfigure,
         )
 
@@ -132,7 +153,7 @@ class Reconfiguration:
 
     def change(self, change: Change) -> None:
         """Queue a Stop, or reject it. Commands go on meanwhile, so a Stop that is never decided needs no undo."""
-        following = self._peers.identified(change.configuration)
+        following = self.local_reads.with_revoked(self._peers.identified(change.configuration))
         refusal = self._refusal(following)
         if refusal is None and not change.is_forced and (found := self.preflight.obstacle(following, change.asked_us)):
             refusal = Rejected(found.reason, f"{found.text}. Nothing was changed")
@@ -142,7 +163,8 @@ class Reconfiguration:
         if refusal is not None:
             change.waiter.fail(0, 1, refusal)
             return
-        run = stop_run(following._replace(first=self._peers.first_in(following)))
+        keeps_leader = following.is_automatic and following.first is not None
+        run = stop_run(following if keeps_leader else following._replace(first=self._peers.first_in(following)))
         self._admission.queue.submit(self._out.now.mono_us, Submit(change.waiter, 0, run, 1, change.deadline_us))
 
     def _refusal(self, following: Configuration) -> Rejected | None:
@@ -154,7 +176,8 @@ class Reconfiguration:
             return no_state()
         if spec is None:
             return Rejected("malformed", f"protocol {following.protocol!r} is none of {', '.join(PROTOCOLS)}")
-        if self._out.now.version < (since := max(EPOCHS_SINCE, spec.since)):
+        since = max(EPOCHS_SINCE if following.leases is None else LEASES_SINCE, spec.since)
+        if self._out.now.version < since:
             return Rejected("too_new", f"it needs cluster version {since}: run `epaxos finish-upgrade`")
         if following.epoch != epoch.number + 1:
             return _lost()
@@ -167,6 +190,14 @@ class Reconfiguration:
         if epoch.number or self._peers.linked.issuperset(self._peers.lanes):  # a late founder would become a learner
             following = epoch.configuration.successor(options=effect.options)
             self.change(Change(NO_CLIENT, following, self._out.now.mono_us + RECONFIGURE_US))
+
+    def _propose_return(self) -> None:
+        """Propose the Stop after which this holder reads locally again (LS3). The leader stays where it is."""
+        following, leader = self._history.current.configuration.successor(), self.runner.protocol.status().get("leader")
+        assert following.leases is not None
+        table = following.leases._replace(is_automatic=True)
+        following = following._replace(leases=table, first=leader if isinstance(leader, int) else None)
+        self.change(Change(NO_CLIENT, following, self._out.now.mono_us + RECONFIGURE_US))
 
     # -- entering
 
@@ -200,6 +231,8 @@ class Reconfiguration:
 
     def _start(self) -> None:
         executed, floor = self.runner.executor.executed(), self._checkpoints.floor
+        if self.runner.leases is not None:
+            self.runner.leases.start()
         self.runner.step(Start(incarnation=self._incarnation, executed=executed, floor=floor))
 
     def _enter(self, epoch: Epoch) -> None:
@@ -207,7 +240,7 @@ class Reconfiguration:
         self._peers.enter(epoch.configuration, epoch.lane)
         self._checkpoints.enter()
         self._open()
-        self._admission.queue.reject(_lost(), is_stop)
+        self._admission.queue.reject(_lost(), lambda run: is_stop(run) or is_revocation(run))
         self._freshness.enter()
         self._out.turn.entered = epoch.configuration
         self._out.note(Note(event="entered", detail=f"epoch {epoch.number}"))

@@ -27,6 +27,7 @@ from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.segment import LogSegment, bytes_of
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Timers
+from epaxos.engine.leases.epoch import EpochLeases
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.execution.interface import SccIds
@@ -73,11 +74,14 @@ class ProtocolRunner:
         applier: Applier,
         checkpoints: Checkpoints,
         freshness: Freshness,
+        leases: EpochLeases | None,
         reconfigure: Callable[[Reconfigure], None],
     ) -> None:
         self._history = history
         self.protocol, self.executor = history.running, history.executor
         self.timers = Timers()
+        self.leases = leases
+        """The read leases of this epoch, or None if this replica is no voter of an epoch with a lease table."""
         self.is_dirty = False
         """True if `execute` has work: decisions, a learned payload, or reads that wait to be served."""
         self.blocked_at_us = NEVER
@@ -169,6 +173,8 @@ class ProtocolRunner:
             # must not happen, so the earliest deadline counts. Reads have no effect, so the last one does.
             if proposed.read:
                 self.step(Read(batch=proposed.batch, deadline_us=max(deadlines_us)))
+                if self.leases is not None:
+                    self.leases.reads.follow(proposed)
             else:
                 self.step(Propose(batch=proposed.batch, deadline_us=min(deadlines_us)))
         if batches:
@@ -221,16 +227,28 @@ class ProtocolRunner:
         self.is_dirty = True
 
     def _decide(self, decision: Decide) -> None:
-        """Queue a decision for `execute`. If the batch is this replica's, tell admission that it is decided."""
-        self._decisions.append(decision)
-        self.is_dirty = True
+        """Queue a decision for `execute`. If the batch is this replica's, tell admission that it is decided.
+
+        A leased write is queued when its wait has ended. The executor gets its keys now, so that others can pass it.
+        """
         payload = decision.payload
+        if self.leases is None or not isinstance(payload, Batch):
+            self._decisions.append(decision)
+            self.is_dirty = True
+        elif self.leases.on_decided(decision, payload, self._queue_decision):
+            self._learn(Learn(id=decision.id, batch=payload))
         if isinstance(payload, Batch):
             proposed = self._in_flight.decided(payload.name)
             if proposed is not None:
                 self._measure(self._out.turn.commits, proposed)
 
+    def _queue_decision(self, decision: Decide) -> None:
+        self._decisions.append(decision)
+        self.is_dirty = True
+
     def _learn(self, effect: Learn) -> None:
+        if self.leases is not None:
+            self.leases.on_learned(effect.id, effect.batch)
         self.executor.learn(effect.id, effect.batch)
         self._queue.dirty = True
         self._learned = self.executor.waiting() > 0
@@ -291,7 +309,10 @@ class ProtocolRunner:
                 turn.froze |= checkpoints.freeze(groups[at:])
                 floor = checkpoints.floor
         turn.groups.extend(map(len, groups))
-        self.step(Executed(ids=tuple(chain.from_iterable(groups))))
+        executed = Executed(ids=tuple(chain.from_iterable(groups)))
+        if self.leases is not None:
+            self.leases.on_executed(executed.ids)
+        self.step(executed)
         if floor is not None:
             self.step(Checkpoint(floor=floor))
 
@@ -330,7 +351,8 @@ class ProtocolRunner:
         for serve in self._serving:
             proposed = self._in_flight.batches.get(serve.name)
             if proposed is None:
-                if self._freshness.waits(serve, self.executor, self._applier.groups):
+                renews = self.leases is not None and self.leases.waits(serve)
+                if renews or self._freshness.waits(serve, self.executor, self._applier.groups):
                     waiting.append(serve)
                 continue
             served = None

@@ -116,6 +116,18 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
+class GiveUpLeases:
+    """An input: this replica is about to shut down. It reads nothing locally any more, and proposes its revocation.
+
+    The waiter gets an empty reply when that has executed here, or at once if this replica holds no lease. After a
+    failure, leased writes may wait for this replica as they do after a crash.
+    """
+
+    waiter: Waiter
+    deadline_us: int
+
+
+@dataclass(frozen=True, slots=True)
 class PeerEpoch:
     """An input: `peer` has entered this epoch. Until the engine is told so, it takes a peer to be in epoch 0."""
 

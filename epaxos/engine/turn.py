@@ -14,6 +14,7 @@ from epaxos.engine.submission import (
     Cancel,
     Change,
     Clock,
+    GiveUpLeases,
     HurrySnapshot,
     PeerEpoch,
     PullFrom,
@@ -47,6 +48,7 @@ Input = (
     | MemoryFull
     | Version
     | Change
+    | GiveUpLeases
     | PeerEpoch
     | PeerFitness
     | PullFrom

@@ -13,6 +13,7 @@ INFO: Final = {
     "http_listening",
     "leader",
     "learning",
+    "lease_given_up",
     "listening",
     "memory_ok",
     "peer_late_ended",
@@ -30,6 +31,7 @@ INFO: Final = {
 """Normal operation."""
 
 ERROR: Final = {
+    "clocks_stood_still",
     "disk_full",
     "fetch_failed",
     "http_failed",

@@ -28,7 +28,7 @@ by their lanes, 0 … n-1. A *mark* is the sequence number that the protocol giv
 5. Every message that matters is sent again until it is answered, since links lose messages.
 6. `recall` and `memory` also work without `Start`, for executed ids: the engine reads closed epochs that way.
 7. The `Serve` of a freshness probe covers every id for which any replica emitted `Decide` before the probe began. Read
-   leases rest on this (rule C2). For their speed, it should name no id that the asker cannot learn.
+   leases rest on this (rule LC2). For their speed, it should name no id that the asker cannot learn.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from typing import Final
 import cbor2
 
 from epaxos import cbor
-from epaxos.command import HEADER, Batch, Payload
+from epaxos.command import HEADER, Batch, Payload, is_revocation
 from epaxos.engine.apply.applied_log import (
     GROUP_BITS,
     REPLY_BYTES_MAX,
@@ -204,7 +204,9 @@ class Applier:
         self._count(batch)
         found: list[Stamp | Opening | None] = [None]
         judged: list[Outcome | None] = [b""]
-        if not batch.is_barrier:
+        if is_revocation(batch.data, HEADER.size):
+            pass  # `leases/` has acted on its decision
+        elif not batch.is_barrier:
             found = marks(batch.data)
             judged = [self._judge(mark) for mark in found]
         elif batch.barrier_payload == END_ALL:

@@ -7,6 +7,7 @@
 - A command is *contended* if one of its keys has an unexecuted predecessor. It never shares a batch with other
   commands. Otherwise 1 % of commands on one blocked key would hold up nearly all others. It waits while the window of
   one of its keys is full (`batching/hot_keys.py`).
+- Writes that will wait for leaseholders share no batch with other commands, contended ones included (LW4).
 - Reads that the protocol can answer without the log get batches of their own. If other commands of their connection
   wait too, they are logged with those: apart, they might take a second round trip.
 - The commands of a connection keep their order (`batching/streams.py`).
@@ -19,12 +20,20 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from epaxos.command import MAX_ENTRIES, Batch, count_entries, is_barrier, operations
+from epaxos.command import MAX_ENTRIES, Batch, count_entries, operations, stands_alone
 from epaxos.engine.batching.hot_keys import NO_KEYS, keys_of
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
-from epaxos.engine.batching.slices import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
+from epaxos.engine.batching.slices import (
+    BARRIER,
+    ENTANGLED,
+    LEASED,
+    READS,
+    CommandSlice,
+    ProposedBatch,
+    submission_times,
+)
 from epaxos.engine.batching.streams import firm, overlaps
 from epaxos.engine.submission import Cancel, Limits
 from epaxos.errors import Rejected, Unknown
@@ -36,6 +45,7 @@ STAYS: Final = -1
 """In place of a kind of batch: the slice stays in the queue, and the next pass looks at it again."""
 PARKED: Final = -2
 """In place of a kind of batch: the slice is set aside until the window of its hot key is no longer full."""
+_LOGGED: Final = (0, ENTANGLED, BARRIER, LEASED, LEASED | ENTANGLED)
 _INVERSE: Final = bytes.maketrans(b"\0\1", b"\1\0")
 
 
@@ -92,6 +102,8 @@ class Admission:
         """See `Protocol.one_key_reads_since`."""
         self.version = FIRST_VERSION
         """The cluster version, which new batches carry."""
+        self.leased: Callable[[bytes], bytes] | None = None
+        """In an epoch with a lease table: `Prefixes.waiting_commands`."""
         self._entangled = entangled
         self._reads_apart = reads_apart
         self._time_ms = 0
@@ -193,9 +205,16 @@ class Admission:
         return closing.placed
 
     def _parts(self, piece: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
-        """Separate the contended commands of a slice from the others, and among them those with a full window."""
-        if is_barrier(piece.run):
+        """Divide a slice into parts that need different kinds of batches."""
+        if stands_alone(piece.run):
             return ((piece, BARRIER),)
+        if self.leased is None or reads or not (mask := self.leased(piece.run)):
+            return self._by_contention(piece, reads)
+        halves = self._divide(piece, mask)
+        return [(part, kind | LEASED * waits) for half, waits in halves for part, kind in self._by_contention(half, 0)]
+
+    def _by_contention(self, piece: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
+        """Separate the contended commands of a slice from the others, and among them those with a full window."""
         kinds, busy = self._entangled(piece.run), self.in_flight.busy[reads]
         if ENTANGLED not in kinds:
             return ((piece, 0),)
@@ -220,7 +239,7 @@ class Admission:
         if kind & (ENTANGLED | BARRIER) and not self.in_flight.busy[kind & READS].has_room(piece.run):
             self.queue.dirty = True
             return PARKED
-        if kind == ENTANGLED:
+        if kind & ~LEASED == ENTANGLED:
             due_us = max(piece.submitted_us + closing.age_us, self.in_flight.pause_until_us)
             if not self._has_come(closing.now_us, due_us):
                 return STAYS
@@ -248,7 +267,7 @@ class Admission:
         """True if one more batch of this kind may go. Reads need no credit, so the window bounds them here."""
         if kind & READS:
             return self.in_flight.open[kind] < self.limits.window
-        return self.in_flight.credit > len(closing.placed.keys() & (0, ENTANGLED, BARRIER))
+        return self.in_flight.credit > len(closing.placed.keys() & _LOGGED)
 
     def _tells(self, piece: CommandSlice) -> bool:
         """True if the slice has a command that publishes a message."""

@@ -11,7 +11,7 @@ from typing import Final
 from epaxos.command import HEADER, Batch
 from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, HotKeyWindow
 from epaxos.engine.batching.queue import Queue
-from epaxos.engine.batching.slices import BARRIER, ENTANGLED, READS, CommandSlice, ProposedBatch, submission_times
+from epaxos.engine.batching.slices import ENTANGLED, LEASED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.batching.streams import Streams
 from epaxos.engine.submission import Limits
 from epaxos.ids import BatchNumber
@@ -34,7 +34,7 @@ class InFlight:
         """The number of those batches that are not decided yet."""
         self.credit = 0
         """The number of further logged batches that the protocol will take."""
-        self.open = [0] * (BARRIER + 1)
+        self.open = [0] * (2 * LEASED)
         """The number of unanswered batches, indexed by their kind."""
         self.busy = {0: HotKeyWindow(limits.entangled_window), READS: HotKeyWindow(limits.entangled_window * WEIGHT)}
         """The hot-key windows of logged batches (0) and of reads. Reads form no cycles, so theirs is larger."""
@@ -71,7 +71,7 @@ class InFlight:
     def scheduled(self, now_us: int, name: BatchNumber) -> None:
         """Let more batches follow one that the protocol has scheduled, at even intervals."""
         proposed = self.batches.get(name)
-        if proposed is not None and proposed.kind == ENTANGLED and not proposed.is_scheduled:
+        if proposed is not None and proposed.kind & ~LEASED == ENTANGLED and not proposed.is_scheduled:
             proposed.is_scheduled = True
             if self.busy[0].leave(proposed.busy, WEIGHT - 1):
                 self._queue.unpark()
@@ -109,7 +109,10 @@ class InFlight:
 
         The deferred ones stay under its name, and count as contended. So they hold up no read of another connection.
         """
-        deferred = self.streams.deferred(proposed)
+        return self.take_reads(proposed, self.streams.deferred(proposed))
+
+    def take_reads(self, proposed: ProposedBatch, deferred: list[CommandSlice]) -> ProposedBatch | None:
+        """Take all slices but the `deferred` ones out of a batch of reads, and return them as a batch, if any."""
         if not deferred:
             return self.answered(proposed.batch.name)
         self.decided(proposed.batch.name)

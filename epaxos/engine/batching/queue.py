@@ -45,6 +45,8 @@ class Queue:
         """The bytes of memory that the large slices of unanswered batches may need, or 0 without a memory limit."""
         self.newer: Mapping[int, int] = {}
         """The operations that some member may not know, each with the cluster version that it waits for."""
+        self.read_locally: Callable[[CommandSlice], CommandSlice | None] | None = None
+        """At a leaseholder: answers the local reads of a new slice, and returns its other commands, if any."""
         self.orders = count()
         """Numbers the submissions, and the entries of `_deadlines`."""
         self._limits = limits
@@ -74,10 +76,12 @@ class Queue:
             size = f"{submit.count} commands, {len(submit.run)} bytes"
             allowed = f"{limits.batch_commands} commands, {limits.batch_bytes} bytes"
             piece.fail(Rejected("too_large", f"{size} in one run; a batch holds {allowed}"))
-        elif (
-            self.commands + submit.count > limits.pending_commands
-            or self.bytes + len(submit.run) > limits.pending_bytes
-        ):
+            return
+        if self.read_locally is not None:
+            if (rest := self.read_locally(piece)) is None:
+                return
+            piece = rest
+        if self.commands + piece.count > limits.pending_commands or self.bytes + len(piece.run) > limits.pending_bytes:
             piece.fail(Rejected("busy", f"{self.commands} commands are waiting for their turn"))
         elif writes is None or is_barrier(submit.run):
             self._enqueue(piece)

@@ -24,7 +24,9 @@ ENTANGLED: Final = 1
 READS: Final = 2
 """A flag in the kind of a batch: it has only reads, and is not logged. It may be `ENTANGLED` too."""
 BARRIER: Final = 4
-"""The kind of a batch that has one barrier and nothing else."""
+"""The kind of a batch that has one barrier, or one revocation, and nothing else."""
+LEASED: Final = 8
+"""A flag in the kind of a batch: it has writes that will wait for leaseholders. It may be `ENTANGLED` too."""
 
 
 class CommandSlice:
@@ -121,7 +123,7 @@ class ProposedBatch:
     pieces: list[CommandSlice]
     """The slices whose commands the batch has, in the same order."""
     kind: int
-    """0, `BARRIER`, or a combination of `ENTANGLED` and `READS`."""
+    """0, `BARRIER`, or a combination of `ENTANGLED` with `READS` or `LEASED`."""
     busy: Keys
     """The keys in whose windows the batch counts."""
     submitted: dict[int, int]

@@ -84,6 +84,11 @@ class Streams(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
                 return True
         return piece.stream in self._queued and _follows(piece, self._queued[piece.stream])
 
+    def has_earlier(self, piece: CommandSlice) -> bool:
+        """True if an earlier command of this connection waits or is in flight, whatever its keys."""
+        firsts = [pieces[0] for pieces in self.get(piece.stream, {}).values()]
+        return any(each.precedes(piece) for each in (*firsts, *self._queued.get(piece.stream, ())))
+
 
 def overlaps(runs: Iterable[bytes], run: bytes) -> bool:
     """True if one of `runs` conflicts with `run`, or reads a key that `run` reads."""

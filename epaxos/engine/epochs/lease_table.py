@@ -1,6 +1,6 @@
 """The lease table of an epoch: the key prefixes that are read locally, their leaseholders, and the length of a lease.
 
-The table is an immutable field of `Configuration`, so only a Stop changes it (rule C1). `engine/leases/` carries out
+The table is an immutable field of `Configuration`, so only a Stop changes it (rule LC1). `engine/leases/` carries out
 its rules. Holders stand in it by name, because `members replace` keeps the name and changes the member id.
 """
 
@@ -70,7 +70,7 @@ class LeaseTable(NamedTuple):
     revoked: tuple[tuple[str, str], ...] = ()
     """(name, cause) of the holders that begin the epoch revoked. The engine sets it when it proposes the Stop."""
     is_automatic: bool = False
-    """True if the Stop before this epoch changed nothing, and only let a holder return (rule S3)."""
+    """True if the Stop before this epoch changed nothing, and only let a holder return (rule LS3)."""
 
     @classmethod
     def of(cls, prefixes: Iterable[LeasedPrefix], lease_us: int = LEASE_US) -> LeaseTable | None:

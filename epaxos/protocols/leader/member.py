@@ -19,6 +19,7 @@ from epaxos.protocols.interface import (
     NOTHING,
     Decide,
     Effect,
+    Learn,
     LogView,
     Note,
     Now,
@@ -70,6 +71,7 @@ class Member(abc.ABC):
         self.window = config.window
         self.retry_us = config.retry_us
         self.limits = config.limits
+        self.learns = config.learns
         self.preferred = config.preferred
         self.has_first = config.first is not None
         self.is_first = config.first == config.me
@@ -169,6 +171,8 @@ class Member(abc.ABC):
         dropped = self.log.put(index, entry, self.mark + 1)
         drops = tuple(entry_key(each) for each in dropped if each != index)
         self._save(((entry_key(index), encode_entry(entry)),), drops)
+        if self.learns and isinstance(entry.payload, Batch):
+            self.effects.append(Learn(id=index_id(index), batch=entry.payload))
         if dropped:
             self.note("suffix_dropped", f"{len(dropped)} entries behind {index - 1}")
 

@@ -152,6 +152,8 @@ class Node:
         """How far its clocks advance in a million microseconds."""
         self._mono_offset_us = 0
         self._wall_offset_us = BEGAN_US
+        self.has_clock_device = False
+        """True if its engine gets a third clock, which never stands still."""
 
     # -- clocks
 
@@ -163,6 +165,11 @@ class Node:
         """Return the time of its wall clock at a moment of simulated time."""
         return now_us + self._wall_offset_us
 
+    def clocks(self, now_us: int) -> Now:
+        """Return what its clocks show at a moment of simulated time."""
+        device_us = BEGAN_US + now_us if self.has_clock_device else 0
+        return Now(self.mono_us(now_us), self.wall_us(now_us), device_us=device_us)
+
     def when(self, mono_us: int) -> int:
         """Return the first moment of simulated time at which the clock shows at least `mono_us`."""
         return -((self._mono_offset_us - mono_us) * _MILLION // self._pace)  # rounded up
@@ -170,6 +177,10 @@ class Node:
     def jump(self, by_us: int) -> None:
         """Move the wall clock."""
         self._wall_offset_us += by_us
+
+    def hold_back(self, by_us: int) -> None:
+        """Set the monotonic clock back, as if it had stood still for that time. It must have been paused as long."""
+        self._mono_offset_us -= by_us * self._pace // _MILLION
 
     # -- lives
 
@@ -315,7 +326,7 @@ class Node:
         inputs, self._inbox = self._inbox[: self._inputs_max], self._inbox[self._inputs_max :]
         if self._trace.verbose:
             self._trace.detail(f"{at_us} {self.me} takes {len(inputs)}")
-        now = Now(self.mono_us(at_us), self.wall_us(at_us))
+        now = self.clocks(at_us)
         if self._tape is not None:
             self._tape.took(self.me, now, len(inputs), self.engine.timers())
         batches = len(self.machine.log)

@@ -18,6 +18,7 @@ from epaxos.engine.submission import (
     Cancel,
     Change,
     Clock,
+    GiveUpLeases,
     HurrySnapshot,
     PeerEpoch,
     PullFrom,
@@ -122,7 +123,7 @@ class Tape:
                 yield events.LinkDown(me, peer)
             case Rtt(peer=peer, rtt_us=rtt_us):
                 yield events.Measure(me, peer, rtt_us)
-            case Version() | Change() | PeerEpoch() | PeerFitness() | PullFrom():
+            case Version() | Change() | PeerEpoch() | PeerFitness() | PullFrom() | GiveUpLeases():
                 pass  # a run on tape has one release and one epoch
             case Clock():
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades

@@ -1,0 +1,60 @@
+"""The keys that a leaseholder may not read locally, because it has seen a write of them that has not executed here.
+
+A key stays dirty until the id of that write has executed, with whatever payload (LW2). Under a leader, an index may get
+another batch and later the first one again, and the voters remember the holder's `Seen` all that time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from epaxos.engine.leases.prefixes import EVERYTHING
+from epaxos.ids import BatchNumber, InstanceId
+
+
+class DirtyKeys:
+    """The unexecuted writes that this holder has seen, and their keys."""
+
+    def __init__(self) -> None:
+        self.keys: Counter[int] = Counter()
+        """The number of such writes for each key hash, or for `EVERYTHING`. No count is 0."""
+        self.writes: dict[InstanceId, dict[BatchNumber, Sequence[int] | None]] = {}
+        """The held keys of each batch that was seen at an id. None stands for a batch that is not here."""
+        self.has_shrunk = False
+        """True if a key has become clean. The reader of this flag clears it."""
+
+    def add(self, id_: InstanceId, name: BatchNumber, keys: Sequence[int]) -> bool:
+        """Make the keys of a write dirty. Return False if they were known before."""
+        batches = self.writes.setdefault(id_, {})
+        if batches.get(name) is not None:
+            return False
+        self.keys.update(keys)
+        if name in batches:
+            self._clean(None)
+        batches[name] = keys
+        return True
+
+    def add_unknown(self, id_: InstanceId, name: BatchNumber) -> None:
+        """Make everything dirty for a write whose batch is not here, until it arrives or its id executes (LW3)."""
+        batches = self.writes.setdefault(id_, {})
+        if name not in batches:
+            batches[name] = None
+            self.keys[EVERYTHING] += 1
+
+    def executed(self, id_: InstanceId) -> None:
+        """Forget the writes at an id that has executed."""
+        if id_ in self.writes:
+            for keys in self.writes.pop(id_).values():
+                self._clean(keys)
+
+    def highest_slot(self) -> int:
+        """Return the highest slot of a write that makes some key dirty, or 0."""
+        return max((id_.slot for id_, batches in self.writes.items() if any(batches.values())), default=0)
+
+    def _clean(self, keys: Sequence[int] | None) -> None:
+        for key in (EVERYTHING,) if keys is None else keys:
+            self.keys[key] -= 1
+            if not self.keys[key]:
+                del self.keys[key]
+                self.has_shrunk = True

@@ -1,0 +1,332 @@
+"""The read leases of one voter in one epoch: connects the parts of this folder, and exchanges their messages.
+
+`ProtocolRunner` passes in each batch that its protocol learns or decides, each executed id, and the answers to probes.
+`Engine.turn` calls `step` when it is due, and `end_turn` in every turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, NamedTuple
+
+from epaxos.command import Batch
+from epaxos.engine.apply.replies import Answers
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.lease_table import CAUSES, SHUTDOWN, SILENT, UNLINKED, LeaseTable
+from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.leases.dirty import DirtyKeys
+from epaxos.engine.leases.lease import Lease
+from epaxos.engine.leases.prefixes import EVERYTHING, Prefixes
+from epaxos.engine.leases.reads import LeasedReads, ReadCounters
+from epaxos.engine.leases.revocations import REPEAT_LEASES, Revocation, Revocations
+from epaxos.engine.leases.writes import NAMES_MAX, WaitingWrites, WriteName, pack_names, unpack_names
+from epaxos.engine.output import Output
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.submission import NO_CLIENT, GiveUpLeases, Submit, Waiter
+from epaxos.ids import InstanceId, Lane, Watermarks
+from epaxos.messages import Seen, Unseen, UnseenOK
+from epaxos.protocols.interface import NEVER, Decide, Note, Read, Serve
+
+IDLE_LEASES: Final = 60
+"""A holder renews its lease for this many of its lengths after the last read of a held key."""
+
+RESTARTED: Final = "restarted"
+REVOKED: Final = "revoked"
+DROPPED_ENTRY: Final = "dropped_entry"
+BEHIND: Final = "behind"
+_GIVEN_UP: Final = {
+    RESTARTED: "it has restarted",
+    REVOKED: "it is revoked",
+    SHUTDOWN: "it shuts down",
+    DROPPED_ENTRY: "a new leader has dropped a write that it had seen",
+    BEHIND: "too many writes have not executed here",
+}
+"""The causes for which a holder gives up local reads for the rest of the epoch (LH1), and their texts."""
+
+
+class Surroundings(NamedTuple):
+    """The parts of the engine that the leases of every epoch work with."""
+
+    out: Output
+    history: EpochLog
+    peers: Peers
+    admission: Admission
+    answers: Answers
+    checkpoints: Checkpoints
+    counters: ReadCounters
+    time_ms: Callable[[], int]
+    """Returns the cluster time, or 0 while it is unknown."""
+    propose_return: Callable[[], None]
+    """Proposes the Stop that changes nothing, and lets this holder read locally again."""
+
+
+class EpochLeases:
+    """One voter in an epoch with a lease table. It makes writes wait even if it holds no prefix itself."""
+
+    def __init__(self, around: Surroundings, table: LeaseTable, lane: Lane, given_up: str) -> None:
+        """`given_up` is the cause for which this replica may not read locally in this epoch, or an empty text."""
+        self._out, self._history, self._peers = around.out, around.history, around.peers
+        self._queue, self._in_flight = around.admission.queue, around.admission.in_flight
+        self._limits = around.admission.limits.internal
+        self._checkpoints, self._propose_return = around.checkpoints, around.propose_return
+        self._names = names = around.history.current.configuration.names
+        self._lane, self._me = lane, 1 << lane
+        self.lease_us = table.lease_us
+        revoked = {names.index(name): cause for name, cause in table.revoked if name in names}
+        self.prefixes = Prefixes(table, names, lane)
+        self.revocations = Revocations(self._peers, lane, table.lease_us, revoked)
+        exempt = self._me | sum(1 << each for each in revoked)
+        self.writes = WaitingWrites(table.lease_us, exempt, self._limits.unexecuted_writes)
+        self.dirty = DirtyKeys()
+        self.lease = Lease(table.lease_us)
+        self.reads = LeasedReads(
+            around.out,
+            around.admission,
+            around.answers,
+            self.prefixes,
+            self.dirty,
+            around.counters,
+            self.may_read,
+            around.time_ms,
+        )
+        self._given_up = given_up or (REVOKED if lane in revoked else "")
+        self._executed = Watermarks(len(names))
+        """The ids that have executed here. A batch may be learned after its id has executed as a NOP."""
+        self._seen: list[WriteName] = []
+        """The writes that this holder has seen in this turn."""
+        self._probe_us = NEVER
+        """The time of the next probe, if this holder still needs one then."""
+        self._began_us = 0
+        """The earliest time at which some voter is known to have been in this epoch."""
+        self._well_us = 0
+        """The time since which this holder has had a lease without a gap, and has been well."""
+
+    def start(self) -> None:
+        """Begin to work, at the start of the protocol. A holder asks for a lease at once."""
+        self._executed.restore(self._history.executor.executed())
+        self.reads.used_us = self._began_us = self._well_us = self._out.now.mono_us
+        if self.prefixes.held:
+            self._probe_us = self._began_us
+            if self._given_up:
+                self._report_given_up()
+
+    # -- the state of a holder
+
+    def may_read(self) -> bool:
+        """True if this replica may read its clean keys locally now (LH3). A Stop ends that as soon as it executes."""
+        is_serving = self._history.following is None and self._checkpoints.has_state
+        return is_serving and not self._given_up and self.lease.is_valid(self._out.now)
+
+    @property
+    def state(self) -> str:
+        """The word for this replica in the status."""
+        if not self.prefixes.held:
+            return "not_holder"
+        return self._given_up or ("leased" if self.may_read() else "expired" if self._wants_lease else "idle")
+
+    @property
+    def _wants_lease(self) -> bool:
+        """True if this holder renews its lease. One that has given up needs a lease to return."""
+        if self._given_up:
+            return self._given_up != SHUTDOWN
+        return self._out.now.mono_us - self.reads.used_us <= IDLE_LEASES * self.lease_us
+
+    def _give_up(self, cause: str) -> None:
+        """End local reads for the rest of the epoch (LH1). The holder still sends `Seen`, so no write waits longer."""
+        if not self._given_up and self.prefixes.held:
+            self._given_up = cause
+            self._report_given_up()
+
+    def _report_given_up(self) -> None:
+        detail = f"this replica reads by quorum until it returns, because {_GIVEN_UP[self._given_up]}"
+        self._out.note(Note(event="lease_given_up", detail=detail, is_urgent=self._given_up != SHUTDOWN))
+
+    def shut_down(self, request: GiveUpLeases) -> None:
+        """Give up for good, and propose the own revocation, so that no write waits for this replica (LS1)."""
+        self._give_up(SHUTDOWN)
+        self._given_up = SHUTDOWN
+        if self.prefixes.held and self._lane not in self.revocations.revoked:
+            self._propose(Revocation(self._lane, SHUTDOWN), request.waiter, request.deadline_us)
+        else:
+            request.waiter.reply(0, 1, b"")
+
+    # -- writes
+
+    def waiting_commands(self, packed: bytes) -> bytes:
+        """See `Prefixes.waiting_commands`."""
+        return self.prefixes.waiting_commands(packed, self.writes.exempt)
+
+    def on_learned(self, id_: InstanceId, batch: Batch) -> int:
+        """Take note of a batch at an id, decided or not (LW2). Return the holders that must see it."""
+        if id_ in self._executed:
+            return 0
+        revocation = Revocation.of(batch)
+        if revocation is None:
+            holders, keys = self.prefixes.written_by(batch)
+        else:
+            holders, keys = 1 << revocation.lane, ()
+            self.revocations.on_proposed(self._out.now.mono_us, revocation)
+            if revocation.lane == self._lane:
+                self._give_up(REVOKED)
+        if holders and self.dirty.add(id_, batch.name, keys) and holders & self._me:
+            self._seen.append((id_, batch.name))
+        return holders
+
+    def on_decided(self, decision: Decide, batch: Batch, execute: Callable[[Decide], None]) -> bool:
+        """Pass a decided batch to `execute`, after its wait for the holders (LW1, LS2). Return True if it waits."""
+        holders = self.on_learned(decision.id, batch)
+        if not holders:
+            execute(decision)
+            return False
+        now_us, write, revocation = self._out.now.mono_us, (decision.id, batch.name), Revocation.of(batch)
+        if revocation is None:
+            self.writes.add(now_us, write, holders, partial(execute, decision), revokes=False)
+        else:
+            execute(decision)  # under a leader, its wait would hold up all later entries
+            self.writes.add(now_us, write, holders, partial(self._revoke, revocation), revokes=True)
+        return revocation is None and self.writes.is_waiting(write)
+
+    def on_executed(self, ids: Iterable[InstanceId]) -> None:
+        """Take note that these ids have executed here, with whatever payload."""
+        for id_ in ids:
+            self._executed.add(id_.lane, id_.slot)
+            self.dirty.executed(id_)
+            self.writes.executed(id_)
+
+    # -- messages
+
+    def on_message(self, lane: Lane, message: Seen | Unseen | UnseenOK) -> None:
+        """Take a message that a voter has sent in this epoch."""
+        writes, now_us = unpack_names(message.writes, len(self._names)), self._out.now.mono_us
+        if isinstance(message, Unseen):
+            self._out.send((self._peers.voters[lane],), self._answer(writes))
+            return
+        self.revocations.on_heard(now_us, lane, message.linked if isinstance(message, UnseenOK) else None)
+        for write in writes:
+            if write[0] not in self._executed or self.writes.is_waiting(write):
+                self.writes.on_seen(1 << lane, write)
+        if isinstance(message, UnseenOK):
+            self._began_us = min(self._began_us, now_us - message.age_us)
+            for holder, code in enumerate(message.revoked[: len(self._names)]):
+                if 0 < code < len(CAUSES):
+                    self._revoke(Revocation(holder, CAUSES[code]))
+            for write in unpack_names(message.executed, len(self._names)):
+                self.writes.on_executed_elsewhere(write)
+
+    def _answer(self, writes: list[WriteName]) -> UnseenOK:
+        """Return the answer to a reminder. It counts as a `Seen`, also for writes whose batches are not here (LW3)."""
+        for id_, name in writes if self.prefixes.held and not self._given_up else ():
+            if id_ not in self._executed:
+                self.dirty.add_unknown(id_, name)
+        revoked = self.revocations.revoked
+        return UnseenOK(
+            writes=pack_names(writes),
+            executed=pack_names(write for write in writes if write[0] in self._executed),
+            revoked=bytes(CAUSES.index(revoked.get(lane, "")) for lane in range(len(self._names))),
+            linked=self.revocations.linked,
+            age_us=self._out.now.mono_us - self._began_us,
+        )
+
+    def _send(self, message: Seen | Unseen) -> None:
+        if self._peers.lanes:
+            self._out.send(tuple(self._peers.lanes), message)
+
+    # -- the turn
+
+    def step(self) -> Read | None:
+        """Do the work that is due. Return a probe for the protocol, if one is due."""
+        now_us = self._out.now.mono_us
+        self.writes.expire(now_us)
+        if self.writes and self.writes.remind_us <= now_us:
+            late, silent = self.writes.remind(now_us)
+            if late:
+                self._send(Unseen(writes=pack_names(late)))
+                self._accuse(silent)
+        if self._probe_us > now_us or not self._wants_lease:
+            return None
+        self._probe_us = now_us + self.lease_us // 4
+        self._accuse(0)
+        if self._given_up:
+            self._try_to_return()
+        else:
+            self._well_us = now_us
+        return self.lease.probe(self._in_flight.new_name(), self._out.now)
+
+    def end_turn(self) -> int:
+        """Answer the reads that have become local, and send `Seen`, which needs no sync. Return the next wake time."""
+        if len(self.dirty.writes) > self._limits.unexecuted_writes:
+            self._give_up(BEHIND)
+        self.reads.retry()
+        for first in range(0, len(self._seen), NAMES_MAX):
+            self._send(Seen(writes=pack_names(self._seen[first : first + NAMES_MAX])))
+        self._seen.clear()
+        return min(self.writes.wake_us, self._probe_us if self._wants_lease else NEVER)
+
+    def waits(self, serve: Serve) -> bool:
+        """Return True if `serve` answers an open probe, and some id up to its point is unknown. Else renew (LH2)."""
+        if not self.lease.is_open(serve.name):
+            return False
+        was_valid = self.lease.is_valid(self._out.now)
+        if not self.lease.renew(serve, self._history.executor):
+            return True
+        self.reads.is_due |= not was_valid
+        if isinstance(serve.order, int):
+            dirty_index = self.dirty.highest_slot()
+            if self.lease.is_entry_dropped(self._out.now.mono_us, dirty_index, serve.order):
+                self._give_up(DROPPED_ENTRY)
+        return False
+
+    # -- revocations
+
+    def _accuse(self, silent: int) -> None:
+        """Propose to revoke the `silent` holders and those without a link, if a majority has just answered (LS1)."""
+        now_us, revocations = self._out.now.mono_us, self.revocations
+        has_majority = revocations.hears_majority(now_us) or self.lease.is_valid(self._out.now)
+        unlinked = revocations.unlinked(now_us, has_majority=has_majority)
+        suspects = (silent | unlinked) & self.prefixes.holders if has_majority else 0
+        for lane in self._peers.lanes.values():
+            if suspects >> lane & 1 and not revocations.is_pending(now_us, lane):
+                revocation = Revocation(lane, UNLINKED if unlinked >> lane & 1 else SILENT)
+                self._propose(revocation, NO_CLIENT, now_us + REPEAT_LEASES * self.lease_us)
+
+    def _propose(self, revocation: Revocation, waiter: Waiter, deadline_us: int) -> None:
+        now_us = self._out.now.mono_us
+        self.revocations.on_proposed(now_us, revocation)
+        self._queue.submit(now_us, Submit(waiter, 0, revocation.packed(self._lane), 1, deadline_us))
+
+    def _revoke(self, revocation: Revocation) -> None:
+        """Let a revocation take effect: its holder has stopped reading locally (LS2)."""
+        lane, cause = revocation
+        if lane in self.revocations.revoked:
+            return
+        self.revocations.revoked[lane] = self.revocations.accused[lane] = cause
+        detail = f"writes no longer wait for {self._names[lane]}: {cause}"
+        self._out.note(Note(event="lease_revoked", detail=detail, is_urgent=True))
+        if lane == self._lane:
+            self._give_up(REVOKED)
+        self.writes.revoke(1 << lane)
+
+    def _try_to_return(self) -> None:
+        """Ask all voters for their links, and propose a new epoch once this holder has long been well (LS3)."""
+        now_us = self._out.now.mono_us
+        self._send(Unseen(writes=b""))
+        if not (self.lease.is_valid(self._out.now) and self.revocations.well(now_us) & self._me):
+            self._well_us = now_us
+        elif (
+            now_us - self._well_us >= self._limits.return_leases * self.lease_us
+            and now_us - self._began_us >= self._limits.return_epoch_us
+        ):
+            self._well_us = now_us
+            self._propose_return()
+
+    def unwell(self) -> dict[Lane, str]:
+        """Return the other voters that were accused, and are not known to be well again, with the causes (LS3)."""
+        well = self.revocations.well(self._out.now.mono_us) | self._me
+        return {lane: cause for lane, cause in self.revocations.accused.items() if not well >> lane & 1}
+
+    @property
+    def dirty_keys(self) -> int:
+        """The number of dirty keys, for the status. The whole state is not counted."""
+        return len(self.dirty.keys) - (EVERYTHING in self.dirty.keys)

@@ -1,0 +1,77 @@
+"""The read lease of one holder in one epoch (LH1, LH2).
+
+A holder renews its lease with the freshness probe that every protocol answers. The answer covers all that was decided
+before the probe began (LC2). Once the holder knows every id up to there, only later decisions can be unknown to it, and
+they wait for the length of a lease. The holder trusts three quarters of that, counted from the probe, which leaves room
+for clocks that run 14 % fast or slow. The voters that answer promise nothing, and store nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.command import ENTRY, READ, RUN_HEADER, Batch
+from epaxos.engine.freshness import PROBE_RUN
+from epaxos.execution.interface import Executor
+from epaxos.ids import BatchNumber
+from epaxos.protocols.interface import Now, Read, Serve
+
+OPEN_MAX: Final = 4
+"""The most probes without a usable answer. An older one began a whole lease ago, so its answer would be of no use."""
+DROPPED_LEASES: Final = 4
+"""A dirty entry counts as dropped once it has stayed above the commit index for this many lengths of a lease."""
+_NO_KEY: Final = Batch.of(BatchNumber(0, 0, 0), RUN_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ))
+"""A read that conflicts only with writes of the whole state. It is `reached` once all other ids are known."""
+
+
+class Lease:
+    """The open probes of a holder, and the start time of the newest one whose answer is known here."""
+
+    def __init__(self, lease_us: int) -> None:
+        self._lease_us = lease_us
+        self._trusted_us = lease_us * 3 // 4
+        self._open: dict[BatchNumber, Now] = {}
+        """The start time of each open probe, the oldest first."""
+        self._since: Now | None = None
+        """Every id that was decided anywhere before this time is known here. None if there is no such time."""
+        self._uncommitted = (0, 0)
+        """Under a leader: the highest dirty index, and the time since which it has been above the commit index."""
+
+    def probe(self, name: BatchNumber, now: Now) -> Read:
+        """Return the next probe, under this name."""
+        if len(self._open) == OPEN_MAX:
+            del self._open[next(iter(self._open))]
+        self._open[name] = now
+        return Read(batch=Batch.of(name, PROBE_RUN), deadline_us=now.mono_us + self._lease_us)
+
+    def is_open(self, name: BatchNumber) -> bool:
+        """True if that is the name of an open probe."""
+        return name in self._open
+
+    def renew(self, serve: Serve, executor: Executor) -> bool:
+        """Renew the lease with the answer to an open probe. Return False if an id up to its point is unknown yet."""
+        if not executor.reached(serve.order, _NO_KEY):
+            return False
+        self._since = asked = self._open[serve.name]
+        self._open = {name: at for name, at in self._open.items() if at.mono_us > asked.mono_us}
+        return True
+
+    def is_valid(self, now: Now) -> bool:
+        """True if the lease lasts by all three clocks.
+
+        The monotonic clock stands still while the machine is suspended, and the wall clock may be set back. Both stand
+        still in a paused virtual machine, where only the clock of a device can run on.
+        """
+        since = self._since
+        return (
+            since is not None
+            and now.mono_us - since.mono_us < self._trusted_us
+            and now.wall_us - since.wall_us < self._trusted_us
+            and now.device_us - since.device_us < self._trusted_us
+        )
+
+    def is_entry_dropped(self, now_us: int, dirty_index: int, commit_index: int) -> bool:
+        """True if a new leader seems to have dropped the highest dirty entry. An idle log would never get there."""
+        if dirty_index <= commit_index or dirty_index != self._uncommitted[0]:
+            self._uncommitted = dirty_index, now_us
+        return now_us - self._uncommitted[1] >= DROPPED_LEASES * self._lease_us

@@ -1,0 +1,113 @@
+"""The part of read leases that outlasts an epoch: the counters, the status, and a clean shutdown.
+
+`Reconfiguration` has it `open` the leases of each epoch. Without a lease table there are none, and then nothing in the
+engine depends on a clock.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.epochs.lease_table import SHUTDOWN, UNLINKED
+from epaxos.engine.leases.epoch import RESTARTED, EpochLeases, Surroundings
+from epaxos.engine.leases.pauses import Pauses
+from epaxos.engine.submission import GiveUpLeases
+from epaxos.ids import PeerId
+from epaxos.messages import Seen, Unseen, UnseenOK
+from epaxos.protocols.interface import Note
+
+
+class LocalReads:
+    """The read leases of one incarnation."""
+
+    def __init__(self, around: Surroundings, incarnation: int, *, is_enabled: bool) -> None:
+        """Unless it `is_enabled`, every lease table is ignored. That is safe only while no holder runs."""
+        self.counters = around.counters
+        self.current: EpochLeases | None = None
+        """The leases of the present epoch. None without a table, and at a replica that does not vote."""
+        self._around = around
+        self._is_enabled = is_enabled
+        self._inherited = around.history.current.number if incarnation > 1 else None
+        """The epoch in which an earlier incarnation may have sent `Seen`. Its dirty keys are lost (LH1)."""
+        self._is_shutting_down = False
+        self._pauses = Pauses()
+
+    def open(self) -> EpochLeases | None:
+        """Begin the leases of the present epoch, if it has any, and let admission consult them."""
+        epoch, admission = self._around.history.current, self._around.admission
+        table, leases = epoch.configuration.leases, None
+        if self._is_enabled and table is not None and epoch.votes and epoch.lane is not None:
+            given_up = SHUTDOWN if self._is_shutting_down else RESTARTED if epoch.number == self._inherited else ""
+            leases = EpochLeases(self._around, table, epoch.lane, given_up)
+        admission.leased = None if leases is None else leases.waiting_commands
+        admission.queue.read_locally = leases.reads.on_arrival if leases is not None and leases.prefixes.held else None
+        self.current = leases
+        return leases
+
+    def on_message(self, peer: PeerId, epoch: int, message: Seen | Unseen | UnseenOK) -> None:
+        """Take a message, if a voter has sent it in the present epoch."""
+        lane = self._around.peers.lanes.get(peer)
+        if self.current is not None and lane is not None and epoch == self._around.history.current.number:
+            self.current.on_message(lane, message)
+
+    def give_up(self, request: GiveUpLeases) -> None:
+        """End local reads for the rest of this incarnation, and have the other voters revoke this one."""
+        self._is_shutting_down = True
+        if self.current is None:
+            request.waiter.reply(0, 1, b"")
+        else:
+            self.current.shut_down(request)
+
+    def with_revoked(self, following: Configuration) -> Configuration:
+        """Return the next configuration with the holders revoked that this proposer cannot vouch for (LS3)."""
+        table, peers = following.leases, self._around.peers
+        if table is None:
+            return following
+        voters = self._around.history.current.configuration.voters
+        causes = {lane: UNLINKED for peer, lane in peers.lanes.items() if peer not in peers.linked}
+        causes |= {} if self.current is None else self.current.unwell()
+        by_id = {voters[lane].id: cause for lane, cause in causes.items()}
+        holders = (voter for voter in following.voters if table.is_held_by(voter.name))
+        revoked = tuple((voter.name, by_id[voter.id]) for voter in holders if voter.id in by_id)
+        return following._replace(leases=table._replace(revoked=revoked))
+
+    def on_clock_jump(self, peer: PeerId, jump_us: int) -> None:
+        """Take note that a peer's clock seems to have jumped ahead. Report it if this machine must have been paused."""
+        leases, out, peers = self.current, self._around.out, self._around.peers
+        if leases is None or not leases.prefixes.held or out.now.device_us:
+            return
+        self._pauses.on_jump(out.now.mono_us, peer, jump_us)
+        if pause_us := self._pauses.take(out.now.mono_us, peers.linked & peers.lanes.keys(), leases.lease_us // 4):
+            detail = (
+                f"the clocks of this machine seem to have stood still for {pause_us / 1e6:.1f} s or more, so local "
+                "reads may have been stale. Do not pause or migrate it, or give the replica `--clock-device`"
+            )
+            out.note(Note(event="clocks_stood_still", detail=detail, is_urgent=True))
+
+    def status(self) -> dict[str, Any] | None:
+        """Return the table and this replica's part in it, JSON-able, or None without a table."""
+        configuration, leases = self._around.history.current.configuration, self.current
+        table, names = configuration.leases, configuration.names
+        if table is None:
+            return None
+        revoked = dict(table.revoked)
+        if leases is not None:
+            revoked = {names[lane]: cause for lane, cause in leases.revocations.revoked.items()}
+        return {
+            "lease_ms": table.lease_us // 1_000,
+            "prefixes": [
+                {
+                    "prefix": row.prefix.decode(errors="backslashreplace"),
+                    "holders": [name for name in names if row.is_held_by(name)],
+                    "all_voters": not row.holders,
+                }
+                for row in table.prefixes
+            ],
+            "revoked": revoked,
+            "state": "not_holder" if leases is None else leases.state,
+            "waiting_writes": 0 if leases is None else len(leases.writes),
+            "dirty_keys": 0 if leases is None else leases.dirty_keys,
+            "held_reads": self.counters.held,
+            "local_reads": self.counters.local,
+        }

@@ -1,0 +1,100 @@
+"""Matches commands against the prefixes of the lease table. Sets of voters are bitmaps of lanes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from epaxos.command import CONT, ENTRY, HEADER, READ, RUN_HEADER, SESSION_OPEN_OP, WHOLE, Batch
+from epaxos.engine.epochs.configuration import is_stop
+from epaxos.engine.epochs.lease_table import LeaseTable
+from epaxos.ids import Lane
+from epaxos.packing import touches_whole, walk
+
+EVERYTHING: Final = -1
+"""In place of the hash of a key: the whole state."""
+
+
+class LeasedWrite(NamedTuple):
+    """The leased keys that one batch writes."""
+
+    holders: int
+    """The voters that hold one of the keys."""
+    keys: Sequence[int]
+    """The hashes of the keys that this replica holds, or `EVERYTHING`."""
+
+
+_UNLEASED: Final = LeasedWrite(0, ())
+
+
+def keyed_entries(packed: bytes, at: int = 0) -> Iterator[tuple[int, bytes, int, int]]:
+    """Yield (key hash, key, operation, flags) for each entry of the packed commands at that offset."""
+    body = at + RUN_HEADER.size + RUN_HEADER.unpack_from(packed, at)[0] * ENTRY.size
+    for hash_, offset, key_bytes, op, flags in walk(packed, at):
+        yield hash_, packed[body + offset : body + offset + key_bytes], op, flags
+
+
+class Prefixes:
+    """The lease table of an epoch, as the voter in one lane applies it."""
+
+    def __init__(self, table: LeaseTable, names: Sequence[str], lane: Lane) -> None:
+        """`names` are those of the voters, by lane."""
+        self._me = 1 << lane
+        self._rows = [
+            (row.prefix, sum(1 << at for at, name in enumerate(names) if row.is_held_by(name)))
+            for row in table.prefixes
+        ]
+        self.holders = self._holders_of(b"", WHOLE)
+        """The voters that hold some prefix."""
+        self.held = tuple(prefix for prefix, holders in self._rows if holders & self._me)
+        """The prefixes that this replica holds."""
+        self._search = re.compile(b"|".join(re.escape(row.prefix) for row in table.prefixes)).search
+
+    def may_match(self, packed: bytes, at: int = 0) -> bool:
+        """False if no command touches a leased key. This is much faster than a walk over the entries."""
+        return self._search(packed, at) is not None or touches_whole(packed, at)
+
+    def written_by(self, batch: Batch) -> LeasedWrite:
+        """Return the leased keys that a batch writes. A Stop writes everything, and other engine entries nothing."""
+        if not self.may_match(batch.data, HEADER.size):
+            return _UNLEASED
+        ends_epoch = is_stop(batch.data, HEADER.size)
+        holders, keys = 0, []
+        for hash_, key, op, flags in keyed_entries(batch.data, HEADER.size):
+            if ends_epoch or _writes(op, flags):
+                of_key = self._holders_of(key, flags)
+                holders |= of_key
+                if of_key & self._me:
+                    keys.append(EVERYTHING if flags & WHOLE else hash_)
+        return LeasedWrite(holders, keys)
+
+    def waiting_commands(self, packed: bytes, exempt: int) -> bytes:
+        """Return a byte for each command: 1 if it belongs into a batch that waits for holders (LW4). Or no bytes.
+
+        Writes do not wait for the voters in `exempt`. A read goes with the writes of its key, since a pipeline that
+        alternates between them would otherwise take a round trip for each command.
+        """
+        if not self.may_match(packed):
+            return b""
+        entries = list(keyed_entries(packed))
+        written = {
+            hash_ for hash_, key, op, flags in entries if _writes(op, flags) and self._holders_of(key, flags) & ~exempt
+        }
+        mask = bytearray()
+        for hash_, _, _, flags in entries if written else ():
+            if not flags & CONT:
+                mask.append(0)
+            mask[-1] |= hash_ in written
+        return bytes(mask)
+
+    def _holders_of(self, key: bytes, flags: int) -> int:
+        found = 0
+        for prefix, holders in self._rows:
+            if flags & WHOLE or key.startswith(prefix):
+                found |= holders
+        return found
+
+
+def _writes(op: int, flags: int) -> bool:
+    return not flags & READ and op < SESSION_OPEN_OP

@@ -1,0 +1,174 @@
+"""Answers reads from the state of this leaseholder (LH3, LH4).
+
+`Queue.submit` passes in every new slice, and queues the commands that are not answered here. Those take the ordinary
+path, so no read depends on a lease for its progress. An unlogged one is still answered here if the lease allows that
+before its quorum has answered.
+
+A local read waits for nothing, so it would overtake the earlier commands of its connection. It is therefore local only
+if those are answered. That costs little, since a connection sends its replies in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+
+from epaxos.command import CONT, READ, WHOLE, Batch
+from epaxos.engine.apply.replies import Answers
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.batching.hot_keys import NO_KEYS
+from epaxos.engine.batching.slices import READS, CommandSlice, ProposedBatch
+from epaxos.engine.leases.dirty import DirtyKeys
+from epaxos.engine.leases.prefixes import EVERYTHING, Prefixes, keyed_entries
+from epaxos.engine.output import Output
+from epaxos.ids import BatchNumber
+
+_OTHER, _HELD, _LOCAL = range(3)
+"""The verdicts on a command: it is no read of held keys; it is one, and cannot be answered now; it can be."""
+_IS_LOCAL = bytes.maketrans(bytes((_OTHER, _HELD, _LOCAL)), b"\0\0\1")
+_IS_NOT_LOCAL = bytes.maketrans(bytes((_OTHER, _HELD, _LOCAL)), b"\1\1\0")
+
+
+@dataclass(slots=True)
+class ReadCounters:
+    """The reads of one incarnation, in commands."""
+
+    held: int = 0
+    """The reads of keys that this replica holds."""
+    local: int = 0
+    """The reads among `held` that were answered on arrival."""
+
+
+class LeasedReads:
+    """The reads of clients at one holder in one epoch."""
+
+    def __init__(
+        self,
+        out: Output,
+        admission: Admission,
+        answers: Answers,
+        prefixes: Prefixes,
+        dirty: DirtyKeys,
+        counters: ReadCounters,
+        may_read: Callable[[], bool],
+        time_ms: Callable[[], int],
+    ) -> None:
+        """`may_read` says whether the lease allows local reads now. `time_ms` returns the cluster time, or 0."""
+        self.used_us = 0
+        """The monotonic time of the last read of a held key."""
+        self.is_due = False
+        """True if `retry` may answer a read although no key has become clean."""
+        self._out = out
+        self._admission = admission
+        self._queue, self._in_flight = admission.queue, admission.in_flight
+        self._answers = answers
+        self._prefixes = prefixes
+        self._holds_all = b"" in prefixes.held
+        self._dirty = dirty
+        self._counters = counters
+        self._may_read = may_read
+        self._time_ms = time_ms
+        self._numbers = count(1)
+        self._asking: list[BatchNumber] = []
+        """The batches of unlogged reads in flight that may have a read of a held key, the oldest first."""
+
+    def on_arrival(self, piece: CommandSlice) -> CommandSlice | None:
+        """Answer the commands of a new slice that are local reads (LH3). Return the others, or None if none is left."""
+        if not self._prefixes.may_match(piece.run):
+            return piece
+        time_ms = self._time_ms()
+        verdicts = self._judge(piece, time_ms)
+        held = piece.count - verdicts.count(_OTHER)
+        if not held:
+            return piece
+        self.used_us = self._out.now.mono_us
+        self._counters.held += held
+        local = verdicts.count(_LOCAL)
+        if not local or not self._may_read() or self._in_flight.streams.has_earlier(piece):
+            return piece
+        self._counters.local += local
+        rest = None if local == piece.count else piece.select(verdicts.translate(_IS_NOT_LOCAL))
+        answered = piece if rest is None else piece.select(verdicts.translate(_IS_LOCAL))
+        name = BatchNumber(0, 0, next(self._numbers))  # no proposal has this name, which seeds random replies
+        batch = Batch.of(name, answered.run, time_ms=time_ms, version=self._admission.version)
+        self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {piece.submitted_us: local}))
+        return rest
+
+    def follow(self, proposed: ProposedBatch) -> None:
+        """Take note of a batch of unlogged reads that asks its quorum now."""
+        if any(self._prefixes.may_match(piece.run) for piece in proposed.pieces):
+            self._asking.append(proposed.batch.name)
+            self.is_due = True
+
+    def retry(self) -> None:
+        """Answer the unlogged reads in flight that have become local (LH4). Call it at the end of each turn."""
+        is_due, self.is_due, self._dirty.has_shrunk = self.is_due or self._dirty.has_shrunk, False, False
+        if not (is_due and self._asking):
+            return
+        in_flight = self._in_flight
+        self._asking = [name for name in self._asking if name in in_flight.batches]
+        for name in self._asking if self._may_read() else ():
+            proposed = in_flight.batches[name]
+            others = [piece for piece in proposed.pieces if not self._is_ready(piece, proposed.batch.time_ms)]
+            if len(others) < len(proposed.pieces) and (ready := in_flight.take_reads(proposed, others)):
+                self._answer(ready)
+                self._queue.wake_us = self._out.now.mono_us  # later commands of these connections may go now
+
+    def _is_ready(self, piece: CommandSlice, time_ms: int) -> bool:
+        if self._judge(piece, time_ms).count(_LOCAL) < piece.count:
+            return False
+        is_behind = self._in_flight.streams.has_earlier(piece)
+        self.is_due |= is_behind  # the answer to the earlier command makes no key clean
+        return not is_behind
+
+    def _answer(self, proposed: ProposedBatch) -> None:
+        self._answers.read(proposed)
+        now_us = self._out.now.mono_us
+        self._out.turn.executions += [(now_us - at_us, commands) for at_us, commands in proposed.submitted.items()]
+
+    def _judge(self, piece: CommandSlice, time_ms: int) -> bytes:
+        """Return a verdict on each command of a slice, as if the lease were valid and nothing came before the slice.
+
+        A command that names the empty key, or one key twice, is a probe of the disk, and is never local.
+        """
+        dirty, held = self._dirty.keys, self._prefixes.held
+        unable = (*self._queue.newer, *(() if time_ms else self._admission.timed))
+        verdicts = bytearray()
+        previous = None
+        for hash_, key, op, flags in keyed_entries(piece.run):
+            if flags & WHOLE:
+                is_held, is_clean = self._holds_all, not dirty
+            else:
+                is_held = key != b"" and key.startswith(held) and not (flags & CONT and key == previous)
+                is_clean = hash_ not in dirty and EVERYTHING not in dirty
+            verdict = _OTHER if not (is_held and flags & READ) else _LOCAL if is_clean and op not in unable else _HELD
+            if flags & CONT:
+                verdicts[-1] = min(verdicts[-1], verdict)
+            else:
+                verdicts.append(verdict)
+            previous = key
+        return bytes(verdicts) if verdicts.count(_LOCAL) in (0, piece.count) else _in_order(piece, verdicts)
+
+
+def _in_order(piece: CommandSlice, verdicts: bytearray) -> bytes:
+    """Return the verdicts without the local reads that would overtake an earlier command of their slice.
+
+    Commands that are answered singly belong to different callers, so only those on the same key keep their order.
+    """
+    passed: set[int] = set()
+    for at, keys in enumerate(_keys_by_command(piece.run)):
+        if passed and (not piece.singly or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)):
+            verdicts[at] = min(verdicts[at], _HELD)
+        if verdicts[at] != _LOCAL:
+            passed.update(keys)
+    return bytes(verdicts)
+
+
+def _keys_by_command(packed: bytes) -> list[list[int]]:
+    commands: list[list[int]] = []
+    for hash_, _, _, flags in keyed_entries(packed):
+        if not flags & CONT:
+            commands.append([])
+        commands[-1].append(EVERYTHING if flags & WHOLE else hash_)
+    return commands

@@ -1,0 +1,110 @@
+"""Revokes the leaseholders that writes would wait for in vain (LS1, LS2), and finds out when one may return (LS3).
+
+Safety needs no revocation: without one, every leased write waits for the length of a lease while a holder is down. A
+revocation is a logged command that conflicts with no client's and changes no state. It lasts until its epoch ends.
+Sets of voters are bitmaps of lanes.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from epaxos.command import ENTRY, HEADER, REVOKE_OP, RUN_HEADER, Batch, is_revocation
+from epaxos.engine.epochs.lease_table import CAUSES
+from epaxos.engine.epochs.peers import Peers
+from epaxos.ids import Lane
+from epaxos.quorums import MAX_REPLICAS, quorums
+
+UNLINKED_LEASES: Final = 2
+"""A holder is revoked once its link has been down for this many lengths of a lease. A mere reset takes less."""
+REPEAT_LEASES: Final = 2
+"""A revocation that has not taken effect is proposed again after this many lengths of a lease."""
+
+
+class Revocation(NamedTuple):
+    """The content of the command that revokes a holder. Its lane means nothing in another epoch."""
+
+    lane: Lane
+    cause: str
+    """One of `lease_table.CAUSES`."""
+
+    def packed(self, proposer: Lane) -> bytes:
+        """Return the command. Its key hash differs for each proposer and holder, so that revocations do not contend."""
+        payload = bytes((self.lane, CAUSES.index(self.cause)))
+        hash_ = 1 + proposer * MAX_REPLICAS + self.lane
+        return RUN_HEADER.pack(1, len(payload)) + ENTRY.pack(hash_, 0, 0, REVOKE_OP, 0) + payload
+
+    @classmethod
+    def of(cls, batch: Batch) -> Revocation | None:
+        """Return the revocation that a batch is, or None."""
+        if batch.engine_entries and is_revocation(batch.data, HEADER.size):
+            lane, code = batch.data[-2:]
+            return cls(lane, CAUSES[code])
+        return None
+
+
+class Revocations:
+    """The revoked and the accused holders as one voter knows them, and the health of the links between voters."""
+
+    def __init__(self, peers: Peers, lane: Lane, lease_us: int, revoked: dict[Lane, str]) -> None:
+        self.revoked = revoked
+        """The cause for each holder whose revocation has taken effect here."""
+        self.accused = dict(revoked)
+        """The cause for each holder whose revocation has been proposed, or has taken effect."""
+        self._peers = peers
+        self._me = 1 << lane
+        self._lease_us = lease_us
+        self._repeat_us: dict[Lane, int] = {}
+        """The time before which no further revocation of each accused holder is proposed here."""
+        self._heard_us: dict[Lane, int] = {}
+        """The time of the last `Seen` or `UnseenOK` of each voter."""
+        self._down_us: dict[Lane, int] = {}
+        """The time since which the link to a voter is known to be down while a majority answers."""
+        self._links: dict[Lane, tuple[int, int]] = {}
+        """The time of the last `UnseenOK` of each voter, and the voters that it had links to."""
+
+    @property
+    def linked(self) -> int:
+        """This voter, and those that it has links to."""
+        peers = self._peers
+        return self._me | sum(1 << lane for peer, lane in peers.lanes.items() if peer in peers.linked)
+
+    def on_heard(self, now_us: int, lane: Lane, linked: int | None = None) -> None:
+        """Record a message of a voter, and its links if the message names them."""
+        self._heard_us[lane] = now_us
+        if linked is not None:
+            self._links[lane] = now_us, linked
+
+    def on_proposed(self, now_us: int, revocation: Revocation) -> None:
+        """Record that some voter has proposed a revocation."""
+        self.accused.setdefault(revocation.lane, revocation.cause)
+        self._repeat_us[revocation.lane] = now_us + REPEAT_LEASES * self._lease_us
+
+    def is_pending(self, now_us: int, lane: Lane) -> bool:
+        """True if a revocation of that holder has taken effect, or was proposed recently."""
+        return lane in self.revoked or self._repeat_us.get(lane, now_us) > now_us
+
+    def hears_majority(self, now_us: int) -> bool:
+        """True if a majority, this voter included, was heard within half a lease. A cut-off voter accuses no other."""
+        recent = sum(now_us - at_us <= self._lease_us // 2 for at_us in self._heard_us.values())
+        return recent + 1 >= quorums(len(self._peers.voters)).majority
+
+    def unlinked(self, now_us: int, *, has_majority: bool) -> int:
+        """Return the voters whose links have long been down. The time without a majority does not count."""
+        linked = self.linked
+        down = [lane for lane in self._peers.lanes.values() if has_majority and not linked >> lane & 1]
+        self._down_us = {lane: self._down_us.get(lane, now_us) for lane in down}
+        return sum(1 << lane for lane in down if now_us - self._down_us[lane] >= UNLINKED_LEASES * self._lease_us)
+
+    def well(self, now_us: int) -> int:
+        """Return the voters that have just answered, and have links both ways with every voter that any reaches.
+
+        The two ends of a broken link are not well. If they returned, they would revoke each other in turn.
+        """
+        links = {1 << lane: linked for lane, (at_us, linked) in self._links.items() if now_us - at_us < self._lease_us}
+        links[self._me] = self._me | sum(links)
+        alive, mutual = self.linked, -1
+        for linked in links.values():
+            alive |= linked
+            mutual &= linked
+        return sum(voter for voter, linked in links.items() if linked == alive and voter & mutual)
