@@ -17,6 +17,7 @@ NAMES = ("CA", "VA", "IR", "OR", "JP", "SG", "NL", "BR", "AU", "UK", "IN", "SC",
 WITHIN_S = 600.0
 """A test that waits for a thread, a process or a disk gives up after this; nothing asserts how long anything took."""
 
+pytest.register_assert_rewrite("tests.support")
 settings.register_profile("suite", deadline=None)  # a slow machine is not a wrong program
 settings.load_profile("suite")
 

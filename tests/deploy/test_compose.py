@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.deploy.hosts import COMPOSE, DEPLOY, IN_NAMESPACES, OUTSIDE, needs, open_hosts, until
-from tests.e2e.test_netem import GRYFF5, in_machine
+from tests.support.processes import GRYFF5, in_machine
 
 pytestmark = IN_NAMESPACES
 

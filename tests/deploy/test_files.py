@@ -11,7 +11,7 @@ import pytest
 
 from tests.conftest import WITHIN_S
 from tests.deploy.hosts import DEPLOY, KUBERNETES, needs
-from tests.integration.test_status_page import PAGE, cells
+from tests.support.status_page import PAGE, cells
 
 VALIDATORS = (
     "dockerfile-utils lint Dockerfile",

@@ -14,7 +14,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from subprocess import PIPE
-from typing import NamedTuple
 
 import pytest
 import trio
@@ -23,28 +22,9 @@ from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluste
 from epaxos.bench.harness.ports import free_ports
 from epaxos.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S, ClusterText
+from tests.support.processes import NAMES, Done, epaxos
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]
-
-
-NAMES = ("CA", "VA", "IR")
-
-
-class Done(NamedTuple):
-    """How a command ended."""
-
-    code: int
-    out: str
-    err: str
-
-
-async def epaxos(directory: Path, *words: str) -> Done:
-    """Run one command line with the cluster of `directory`."""
-    command = [sys.executable, "-m", "epaxos", *words]
-    config = ["--config", str(directory / "cluster.toml")]
-    with trio.fail_after(WITHIN_S):
-        done = await trio.run_process([*command, *config], capture_stdout=True, capture_stderr=True, check=False)
-    return Done(done.returncode, done.stdout.decode(), done.stderr.decode())
 
 
 @pytest.fixture

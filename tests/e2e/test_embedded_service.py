@@ -14,7 +14,7 @@ import trio
 
 from epaxos.bench.harness.ports import free_ports
 from tests.conftest import WITHIN_S
-from tests.e2e.test_examples import running
+from tests.support.processes import running
 
 pytestmark = pytest.mark.e2e
 

@@ -7,8 +7,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,8 +15,9 @@ import trio
 
 from epaxos.bench.harness.ports import free_ports
 from tests.compat.releases import examples
-from tests.conftest import WITHIN_S, ClusterText
+from tests.conftest import ClusterText
 from tests.e2e.pages import blocks
+from tests.support.processes import Program, running
 
 pytestmark = pytest.mark.e2e
 
@@ -29,39 +29,6 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path, cluster_text: Cluster
     shutil.copytree(request.param, folder, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)))
     return folder
-
-
-class Program:
-    """A running example, and what it prints."""
-
-    def __init__(self, process: trio.Process) -> None:
-        self.process = process
-        self._printed = b""
-
-    async def lines(self, count: int) -> list[str]:
-        """The next so many lines that it prints."""
-        assert self.process.stdout is not None
-        with trio.fail_after(WITHIN_S):
-            while self._printed.count(b"\n") < count:
-                received = await self.process.stdout.receive_some()
-                assert received, f"it ended and printed only {self._printed.decode()!r}"
-                self._printed += received
-        *found, self._printed = self._printed.split(b"\n", count)
-        return [line.decode() for line in found]
-
-
-@asynccontextmanager
-async def running(folder: Path, *words: str) -> AsyncIterator[Program]:
-    """An example, until the block is left."""
-    process = await trio.lowlevel.open_process(
-        [sys.executable, *words], cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-    )
-    try:
-        yield Program(process)
-    finally:
-        process.kill()
-        with trio.CancelScope(shield=True):
-            await process.wait()
 
 
 @pytest.mark.quick

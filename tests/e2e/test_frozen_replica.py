@@ -10,7 +10,7 @@ import trio
 from epaxos import SyncClient
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
-from tests.e2e.test_command_line import NAMES, epaxos
+from tests.support.processes import NAMES, epaxos
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]
 

@@ -14,7 +14,7 @@ import pytest
 from epaxos.config import Config
 from tests.conftest import WITHIN_S
 from tests.e2e.pages import blocks
-from tests.e2e.test_members import PAGES, Operator
+from tests.support.operator import PAGES, Operator
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -18,8 +18,9 @@ from typing import Any
 import pytest
 
 from epaxos.terminal.pidfd import pidfd_open
-from epaxos.topology import bounds, load
+from epaxos.topology import bounds
 from tests.conftest import WITHIN_S
+from tests.support.processes import GRYFF5, MACHINE, in_machine
 
 pytestmark = [
     pytest.mark.e2e,
@@ -28,9 +29,7 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="a user-mode Linux is started as root"),
 ]
 
-MACHINE = [sys.executable, "-m", "topology", "machine", "--"]
 LABS = str(Path(__file__).with_name("test_lab.py"))
-GRYFF5 = load("gryff5")
 COMMANDS = 32
 FIVE_REPLICAS = f"""
 set -e
@@ -40,13 +39,6 @@ set -e
 ls /run/netns /run/epaxos-lab >&2
 {sys.executable} -m bench compare --json --conflicts 0 --leaders none --clients 2 --rate 2 --seconds {COMMANDS // 4}
 """
-
-
-def in_machine(*words: str) -> subprocess.CompletedProcess[str]:
-    """What a command says there. It must succeed."""
-    done = subprocess.run([*MACHINE, *words], capture_output=True, text=True, timeout=WITHIN_S, check=False)
-    assert done.returncode == 0, f"{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
-    return done
 
 
 def test_what_holds_of_labs_holds_of_labs_by_netem() -> None:

@@ -19,7 +19,7 @@ from tests.e2e.redis_compare import Comparison, run_corpus, run_differences, run
 from tests.e2e.redis_corpus import DIFFERENCES, LOCKED, PASSWORD, RAW
 from tests.e2e.redis_diff import one_clock
 from tests.e2e.redis_pair import redis_server
-from tests.integration.fake_replica import FakeReplica
+from tests.support.fake_replica import FakeReplica
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]
 

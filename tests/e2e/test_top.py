@@ -15,7 +15,7 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
-from tests.e2e.test_command_line import NAMES, Done, epaxos
+from tests.support.processes import NAMES, Done, epaxos
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]
 

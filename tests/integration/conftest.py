@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from epaxos.config import Config
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import History, draw_order_from, linked, quiet, set_world
+from tests.support.cluster import History, draw_order_from, linked, quiet, set_world
 
 SEEDS = int(os.environ.get("EPAXOS_SEEDS", "1"))
 """Every test in virtual time runs so often, each time in another order: `make virtual`."""

@@ -23,7 +23,7 @@ from epaxos.engine.snapshot.backups import Backups
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.integration.virtual import History, linked, set_world
+from tests.support.cluster import History, linked, running
 
 pytestmark = pytest.mark.trio
 
@@ -63,10 +63,7 @@ async def test_compaction_waits_for_a_slow_backup(autojump_clock, cluster_text, 
     monkeypatch.setattr(export, "PIECE_RECORDS", 1)
     if not retains:
         monkeypatch.setattr(Backups, "pin", lambda self, item: None)
-    async with open_cluster(Config.parse(cluster_text(3, extra=COMPACTING)), History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(Config.parse(cluster_text(3, extra=COMPACTING))) as cluster:
         ca, numbers = cluster.replicas["CA"], itertools.count()
 
         async def compact():

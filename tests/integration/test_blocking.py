@@ -11,59 +11,18 @@ from trio.testing import MockClock
 
 from epaxos.config import Config
 from epaxos.kv import replies
-from epaxos.kv.machine import Kv
-from epaxos.kv.server.gateway import Gateway
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
-from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import ClusterText
-from tests.integration.fake_replica import request
-from tests.integration.virtual import linked, set_world
+from tests.support.fake_replica import request
+from tests.support.gateway import Sites, ask, open_sites
 
 pytestmark = pytest.mark.trio
-
-
-class Sites:
-    """A gateway at each replica, and the wires of its clients."""
-
-    def __init__(self, cluster: VirtualCluster[Kv], nursery: trio.Nursery) -> None:
-        self.cluster = cluster
-        self.gateways = {name: Gateway(each, cluster.config.limits) for name, each in cluster.replicas.items()}
-        self.wires: dict[str, list[Wire]] = {name: [] for name in cluster.replicas}
-        self._nursery = nursery
-        for gateway in self.gateways.values():
-            nursery.start_soon(gateway.blocked_clients.run)
-
-    def call(self, name: str) -> trio.abc.Stream:
-        """A connection to the gateway of a replica."""
-        wires = Wire(), Wire()
-        self.wires[name] += wires
-        mine, theirs = stream_pair(*wires)
-        self._nursery.start_soon(self.gateways[name].serve, theirs)
-        return mine
-
-    async def kill(self, name: str) -> None:
-        """End a replica as if killed: nothing more gets to its peers, its disk or its clients."""
-        self.cluster.network.cut(name)
-        self.cluster.disks[name].stick()
-        for wire in self.wires[name]:
-            wire.reset()
-        await self.cluster.stop(name, cancel=True)
 
 
 @pytest.fixture
 async def sites(autojump_clock: MockClock, cluster_text: ClusterText, chance: int) -> AsyncIterator[Sites]:
     config = Config.parse(cluster_text(3))
-    async with trio.open_nursery() as nursery, open_cluster(config, Kv, seed=chance) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
-        yield Sites(cluster, nursery)
-        nursery.cancel_scope.cancel()
-
-
-async def ask(stream: trio.abc.Stream, text: str) -> bytes:
-    await stream.send_all(request(*text.encode().split(b" ")))
-    return bytes(await stream.receive_some())
+    async with open_sites(config, seed=chance) as sites:
+        yield sites
 
 
 async def test_an_element_wakes_clients_at_all_sites_and_goes_to_one(autojump_clock: MockClock, sites: Sites) -> None:

@@ -16,7 +16,7 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.testing.virtual.cluster import VirtualCluster
-from tests.integration.virtual import History, Outcomes, at_step, caught_up, linked, quiet, tasks
+from tests.support.cluster import History, Outcomes, at_step, caught_up, linked, quiet, tasks
 
 pytestmark = pytest.mark.trio
 

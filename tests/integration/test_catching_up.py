@@ -13,7 +13,7 @@ import epaxos
 from epaxos.config import Config
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import linked
+from tests.support.cluster import linked
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow, pytest.mark.parametrize("protocol", ["epaxos", "raft"])]
 

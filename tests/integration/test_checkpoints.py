@@ -3,35 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.config import Config
 from epaxos.engine.snapshot.store import reset_records
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import History, linked, set_world
+from tests.support.cluster import KIB, History, Unsure, linked, running, small, write
 
 pytestmark = pytest.mark.trio
-
-KIB = 1 << 10
-
-
-def small(text: str, protocol: str = "epaxos", **limits: int) -> Config:
-    """Return the configuration with frequent checkpoints and little patience."""
-    config = Config.parse(text)
-    often = {"checkpoint_bytes": 64 * KIB, "snapshot_step_bytes": 64 * KIB}
-    limits = {**often, "log_bytes": 0, "away_bytes": 0, **limits}
-    return replace(config, protocol=protocol, limits=replace(config.limits, **limits))
-
-
-async def write(cluster: VirtualCluster[History], name: str, first: int, count: int) -> None:
-    for number in range(first, first + count):
-        await cluster.replicas[name].propose(b"%d" % number + bytes(4 * KIB), writes=[b"k"])
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
@@ -39,10 +22,7 @@ async def test_a_replica_that_was_away_for_too_long_fetches_the_state(
     cluster_text: ClusterText, protocol: str, autojump_clock: MockClock
 ) -> None:
     config = small(cluster_text(3), protocol)
-    async with open_cluster(config, History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(config) as cluster:
         await write(cluster, "CA", 0, 50)
         await cluster.stop("IR")
         await write(cluster, "CA", 50, 100)
@@ -59,10 +39,7 @@ async def test_a_replica_that_is_missed_a_little_reads_the_log(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
     config = small(cluster_text(3), away_bytes=64 * KIB * KIB)
-    async with open_cluster(config, History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(config) as cluster:
         await write(cluster, "CA", 0, 50)
         await cluster.stop("IR")
         await write(cluster, "CA", 50, 100)
@@ -74,10 +51,7 @@ async def test_a_replica_that_is_missed_a_little_reads_the_log(
 async def test_the_log_that_users_iterate_says_where_it_begins(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
-    async with open_cluster(small(cluster_text(3)), History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(small(cluster_text(3))) as cluster:
         await write(cluster, "CA", 0, 100)
         log = cluster.replicas["CA"].log()
         with pytest.raises(epaxos.LogTruncated) as found:
@@ -86,22 +60,10 @@ async def test_the_log_that_users_iterate_says_where_it_begins(
         assert entry.cursor > found.value.first
 
 
-class Unsure(History):
-    """A machine whose state depends on something else than its commands."""
-
-    wrong = False
-
-    def save(self) -> Iterable[bytes]:
-        return [*super().save(), *([b"1:?"] if self.wrong else [])]
-
-
 async def test_a_machine_that_is_not_deterministic_stops_its_replica(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
-    async with open_cluster(small(cluster_text(3)), Unsure) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(small(cluster_text(3)), Unsure) as cluster:
         cluster.machines["IR"].wrong = True
         await write(cluster, "CA", 0, 50)
         await cluster.ended("IR")
@@ -120,10 +82,7 @@ class Unsaved(History):
 async def test_replicas_go_on_if_their_machine_cannot_be_saved(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
-    async with open_cluster(small(cluster_text(3)), Unsaved) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(small(cluster_text(3)), Unsaved) as cluster:
         await write(cluster, "CA", 0, 50)
         assert "NotImplementedError" in cluster.events("CA", "snapshot_failed")[0]["text"]
         await cluster.stop("CA")

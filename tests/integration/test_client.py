@@ -18,7 +18,7 @@ from epaxos.config.limits import LimitsConfig
 from epaxos.errors import ConfigError, ProtocolError, Rejected, Unknown
 from epaxos.kv.server.gateway import Gateway, serve_clients
 from tests.conftest import ClusterText, MakeConfig
-from tests.integration.fake_replica import FakeReplica, request
+from tests.support.fake_replica import FakeReplica, request
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("scripted")]
 

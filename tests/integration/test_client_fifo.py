@@ -17,7 +17,7 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from tests.conftest import ClusterText, MakeConfig
-from tests.integration.test_client_sessions import CLOSED, NOT_KEPT, OPENED, Played, call, scripted
+from tests.support.played_replica import CLOSED, NOT_KEPT, OPENED, Played, call, scripted
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("scripted")]
 

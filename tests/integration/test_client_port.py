@@ -27,9 +27,9 @@ from epaxos.shell.driver import Driver
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig
-from tests.integration.fake_replica import FakeReplica, request
-from tests.integration.members import Cluster, join, named, until
-from tests.integration.virtual import set_world
+from tests.support.cluster import Cluster, set_world, until
+from tests.support.fake_replica import FakeReplica, request
+from tests.support.members import join, named
 
 pytestmark = pytest.mark.trio
 

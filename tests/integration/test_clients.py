@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import tracemalloc
 from collections.abc import AsyncIterator
@@ -16,76 +15,29 @@ from epaxos.client import Client
 from epaxos.config import Address, Config
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.errors import Rejected, Unknown
-from epaxos.kv.machine import Kv
 from epaxos.kv.server.connection import Connection
-from epaxos.kv.server.gateway import Gateway
-from epaxos.observe.log import Log
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
-from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair
+from epaxos.testing.virtual.network import Wire
 from tests.conftest import ClusterText
-from tests.integration.fake_replica import request
-from tests.integration.virtual import ROUND_US, at_step, linked, quiet, set_world, tasks
+from tests.support.cluster import ROUND_US, at_step, tasks
+from tests.support.fake_replica import request
+from tests.support.gateway import Sites, ask, open_sites
 
 pytestmark = pytest.mark.trio
 
 MIB = 1 << 20
 
 
-class Site:
-    """The gateways of a cluster, and the wires that clients have to them."""
-
-    def __init__(self, cluster: VirtualCluster[Kv], nursery: trio.Nursery) -> None:
-        self.cluster = cluster
-        self.said = io.StringIO()
-        self.gateways = {
-            name: Gateway(replica, cluster.config.limits, log=Log(name, out=self.said))
-            for name, replica in cluster.replicas.items()
-        }
-        self._nursery = nursery
-
-    def call(self, name: str, *, there: Wire | None = None, back: Wire | None = None) -> VirtualStream:
-        """A connection to the gateway of a replica."""
-        mine, theirs = stream_pair(there or Wire(), back or Wire())
-        self._nursery.start_soon(self.gateways[name].serve, theirs)
-        return mine
-
-    async def connect(self, address: Address) -> trio.abc.Stream:
-        """For the native client: takes four checkpoints."""
-        for _ in range(4):
-            await trio.lowlevel.checkpoint()
-        return self.call(next(each.name for each in self.cluster.config.replicas if each.client == address))
-
-    async def settled(self) -> None:
-        """After a while nothing is in flight, and nobody is connected."""
-        await trio.sleep(20)
-        for name, replica in self.cluster.replicas.items():
-            assert self.gateways[name].connections == 0
-            status = replica.status()
-            assert (status["in_flight"], status["pending"]) == (0, 0)
-
-
 @pytest.fixture
 async def site(
     autojump_clock: MockClock, cluster_text: ClusterText, request: pytest.FixtureRequest
-) -> AsyncIterator[Site]:
+) -> AsyncIterator[Sites]:
     """Three replicas; a test may say what else stands in their file."""
     config = Config.parse(cluster_text(3, extra=getattr(request, "param", "")))
-    async with trio.open_nursery() as nursery, open_cluster(config, Kv) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
-        await quiet(cluster)
-        yield Site(cluster, nursery)
-        nursery.cancel_scope.cancel()
+    async with open_sites(config) as sites:
+        yield sites
 
 
-async def ask(stream: trio.abc.Stream, *words: bytes) -> bytes:
-    """One command and the first piece of its reply."""
-    await stream.send_all(request(*words))
-    return await stream.receive_some()
-
-
-async def served(site: Site, name: str = "CA") -> None:
+async def served(site: Sites, name: str = "CA") -> None:
     """Somebody else is served as if nothing had happened."""
     began_s = trio.current_time()
     stream = site.call(name)
@@ -94,7 +46,7 @@ async def served(site: Site, name: str = "CA") -> None:
     await stream.aclose()
 
 
-async def test_a_client_that_never_reads_costs_bounded_memory(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_client_that_never_reads_costs_bounded_memory(autojump_clock: MockClock, site: Sites) -> None:
     limits = site.cluster.config.limits
     writer = site.call("CA")
     assert await ask(writer, b"SET", b"large", bytes(100_000)) == b"+OK\r\n"
@@ -119,7 +71,7 @@ async def test_a_client_that_never_reads_costs_bounded_memory(autojump_clock: Mo
 
 
 @pytest.mark.parametrize("site", ["[limits]\nclient_output_bytes = 4194304\n"], indirect=True)
-async def test_a_client_that_leaves_too_many_replies_unread_is_cut_off(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_client_that_leaves_too_many_replies_unread_is_cut_off(autojump_clock: MockClock, site: Sites) -> None:
     writer = site.call("CA")
     assert await ask(writer, b"SET", b"large", bytes(100_000)) == b"+OK\r\n"
     rude = site.call("CA")
@@ -137,7 +89,7 @@ async def test_a_client_that_leaves_too_many_replies_unread_is_cut_off(autojump_
 
 @pytest.mark.parametrize("site", ["[limits]\nclient_output_total_bytes = 8388608\n"], indirect=True)
 async def test_with_too_many_replies_unread_by_all_the_one_that_leaves_most_is_cut_off(
-    autojump_clock: MockClock, site: Site
+    autojump_clock: MockClock, site: Sites
 ) -> None:
     writer = site.call("CA")
     assert await ask(writer, b"SET", b"large", bytes(100_000)) == b"+OK\r\n"
@@ -157,7 +109,7 @@ async def test_with_too_many_replies_unread_by_all_the_one_that_leaves_most_is_c
 
 
 @pytest.mark.parametrize("site", ["[limits]\nclient_output_bytes = 4194304\n"], indirect=True)
-async def test_one_reply_may_be_longer_than_all_that_may_wait(autojump_clock: MockClock, site: Site) -> None:
+async def test_one_reply_may_be_longer_than_all_that_may_wait(autojump_clock: MockClock, site: Sites) -> None:
     client = site.call("CA")
     await client.send_all(request(b"RPUSH", b"list", bytes(500_000)) * 10)
     received = b""
@@ -173,7 +125,7 @@ async def test_one_reply_may_be_longer_than_all_that_may_wait(autojump_clock: Mo
     await site.settled()
 
 
-async def test_a_client_that_reads_slowly_gets_everything_in_order(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_client_that_reads_slowly_gets_everything_in_order(autojump_clock: MockClock, site: Sites) -> None:
     back = Wire()
     back.bytes_per_s = 20_000
     slow = site.call("CA", back=back)
@@ -190,7 +142,7 @@ async def test_a_client_that_reads_slowly_gets_everything_in_order(autojump_cloc
     await site.settled()
 
 
-async def test_half_commands_and_closed_connections(autojump_clock: MockClock, site: Site) -> None:
+async def test_half_commands_and_closed_connections(autojump_clock: MockClock, site: Sites) -> None:
     before = tasks()
     whole = request(b"SET", b"key", b"value") + request(b"INCR", b"count")
     for cut in range(len(whole)):
@@ -204,7 +156,7 @@ async def test_half_commands_and_closed_connections(autojump_clock: MockClock, s
     assert tasks() == before
 
 
-async def test_a_connection_that_breaks_in_the_middle_of_a_pipeline(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_connection_that_breaks_in_the_middle_of_a_pipeline(autojump_clock: MockClock, site: Sites) -> None:
     """What was answered took effect, and what took effect did so once."""
     answered = 0
     for moment_us in range(0, 2 * ROUND_US, 3_000):
@@ -226,7 +178,7 @@ async def test_a_connection_that_breaks_in_the_middle_of_a_pipeline(autojump_clo
     await last.aclose()
 
 
-async def test_a_thousand_idle_connections_hold_up_nobody(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_thousand_idle_connections_hold_up_nobody(autojump_clock: MockClock, site: Sites) -> None:
     before = tasks()
     idle = [site.call("CA") for _ in range(1_000)]
     for stream in idle[::100]:
@@ -243,7 +195,7 @@ async def test_a_thousand_idle_connections_hold_up_nobody(autojump_clock: MockCl
     assert tasks() == before
 
 
-async def test_the_native_client_cancelled_at_any_step(autojump_clock: MockClock, site: Site) -> None:
+async def test_the_native_client_cancelled_at_any_step(autojump_clock: MockClock, site: Sites) -> None:
     before = tasks()
     step, struck, known = 0, True, 0
     while struck:
@@ -265,7 +217,7 @@ async def test_the_native_client_cancelled_at_any_step(autojump_clock: MockClock
     assert tasks() == before
 
 
-async def test_a_client_that_is_left_while_others_still_connect(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_client_that_is_left_while_others_still_connect(autojump_clock: MockClock, site: Sites) -> None:
     """Whoever still asks learns that it is closed, at whatever step it ends."""
     before = tasks()
     for step in range(1, 40):
@@ -291,7 +243,7 @@ async def test_a_client_that_is_left_while_others_still_connect(autojump_clock: 
 
 @pytest.mark.parametrize("fifo", [False, True])
 async def test_a_command_that_is_too_large_is_rejected_and_the_connection_goes_on(
-    autojump_clock: MockClock, site: Site, fifo: bool
+    autojump_clock: MockClock, site: Sites, fifo: bool
 ) -> None:
     connections = 0
 
@@ -318,7 +270,7 @@ async def test_a_command_that_is_too_large_is_rejected_and_the_connection_goes_o
     assert connections == 1
 
 
-async def test_a_load_balancer_learns_that_a_replica_has_no_quorum(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_load_balancer_learns_that_a_replica_has_no_quorum(autojump_clock: MockClock, site: Sites) -> None:
     probe = site.call("CA")
     assert await ask(probe, b"EXISTS", b"health") == b":0\r\n"
     assert b"role:master" in await ask(probe, b"INFO", b"replication")

@@ -16,7 +16,7 @@ from epaxos.net import tcp
 from epaxos.observe.log import Log
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import WITHIN_S
-from tests.integration.virtual import History
+from tests.support.cluster import History
 
 pytestmark = pytest.mark.trio
 

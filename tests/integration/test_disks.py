@@ -11,7 +11,7 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.integration.virtual import History, Outcomes, caught_up, linked, quiet, tasks
+from tests.support.cluster import History, Outcomes, caught_up, linked, quiet, tasks
 
 pytestmark = pytest.mark.trio
 

@@ -10,8 +10,7 @@ import trio
 import epaxos
 from epaxos.observe.log import Log
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.integration.test_checkpoints import KIB, small, write
-from tests.integration.virtual import History, set_world
+from tests.support.cluster import KIB, History, set_world, small, write
 
 pytestmark = pytest.mark.trio
 

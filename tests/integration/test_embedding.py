@@ -18,7 +18,7 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.machines.opaque import _REFUSAL
 from tests.conftest import WITHIN_S
-from tests.integration.virtual import History
+from tests.support.cluster import History
 
 HANDLES = []
 

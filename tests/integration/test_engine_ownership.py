@@ -17,7 +17,8 @@ import pytest
 import epaxos
 from epaxos.config import Config
 from epaxos.engine.core import Engine
-from tests.integration.members import join, put, running, until
+from tests.support.cluster import running, until
+from tests.support.members import join, put
 
 ROOT: Final = Path(epaxos.__file__).parent
 EXEMPT: Final = ("testing", "bench")

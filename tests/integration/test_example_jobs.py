@@ -12,9 +12,8 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config import Config
-from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import linked, set_world
+from tests.support.cluster import running
 
 pytestmark = pytest.mark.trio
 
@@ -29,10 +28,7 @@ async def test_a_worker_goes_on_after_hours_without_a_job(
     autojump_clock: MockClock, cluster_text: ClusterText, jobs: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = Config.parse(cluster_text(3, extra="[limits]\nsession_idle_ms = 10000\n"))
-    async with trio.open_nursery() as nursery, open_cluster(config, jobs.Jobs) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with trio.open_nursery() as nursery, running(config, jobs.Jobs) as cluster:
         nursery.start_soon(jobs.work, cluster.replicas["VA"], "alice")
         for job in ("wash", "dry"):
             await trio.sleep(60)

@@ -10,7 +10,8 @@ from trio.testing import MockClock
 
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import MakeConfig
-from tests.integration.members import join, named, put, running, until
+from tests.support.cluster import running, until
+from tests.support.members import join, named, put
 
 pytestmark = pytest.mark.trio
 

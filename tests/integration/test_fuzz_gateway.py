@@ -21,7 +21,7 @@ from epaxos.kv.parse.resp import LINE_BYTES, MAX_ARGS, command_bytes
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import READ_BYTES
-from tests.integration.fake_replica import FakeReplica, request
+from tests.support.fake_replica import FakeReplica, request
 
 SECONDS = float(os.environ.get("EPAXOS_FUZZ_SECONDS", "0"))
 LIMITS = LimitsConfig(batch_bytes=8192, value_bytes=1024, key_bytes=64, pipeline_commands=16, client_reply_bytes=4096)

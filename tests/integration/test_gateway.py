@@ -6,8 +6,6 @@ import io
 import json
 import socket
 import struct
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 import redis
@@ -26,48 +24,10 @@ from epaxos.kv.server.shares import Shares
 from epaxos.observe.log import Log
 from epaxos.packing import decode_run
 from epaxos.security.users import Users
-from tests.integration.fake_replica import FakeReplica, request
+from tests.support.fake_replica import FakeReplica, request
+from tests.support.gateway import LIMITS, connected, receive, receive_rest, settled
 
 pytestmark = pytest.mark.trio
-
-LIMITS = LimitsConfig()
-
-
-@asynccontextmanager
-async def connected(
-    replica: FakeReplica, limits: LimitsConfig = LIMITS, *, lockstep: bool = False
-) -> AsyncIterator[trio.abc.Stream]:
-    """The client's end of a connection to a gateway. A lockstep connection has no buffer at all."""
-    client: trio.abc.Stream
-    server: trio.abc.Stream
-    client, server = trio.testing.lockstep_stream_pair() if lockstep else trio.testing.memory_stream_pair()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(Gateway(replica, limits, loaded_script=replica.kv.script).serve, server)
-        yield client
-        nursery.cancel_scope.cancel()
-
-
-async def settled() -> None:
-    """Until nothing moves any more."""
-    await trio.testing.wait_all_tasks_blocked()
-
-
-async def receive(stream: trio.abc.Stream, size: int) -> bytes:
-    """Exactly so many bytes."""
-    data = b""
-    while len(data) < size:
-        received = await stream.receive_some(size - len(data))
-        assert received, data
-        data += received
-    return data
-
-
-async def receive_rest(stream: trio.abc.Stream) -> bytes:
-    """Everything until the other side closes."""
-    data = b""
-    async for received in stream:
-        data += received
-    return data
 
 
 # --------------------------------------------------------------------------------------------------------- the replies

@@ -3,82 +3,26 @@
 from __future__ import annotations
 
 import tracemalloc
-from collections.abc import AsyncIterator
 
 import pytest
 import trio
 import trio.testing
 from trio.testing import MockClock
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.kv.commands.registry import OPERATIONS
-from epaxos.kv.server.gateway import Gateway
-from epaxos.packing import decode_run
-from tests.integration.fake_replica import FakeReplica, request
+from tests.support.fake_replica import request
+from tests.support.gateway import NULL, Site, said, settled
 
 pytestmark = pytest.mark.trio
 
-NULL = b"*-1\r\n"
-
-
-class Site:
-    """A gateway, its replica, and clients by name."""
-
-    def __init__(self, nursery: trio.Nursery) -> None:
-        self.replica = FakeReplica()
-        self.gateway = Gateway(self.replica, LimitsConfig())
-        self._nursery = nursery
-        nursery.start_soon(self.gateway.blocked_clients.run)
-
-    async def client(self, *words: str) -> trio.testing.MemoryReceiveStream:
-        """A connection that has sent this command."""
-        mine, theirs = trio.testing.memory_stream_pair()
-        self._nursery.start_soon(self.gateway.serve, theirs)
-        for text in words:
-            await mine.send_all(request(*text.encode().split(b" ")))
-        await settled()
-        return mine  # type: ignore[return-value]
-
-    async def ask(self, text: str) -> bytes:
-        """The reply to a command of somebody else."""
-        client = await self.client(text)
-        reply = await client.receive_some()
-        await client.aclose()
-        await settled()
-        return bytes(reply)
-
-    @property
-    def attempts(self) -> list[str]:
-        """The commands that were submitted, in words."""
-        return [
-            " ".join((OPERATIONS[entry.op].name, *(each.key.decode() for each in command)))
-            for each in self.replica.submitted
-            for command in decode_run(each.run)
-            for entry in command[:1]
-        ]
-
 
 @pytest.fixture
-async def site(autojump_clock: MockClock) -> AsyncIterator[Site]:
-    async with trio.open_nursery() as nursery:
-        yield Site(nursery)
-        nursery.cancel_scope.cancel()
-
-
-async def settled() -> None:
-    await trio.testing.wait_all_tasks_blocked()
+async def site(autojump_clock: MockClock, nursery: trio.Nursery) -> Site:
+    return Site(nursery)
 
 
 def popped(key: str, element: str) -> bytes:
     return b"*2\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(key), key.encode(), len(element), element.encode())
-
-
-async def said(client: trio.abc.ReceiveStream) -> bytes:
-    """What a client has received by now."""
-    with trio.move_on_after(1e-5):
-        return bytes(await client.receive_some())
-    return b""
 
 
 async def test_an_element_that_is_there_comes_at_once(autojump_clock: MockClock, site: Site) -> None:

@@ -14,8 +14,8 @@ from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import carry
 from epaxos.net.loop import Loop
 from tests.conftest import WITHIN_S
-from tests.integration.fake_replica import FakeReplica
-from tests.integration.test_gateway_blocking import Site
+from tests.support.fake_replica import FakeReplica
+from tests.support.gateway import Site
 
 pytestmark = pytest.mark.trio
 

@@ -6,10 +6,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.integration.test_gateway_blocking import NULL, Site, said, settled, site
+from tests.support.gateway import NULL, Site, said, settled
 
-__all__ = ["site"]  # the fixture
 pytestmark = pytest.mark.trio
+
+
+@pytest.fixture
+async def site(autojump_clock: MockClock, nursery: trio.Nursery) -> Site:
+    return Site(nursery)
 
 
 def entry(key: str, id_: str) -> bytes:

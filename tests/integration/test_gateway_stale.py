@@ -10,13 +10,9 @@ from trio.testing import MockClock
 
 from epaxos.client import Client, ResponseError, Stale
 from epaxos.config import Config
-from epaxos.kv.machine import Kv
-from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.fake_replica import FakeReplica, request
-from tests.integration.test_clients import Site
-from tests.integration.test_gateway import connected, receive
-from tests.integration.virtual import linked, quiet, set_world
+from tests.support.fake_replica import FakeReplica, request
+from tests.support.gateway import Sites, connected, open_sites, receive
 
 pytestmark = pytest.mark.trio
 
@@ -86,18 +82,13 @@ async def test_a_wrong_stale_read_is_refused() -> None:
 
 
 @pytest.fixture
-async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Site]:
+async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Sites]:
     """Three replicas behind gateways."""
-    async with trio.open_nursery() as nursery, open_cluster(Config.parse(cluster_text(3)), Kv) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
-        await quiet(cluster)
-        yield Site(cluster, nursery)
-        nursery.cancel_scope.cancel()
+    async with open_sites(Config.parse(cluster_text(3))) as sites:
+        yield sites
 
 
-async def test_the_client_reads_without_a_quorum_and_learns_the_age(autojump_clock: MockClock, site: Site) -> None:
+async def test_the_client_reads_without_a_quorum_and_learns_the_age(autojump_clock: MockClock, site: Sites) -> None:
     async with Client(site.cluster.config, "CA", connect=site.connect) as kv:
         await kv.set("k", "v")
         assert await kv.get("k", stale=True) == Stale(b"v", None)
@@ -120,7 +111,7 @@ async def test_the_client_reads_without_a_quorum_and_learns_the_age(autojump_clo
                 await kv.execute(word)
 
 
-async def test_the_client_finds_an_expired_key_absent_without_a_quorum(autojump_clock: MockClock, site: Site) -> None:
+async def test_the_client_finds_an_expired_key_absent_without_a_quorum(autojump_clock: MockClock, site: Sites) -> None:
     async with Client(site.cluster.config, "CA", connect=site.connect) as kv:
         await kv.execute("SET", "k", "v", "EX", 60)
         await site.cluster.stop("VA", "IR")
@@ -130,7 +121,7 @@ async def test_the_client_finds_an_expired_key_absent_without_a_quorum(autojump_
         assert (await kv.get("k", stale=True)).value is None and trio.current_time() == began_s
 
 
-async def test_a_readonly_pipeline_reads_its_own_writes(autojump_clock: MockClock, site: Site) -> None:
+async def test_a_readonly_pipeline_reads_its_own_writes(autojump_clock: MockClock, site: Sites) -> None:
     async with await site.connect(site.cluster.config.replicas[0].client) as client:
         found = await say(client, "readonly", "set k 1", "get k", "set k 2", "get k", "del k")
     assert found == b"+OK\r\n+OK\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n:1\r\n"

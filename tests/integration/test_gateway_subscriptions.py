@@ -12,8 +12,8 @@ from epaxos.ids import BatchNumber
 from epaxos.kv.keyspace.channels import CHANNEL
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.subscriptions import MAX_CHANNELS, MAX_PATTERNS
-from tests.integration.fake_replica import FakeReplica, request
-from tests.integration.test_gateway import LIMITS, connected, receive, receive_rest, settled
+from tests.support.fake_replica import FakeReplica, request
+from tests.support.gateway import LIMITS, connected, receive, receive_rest, settled
 
 pytestmark = pytest.mark.trio
 

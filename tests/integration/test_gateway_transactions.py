@@ -21,25 +21,14 @@ from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.transaction import MAX_WATCHED
 from epaxos.packing import decode_run, footprint, key_hash
-from tests.integration.fake_replica import SECRET, FakeReplica, request
-from tests.integration.test_gateway import connected, receive, receive_rest, settled
+from tests.support.fake_replica import SECRET, FakeReplica, request
+from tests.support.gateway import connected, expect, receive, receive_rest, settled, words
 
 pytestmark = pytest.mark.trio
 
 OK = b"+OK\r\n"
 QUEUED = b"+QUEUED\r\n"
 LOCKED = b"-NOAUTH Authentication required.\r\n"
-
-
-def words(text: str) -> bytes:
-    """Commands, separated by semicolons, as clients send them."""
-    return b"".join(request(*(word.encode() for word in each.split())) for each in text.split(";"))
-
-
-async def ask(client: trio.abc.Stream, text: str, reply: bytes) -> None:
-    """Send commands; their replies are these."""
-    await client.send_all(words(text))
-    assert await receive(client, len(reply)) == reply
 
 
 @asynccontextmanager
@@ -52,9 +41,9 @@ async def two(replica: FakeReplica) -> AsyncIterator[tuple[trio.abc.Stream, trio
 async def test_a_transaction_is_one_command_of_what_it_touches() -> None:
     replica = FakeReplica()
     async with connected(replica) as client:
-        await ask(client, "multi; set a 1; get b; ping; hset h f v", OK + QUEUED * 4)
+        await expect(client, "multi; set a 1; get b; ping; hset h f v", replies=OK + QUEUED * 4)
         assert not replica.submitted
-        await ask(client, "exec; get a", b"*4\r\n+OK\r\n$-1\r\n+PONG\r\n:1\r\n$1\r\n1\r\n")
+        await expect(client, "exec; get a", replies=b"*4\r\n+OK\r\n$-1\r\n+PONG\r\n:1\r\n$1\r\n1\r\n")
     (run, _) = (each.run for each in replica.submitted)
     assert replica.submitted[0].commands == 1
     touched = footprint(run)
@@ -95,7 +84,7 @@ async def test_a_transaction_is_one_command_of_what_it_touches() -> None:
 )
 async def test_the_queue(text: str, replies: list[bytes]) -> None:
     async with connected(FakeReplica()) as client:
-        await ask(client, text, b"".join(replies))
+        await expect(client, text, replies=b"".join(replies))
 
 
 @pytest.mark.parametrize(
@@ -107,8 +96,8 @@ async def test_what_changes_more_than_keys_has_no_place_in_a_transaction(command
     async with connected(replica) as client:
         refused = b"-ERR Command not allowed inside a transaction\r\n"
         aborted = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
-        await ask(client, f"multi; set a 1; {command}; exec", OK + QUEUED + refused + aborted)
-        await ask(client, "client getname; get a", b"$-1\r\n" * 2)
+        await expect(client, f"multi; set a 1; {command}; exec", replies=OK + QUEUED + refused + aborted)
+        await expect(client, "client getname; get a", replies=b"$-1\r\n" * 2)
     assert replica.resets == 0
 
 
@@ -146,10 +135,10 @@ async def test_quit_is_not_queued() -> None:
 
 async def test_a_watched_key_that_changed_refuses_the_transaction() -> None:
     async with two(FakeReplica()) as (alice, bob):
-        await ask(alice, "watch a b; get a", OK + b"$-1\r\n")
-        await ask(bob, "set a 1", OK)
-        await ask(alice, "multi; set a 2; exec; get a", OK + QUEUED + b"*-1\r\n$1\r\n1\r\n")
-        await ask(alice, "multi; set a 3; exec", OK + QUEUED + b"*1\r\n+OK\r\n")
+        await expect(alice, "watch a b; get a", replies=OK + b"$-1\r\n")
+        await expect(bob, "set a 1", replies=OK)
+        await expect(alice, "multi; set a 2; exec; get a", replies=OK + QUEUED + b"*-1\r\n$1\r\n1\r\n")
+        await expect(alice, "multi; set a 3; exec", replies=OK + QUEUED + b"*1\r\n+OK\r\n")
 
 
 async def test_nobody_watches_after_unwatch_discard_reset_or_an_end() -> None:
@@ -183,7 +172,7 @@ async def test_what_a_transaction_and_a_watch_hold_is_bounded() -> None:
     limits = LimitsConfig(batch_bytes=4 << 10, key_bytes=100, value_bytes=1_000)
     replica = FakeReplica()
     async with connected(replica, limits) as client:
-        await ask(client, "multi", OK)
+        await expect(client, "multi", replies=OK)
         answers = []
         for _ in range(6):
             await client.send_all(request(b"SET", b"k", bytes(900)))
@@ -191,11 +180,13 @@ async def test_what_a_transaction_and_a_watch_hold_is_bounded() -> None:
             answers.append(bytes(await client.receive_some()))
         assert answers[:4] == [QUEUED] * 4
         assert answers[4].startswith(b"-REJECTED too_large: a transaction of more than")
-        await ask(client, "exec", b"-EXECABORT Transaction discarded because of previous errors.\r\n")
+        await expect(client, "exec", replies=b"-EXECABORT Transaction discarded because of previous errors.\r\n")
     async with connected(replica) as client:
         keys = " ".join(f"k{i}" for i in range(MAX_WATCHED))
-        await ask(client, f"watch {keys}; watch k1", OK * 2)
-        await ask(client, "watch more", b"-REJECTED too_large: 1024 keys are watched at most: not applied\r\n")
+        await expect(client, f"watch {keys}; watch k1", replies=OK * 2)
+        await expect(
+            client, "watch more", replies=b"-REJECTED too_large: 1024 keys are watched at most: not applied\r\n"
+        )
 
 
 @pytest.mark.parametrize("watched", [False, True])
@@ -203,21 +194,23 @@ async def test_replies_that_need_no_state_are_bounded_in_a_transaction(watched: 
     """60 000 times INFO is a small transaction, and its replies would take as many megabytes."""
     async with connected(FakeReplica()) as client:
         if watched:
-            await ask(client, "watch k", OK)
-        await ask(client, "multi", OK)
+            await expect(client, "watch k", replies=OK)
+        await expect(client, "multi", replies=OK)
         for _ in range(60):
             await client.send_all(b"INFO\r\n" * 1_000)
             await receive(client, 1_000 * len(QUEUED))
         await client.send_all(b"EXEC\r\n")
         assert bytes(await client.receive_some()).startswith(b"-REJECTED too_large: replies of more than")
-        await ask(client, "multi; ping; exec", OK + QUEUED + b"*1\r\n+PONG\r\n")
+        await expect(client, "multi; ping; exec", replies=OK + QUEUED + b"*1\r\n+PONG\r\n")
 
 
 async def test_a_transaction_that_writes_writes_all_of_its_keys() -> None:
     replica = FakeReplica()
     async with connected(replica) as client:
-        await ask(client, "multi; get a; get b; exec", OK + QUEUED * 2 + b"*2\r\n$-1\r\n$-1\r\n")
-        await ask(client, "multi; get a; set b 1; dbsize; exec", OK + QUEUED * 3 + b"*3\r\n$-1\r\n+OK\r\n:1\r\n")
+        await expect(client, "multi; get a; get b; exec", replies=OK + QUEUED * 2 + b"*2\r\n$-1\r\n$-1\r\n")
+        await expect(
+            client, "multi; get a; set b 1; dbsize; exec", replies=OK + QUEUED * 3 + b"*3\r\n$-1\r\n+OK\r\n:1\r\n"
+        )
     reads, writes = (decode_run(each.run)[0] for each in replica.submitted)
     assert [entry.flags for entry in reads] == [READ] * 3
     assert [entry.flags for entry in writes] == [READ, 0, 0, READ | WHOLE]
@@ -226,8 +219,8 @@ async def test_a_transaction_that_writes_writes_all_of_its_keys() -> None:
 async def test_a_watched_key_takes_a_place_in_the_footprint() -> None:
     replica = FakeReplica()
     async with connected(replica) as client:
-        await ask(client, "watch w; multi; ping; exec", OK * 2 + QUEUED + b"*1\r\n+PONG\r\n")
-        await ask(client, "multi; ping; dbsize; exec", OK + QUEUED * 2 + b"*2\r\n+PONG\r\n:0\r\n")
+        await expect(client, "watch w; multi; ping; exec", replies=OK * 2 + QUEUED + b"*1\r\n+PONG\r\n")
+        await expect(client, "multi; ping; dbsize; exec", replies=OK + QUEUED * 2 + b"*2\r\n+PONG\r\n:0\r\n")
     _, watched, whole = (decode_run(each.run)[0] for each in replica.submitted)
     assert [(entry.op, entry.flags, entry.key) for entry in watched] == [
         *((Op.EXEC, READ, b"w"), (Op.WATCH, 0, b"w"), (Op.SAY, 0, b"w")),
@@ -251,11 +244,11 @@ async def locked(replica: FakeReplica) -> AsyncIterator[trio.abc.Stream]:
 async def test_nothing_is_done_without_the_password() -> None:
     replica = FakeReplica()
     async with locked(replica) as client:
-        await ask(client, "set a 1; get a; ping; multi; select x", LOCKED * 5)
-        await ask(client, "get", b"-ERR wrong number of arguments for 'get' command\r\n")
-        await ask(client, "nosuch", b"-ERR unknown command 'nosuch', with args beginning with: \r\n")
+        await expect(client, "set a 1; get a; ping; multi; select x", replies=LOCKED * 5)
+        await expect(client, "get", replies=b"-ERR wrong number of arguments for 'get' command\r\n")
+        await expect(client, "nosuch", replies=b"-ERR unknown command 'nosuch', with args beginning with: \r\n")
         wrong = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
-        await ask(client, "auth wrong; auth other open; ping", wrong * 2 + LOCKED)
+        await expect(client, "auth wrong; auth other open; ping", replies=wrong * 2 + LOCKED)
         assert not replica.submitted
         await client.send_all(request(b"AUTH", b"open sesame") + words("set a 1; reset; get a"))
         assert await receive_rest_of(client, OK * 2 + b"+RESET\r\n" + LOCKED)
@@ -304,7 +297,7 @@ async def test_hello_takes_the_password() -> None:
         assert bytes(await client.receive_some()).startswith(b"-NOAUTH HELLO must be called")
         await client.send_all(request(b"HELLO", b"3", b"AUTH", b"default", b"open sesame", b"SETNAME", b"me"))
         assert bytes(await client.receive_some()).startswith(b"%7\r\n")
-        await ask(client, "client getname", b"$2\r\nme\r\n")
+        await expect(client, "client getname", replies=b"$2\r\nme\r\n")
 
 
 async def test_the_dialect_changes_behind_hello_in_one_pipeline() -> None:
@@ -314,7 +307,9 @@ async def test_the_dialect_changes_behind_hello_in_one_pipeline() -> None:
         before, _, after = bytes(await client.receive_some()).partition(b"%7\r\n")
         assert before == b":1\r\n:1\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n"
         assert after.endswith(b"*0\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n~1\r\n$1\r\na\r\n~1\r\n$1\r\na\r\n_\r\n")
-        await ask(client, "lpop none 1; multi; hgetall h; get x; exec", b"_\r\n+OK\r\n" + QUEUED * 2 + IN_RESP3)
+        await expect(
+            client, "lpop none 1; multi; hgetall h; get x; exec", replies=b"_\r\n+OK\r\n" + QUEUED * 2 + IN_RESP3
+        )
 
 
 IN_RESP3 = b"*2\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n_\r\n"

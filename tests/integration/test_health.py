@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import chain, combinations, count, repeat
-from typing import Any
 
 import pytest
 import trio
@@ -18,13 +17,10 @@ from epaxos.protocols.registry import BASELINES, PROTOCOLS
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.integration.members import Cluster, join, named, put, running, until, wipe
-from tests.integration.virtual import History
+from tests.support.cluster import SETTLE_S, Cluster, History, refuse_calls, running, until
+from tests.support.members import join, named, put, wipe
 
 pytestmark = pytest.mark.trio
-
-SETTLE_S = 5
-NOWHERE = Address("nowhere.test", 1)
 
 
 def statuses(cluster: Cluster) -> list[Status]:
@@ -48,19 +44,6 @@ async def takes_writes(cluster: Cluster) -> list[str]:
             continue
         found.append(name)
     return sorted(found)
-
-
-def refuse_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *calls: tuple[str, str]) -> None:
-    """Refuse these (caller, called), as a firewall does. Calls in the other direction succeed."""
-    dial, names = cluster.network.dial, cluster.config.names
-
-    async def filtered(me: int, peer: Any) -> Any:
-        called = cluster.network.addresses.get(peer, me) if isinstance(peer, Address) else peer
-        return await dial(me, NOWHERE if (names[me], names[called]) in calls else peer)
-
-    monkeypatch.setattr(cluster.network, "dial", filtered)
-    for pair in calls:
-        cluster.network.reset(*pair)
 
 
 def led_by_ca(config: Config, protocol: str) -> Config:

@@ -19,7 +19,7 @@ from epaxos.kv.machine import Kv
 from epaxos.packing import encode_run
 from epaxos.storage.records import frame
 from tests.conftest import ClusterText
-from tests.integration.virtual import History
+from tests.support.cluster import History
 
 Capture = pytest.CaptureFixture[str]
 

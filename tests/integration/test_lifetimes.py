@@ -11,10 +11,10 @@ from trio.testing import MockClock
 from epaxos.config import Config
 from epaxos.kv.machine import PyKv
 from epaxos.packing import encode_run
-from epaxos.testing.virtual.cluster import BEGAN_US, VirtualCluster, open_cluster
+from epaxos.testing.virtual.cluster import BEGAN_US, VirtualCluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import linked, set_world
-from tests.unit.kv.test_kv import command
+from tests.support.cluster import linked, running
+from tests.support.kv import command
 
 pytestmark = pytest.mark.trio
 
@@ -25,10 +25,7 @@ Cluster = VirtualCluster[PyKv]
 @pytest.fixture
 async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: int) -> AsyncIterator[Cluster]:
     """Three replicas with links."""
-    async with open_cluster(Config.parse(cluster_text(3)), PyKv, seed=chance) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(Config.parse(cluster_text(3)), PyKv, seed=chance) as cluster:
         yield cluster
 
 

@@ -13,7 +13,7 @@ from epaxos.config import Config
 from epaxos.peers.connections import PING_EVERY_US, QUIET_MIN_US, SILENCE_US, STEP_US
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import ROUND_US, History, Outcomes, caught_up, linked, quiet, tasks
+from tests.support.cluster import ROUND_US, History, Outcomes, caught_up, linked, quiet, tasks
 
 pytestmark = pytest.mark.trio
 

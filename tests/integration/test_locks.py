@@ -12,34 +12,27 @@ from epaxos.client import Client
 from epaxos.client.lock import ASK_EVERY_S, Held
 from epaxos.config import Config
 from epaxos.errors import LockLost
-from epaxos.kv.machine import Kv
-from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.test_clients import Site
-from tests.integration.virtual import ROUND_US, linked, quiet, set_world
+from tests.support.cluster import ROUND_US
+from tests.support.gateway import Sites, open_sites
 
 pytestmark = pytest.mark.trio
 TTL_S = 10.0
 
 
 @pytest.fixture
-async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Site]:
-    async with trio.open_nursery() as nursery, open_cluster(Config.parse(cluster_text(3)), Kv) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
-        await quiet(cluster)
-        yield Site(cluster, nursery)
-        nursery.cancel_scope.cancel()
+async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Sites]:
+    async with open_sites(Config.parse(cluster_text(3))) as sites:
+        yield sites
 
 
-def client(site: Site, near: str, *, only: bool = False) -> Client:
+def client(site: Sites, near: str, *, only: bool = False) -> Client:
     """A client that prefers a replica, or that can reach no other."""
     config = site.cluster.config
     return Client(config.only(near) if only else config, near, connect=site.connect, retry_ms=2_000)
 
 
-async def test_one_at_a_time_with_tokens_that_grow(site: Site, autojump_clock: MockClock) -> None:
+async def test_one_at_a_time_with_tokens_that_grow(site: Sites, autojump_clock: MockClock) -> None:
     inside: list[str] = []
     tokens: list[int] = []
 
@@ -62,7 +55,7 @@ async def test_one_at_a_time_with_tokens_that_grow(site: Site, autojump_clock: M
         assert await kv.leader("job") is None
 
 
-async def test_a_lock_outlives_its_lifetime_while_its_holder_lives(site: Site, autojump_clock: MockClock) -> None:
+async def test_a_lock_outlives_its_lifetime_while_its_holder_lives(site: Sites, autojump_clock: MockClock) -> None:
     async with client(site, "CA") as kv, kv.lock("job", ttl=1) as held:
         await trio.sleep(30)
         held.check()
@@ -72,7 +65,7 @@ async def test_a_lock_outlives_its_lifetime_while_its_holder_lives(site: Site, a
 
 
 async def test_a_dead_holder_learns_of_it_no_later_than_others_get_the_lock(
-    site: Site, autojump_clock: MockClock
+    site: Sites, autojump_clock: MockClock
 ) -> None:
     """Its only replica dies, and its client cannot renew the lock."""
     lost_s: list[float] = []
@@ -100,7 +93,7 @@ async def test_a_dead_holder_learns_of_it_no_later_than_others_get_the_lock(
             assert held[0].is_lost
 
 
-async def test_who_gives_up_waiting_leaves_nothing_behind(site: Site, autojump_clock: MockClock) -> None:
+async def test_who_gives_up_waiting_leaves_nothing_behind(site: Sites, autojump_clock: MockClock) -> None:
     async with client(site, "CA") as kv:
         async with kv.lock("job", holder="first"):
             with trio.move_on_after(3) as scope:
@@ -112,7 +105,7 @@ async def test_who_gives_up_waiting_leaves_nothing_behind(site: Site, autojump_c
 
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf")])
-async def test_an_impossible_lifetime_is_an_error(site: Site, ttl: float, autojump_clock: MockClock) -> None:
+async def test_an_impossible_lifetime_is_an_error(site: Sites, ttl: float, autojump_clock: MockClock) -> None:
     async with client(site, "CA") as kv:
         with pytest.raises(ValueError, match="ttl is a time in seconds"):
             async with kv.lock("job", ttl=ttl):

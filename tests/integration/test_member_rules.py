@@ -22,10 +22,9 @@ from epaxos.peers import hello, rollback_check
 from epaxos.peers.roster import Roster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import ClusterText, MakeConfig
-from tests.integration.fake_replica import FakeReplica, request
-from tests.integration.members import Cluster, join, named, put, running, until, wipe
-from tests.integration.test_checkpoints import Unsure, small, write
-from tests.integration.virtual import linked
+from tests.support.cluster import Cluster, Unsure, linked, running, small, until, write
+from tests.support.fake_replica import FakeReplica, request
+from tests.support.members import join, named, put, wipe
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 

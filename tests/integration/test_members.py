@@ -18,9 +18,8 @@ from epaxos.peers import rollback_check, roster
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.runtime.clock import now_us
 from tests.conftest import ClusterText, MakeConfig
-from tests.integration.members import Cluster, join, named, put, running, until, wipe
-from tests.integration.test_checkpoints import small, write
-from tests.integration.virtual import Outcomes
+from tests.support.cluster import Cluster, Outcomes, running, small, until, write
+from tests.support.members import join, named, put, wipe
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 

@@ -16,7 +16,7 @@ from epaxos.observe.log import Log
 from epaxos.shell import heap, memory
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import History, linked
+from tests.support.cluster import History, linked
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,8 @@ from epaxos.config import Config
 from epaxos.kv import replies
 from epaxos.kv.machine import PyKv
 from epaxos.packing import encode_run
-from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import WITHIN_S, ClusterText
-from tests.integration.virtual import linked, set_world
+from tests.support.cluster import running
 
 pytestmark = pytest.mark.trio
 
@@ -39,10 +38,7 @@ async def test_older_replicas_stop_and_go_on_when_they_are_upgraded(
     installed = {"CA": NewerKv, "VA": PyKv, "IR": PyKv}
     started = iter(["CA", "VA", "IR", "VA", "VA", "IR"])
     config = Config.parse(cluster_text(3))
-    async with trio.open_nursery() as nursery, open_cluster(config, lambda: installed[next(started)]()) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with trio.open_nursery() as nursery, running(config, lambda: installed[next(started)]()) as cluster:
         run = encode_run(cluster.replicas["CA"].config.secret, [(Entry(NEW_OP, 0, b"k", b"v"),)])
         nursery.start_soon(partial(cluster.replicas["CA"].dispatcher.ask_run, run))
         for name in ("VA", "IR"):

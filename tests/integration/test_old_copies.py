@@ -15,10 +15,10 @@ import epaxos
 from epaxos.config import Config
 from epaxos.peers.links import Links
 from epaxos.protocols.registry import BASELINES
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import ClusterText
-from tests.integration.virtual import History, caught_up, linked, set_world
+from tests.support.cluster import History, caught_up, linked, running
 
 pytestmark = pytest.mark.trio
 
@@ -31,10 +31,7 @@ async def cluster(
 ) -> AsyncIterator[Cluster]:
     """Three replicas with links, for each protocol."""
     config = replace(Config.parse(cluster_text(3)), protocol=request.param)
-    async with open_cluster(config, History, seed=chance) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(config, History, seed=chance) as cluster:
         with trio.fail_after(600):
             yield cluster
 

@@ -21,9 +21,8 @@ from epaxos.shell import admin
 from epaxos.shell.memory import MemoryLimit
 from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.conftest import ClusterText, MakeConfig
-from tests.integration.members import Cluster, join, named, put, running, until
-from tests.integration.test_checkpoints import small, write
-from tests.integration.test_health import SETTLE_S, refuse_calls
+from tests.support.cluster import SETTLE_S, Cluster, refuse_calls, running, small, until, write
+from tests.support.members import join, named, put
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from epaxos.protocols.interface import Propose
 from epaxos.replica import Replica
 from epaxos.shell.pools import Coalescer
 from epaxos.testing.virtual.cluster import VirtualCluster
-from tests.integration.virtual import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
+from tests.support.cluster import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
 
 pytestmark = pytest.mark.trio
 

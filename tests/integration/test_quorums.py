@@ -7,7 +7,8 @@ from trio.testing import MockClock
 
 import epaxos
 from tests.conftest import MakeConfig
-from tests.integration.members import put, running
+from tests.support.cluster import running
+from tests.support.members import put
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 

@@ -9,7 +9,8 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.membership import changes
 from epaxos.membership.plan import Plan
-from tests.integration.members import Cluster, join, named, until
+from tests.support.cluster import Cluster, until
+from tests.support.members import join, named
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 

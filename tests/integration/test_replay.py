@@ -8,9 +8,9 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config import Config
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import MakeConfig
-from tests.integration.virtual import History, Outcomes, draw_order_from, linked, set_world
+from tests.support.cluster import History, Outcomes, draw_order_from, running
 
 
 def stormy(config: Config, seed: int) -> list[object]:
@@ -24,10 +24,7 @@ def stormy(config: Config, seed: int) -> list[object]:
 
     async def main() -> None:
         rng = random.Random(seed)
-        async with open_cluster(config, History, seed=seed) as cluster, trio.open_nursery() as nursery:
-            set_world(cluster)
-            await cluster.start()
-            await linked(cluster)
+        async with running(config, History, seed=seed) as cluster, trio.open_nursery() as nursery:
             for number in range(40):
                 for name in ("CA", "VA"):
                     nursery.start_soon(propose, cluster, name, number)

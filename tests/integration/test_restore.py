@@ -19,14 +19,13 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import inspect, reset_state, status
 from epaxos.cli.backup import take
 from epaxos.command import Batch
-from epaxos.config import Address, Config
+from epaxos.config import Address
 from epaxos.engine.apply.applier import Applier
 from epaxos.ids import BatchNumber
 from epaxos.kv.fencing import TAKE
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.machines.opaque import OpaqueMachine, opaque_command
-from epaxos.observe.log import Log
 from epaxos.packing import count_engine_entries, encode_run
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.sessions.stamps import SessionId, Stamp, open_run, stamped
@@ -35,11 +34,10 @@ from epaxos.storage.memory import MemoryDisk
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import WITHIN_S
-from tests.integration.virtual import History
+from tests.support.backups import back_up, opened
+from tests.support.cluster import History
 
 pytestmark = pytest.mark.slow
-
-PATIENT = f"[limits]\nrequest_timeout_ms = {int(WITHIN_S * 1000)}\n"
 
 
 class Tolerant(History):
@@ -78,18 +76,6 @@ class Tally(epaxos.Replicated):
         return self.total
 
 
-@pytest.fixture
-def configure(cluster_text, tmp_path, monkeypatch):
-    """Returns the configuration of `n` replicas. Paths are relative to a new folder."""
-    monkeypatch.chdir(tmp_path)
-    return lambda n, limits="": Config.parse(cluster_text(n, ports=free_ports(2 * n), extra=PATIENT + limits))
-
-
-def opened(config, name, folder, machine=History, out=None, **options):
-    log = Log(name, config.names, out=out or io.StringIO(), form="json")
-    return epaxos.open_replica(config, name, machine, data=f"{folder}/{name}", log=log, **options)
-
-
 async def until(holds):
     with trio.fail_after(WITHIN_S):
         while True:
@@ -121,12 +107,6 @@ async def running(config, folder, names=(), **machines):
 def restored(config, folder="new", name="CA", **options):
     found = epaxos.restore("backup", config, name, data=f"{folder}/{name}", **options)
     return replace(config, cluster_id=found["cluster_id"])
-
-
-async def back_up(config, machine=History):
-    async with opened(config, "CA", "old", machine) as replica:
-        await replica.propose(b"one")
-        await replica.backup("backup")
 
 
 async def states(replicas):

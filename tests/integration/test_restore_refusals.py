@@ -16,7 +16,7 @@ from epaxos.backup import restore
 from epaxos.backup.file import END, FORMAT, MAGIC
 from epaxos.config import Config
 from epaxos.storage.identity import NEWEST_VERSION
-from tests.integration.test_restore import back_up, configure, opened
+from tests.support.backups import back_up, configure, opened
 
 __all__ = ["configure"]
 pytestmark = [pytest.mark.trio, pytest.mark.slow]

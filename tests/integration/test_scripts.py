@@ -13,10 +13,10 @@ from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.scripts import Scripts
 from epaxos.packing import encode_run
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
-from tests.integration.virtual import linked, set_world
-from tests.unit.kv.test_kv import LIMITS
+from tests.support.cluster import linked, running
+from tests.support.kv import LIMITS
 
 pytestmark = pytest.mark.trio
 
@@ -39,10 +39,7 @@ SCRIPTS = (
 @pytest.fixture
 async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: int) -> AsyncIterator[Cluster]:
     """Three replicas with links."""
-    async with open_cluster(Config.parse(cluster_text(3)), PyKv, seed=chance) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(Config.parse(cluster_text(3)), PyKv, seed=chance) as cluster:
         yield cluster
 
 

@@ -16,7 +16,8 @@ from epaxos.membership.settings import SharedSettings
 from epaxos.peers.report import Report
 from epaxos.security.equality import EqualityTest
 from tests.conftest import MakeConfig
-from tests.integration.members import Cluster, put, running, until
+from tests.support.cluster import Cluster, running, until
+from tests.support.members import put
 
 APP: Final = UserConfig(name="app", role="write", password=Secret(b"of the app"))
 READER: Final = UserConfig(name="reader", role="read", password=Secret(b"of the reader"))

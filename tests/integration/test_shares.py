@@ -9,13 +9,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from epaxos.config import Config
 from epaxos.kv.keyspace import store
 from epaxos.kv.scripting import stored
 from epaxos.kv.server import scripts, shares
 from epaxos.kv.server.gateway import Gateway
 from epaxos.quorums import MAX_REPLICAS
-from tests.integration.fake_replica import request
-from tests.integration.test_users import Site
+from tests.support.fake_replica import ALONE, FakeReplica, request
+from tests.support.gateway import USERS, Site
 
 pytestmark = pytest.mark.trio
 
@@ -24,7 +25,7 @@ RESTRICTED = pytest.mark.parametrize("user", ["reader", "a"])
 
 @pytest.fixture
 async def site(nursery: trio.Nursery) -> Site:
-    return Site(nursery)
+    return Site(nursery, FakeReplica(config=Config.parse(ALONE + USERS)))
 
 
 def restart(site: Site, **limits: int) -> None:

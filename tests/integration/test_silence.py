@@ -2,89 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from epaxos.client import Change, Client
-from epaxos.config import Address, Config
 from epaxos.errors import Rejected, Unknown
-from epaxos.kv.machine import Kv
 from epaxos.protocols.registry import BASELINES
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire
-from tests.conftest import ClusterText
-from tests.integration.fake_replica import request
-from tests.integration.test_clients import Site, ask
-from tests.integration.virtual import linked, set_world
+from tests.support.fake_replica import request
+from tests.support.gateway import ask
+from tests.support.silence import World
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
 
-class World(Site):
-    """A cluster whose clients have a wire to and from each replica."""
-
-    def __init__(self, cluster: VirtualCluster[Kv], nursery: trio.Nursery) -> None:
-        super().__init__(cluster, nursery)
-        self.wires = {name: (Wire(), Wire()) for name in cluster.config.names}
-        for gateway in self.gateways.values():
-            nursery.start_soon(gateway.run)
-
-    async def connect(self, address: Address) -> trio.abc.Stream:
-        await trio.lowlevel.checkpoint()
-        name = next(each.name for each in self.cluster.config.replicas if each.client == address)
-        return self.call(name, there=self.wires[name][0], back=self.wires[name][1])
-
-    def client(self, near: str = "CA", retry_ms: int = 30_000) -> Client:
-        return Client(self.cluster.config, near, connect=self.connect, retry_ms=retry_ms)
-
-    def cut_off(self, name: str) -> None:
-        for other in set(self.wires) - {name}:
-            for wire in self.cluster.network.wires(name, other):
-                wire.stall()
-
-    def freeze(self, name: str) -> None:
-        self.cut_off(name)
-        for wire in self.wires[name]:
-            wire.stall()
-
-    def mute(self, name: str) -> None:
-        """Commands take effect, and their replies do not arrive."""
-        self.wires[name][1].stall()
-
-    def hang_disk(self, name: str) -> None:
-        self.cluster.disks[name].stick()
-
-    def heal(self, name: str) -> None:
-        self.cluster.network.heal()
-        self.cluster.disks[name].release()
-        for wire in self.wires[name]:
-            wire.flow()
-
-    def victim(self) -> str:
-        """The leader, if the protocol has one."""
-        return self.cluster.config.names[self.cluster.replicas["CA"].status()["detail"].get("leader", 0)]
-
-
 Fault = Callable[[World, str], None]
 every_protocol = pytest.mark.parametrize("world", BASELINES, indirect=True)
-
-
-@pytest.fixture
-async def world(
-    autojump_clock: MockClock, cluster_text: ClusterText, request: pytest.FixtureRequest
-) -> AsyncIterator[World]:
-    protocol = getattr(request, "param", "epaxos")
-    config = Config.parse(f'protocol = "{protocol}"\n' + cluster_text(3))
-    async with trio.open_nursery() as nursery, open_cluster(config, Kv) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
-        await trio.sleep(4)
-        yield World(cluster, nursery)
-        nursery.cancel_scope.cancel()
 
 
 @every_protocol

@@ -12,8 +12,9 @@ from epaxos.cli.status import troubles
 from epaxos.client import Client
 from epaxos.observe.health import Health
 from tests.conftest import MakeConfig
-from tests.integration.members import Cluster, put, running, until
-from tests.integration.test_silence import World, world
+from tests.support.cluster import Cluster, running, until
+from tests.support.members import put
+from tests.support.silence import World, world
 
 __all__ = ["world"]
 

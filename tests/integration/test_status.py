@@ -13,8 +13,8 @@ from epaxos.cli.status import table
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.integration.members import put, running, until
-from tests.integration.virtual import History, caught_up, linked, set_world
+from tests.support.cluster import History, caught_up, linked, running, until
+from tests.support.members import put
 
 pytestmark = pytest.mark.trio
 
@@ -23,10 +23,7 @@ pytestmark = pytest.mark.trio
 async def test_reads_leave_the_replicas_with_equal_counts(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
-    async with open_cluster(replace(make_config(3), protocol=protocol), History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(replace(make_config(3), protocol=protocol)) as cluster:
         await cluster.replicas["CA"].propose(b"a", writes=[b"k"])
         await cluster.replicas["IR"].read(b"question", reads=[b"k"])
         await caught_up(cluster)
@@ -39,10 +36,7 @@ async def test_reads_leave_the_replicas_with_equal_counts(
 async def test_a_replica_knows_whether_it_has_a_quorum(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
-    async with open_cluster(replace(make_config(3), protocol=protocol), History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(replace(make_config(3), protocol=protocol)) as cluster:
         left = cluster.replicas["CA"]
         assert left.status()["quorum"] is True
         await cluster.stop("IR")

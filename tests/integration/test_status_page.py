@@ -5,19 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
 from trio.testing import MockClock
 
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.integration.virtual import History, linked, set_world
+from tests.support.cluster import running
+from tests.support.status_page import PAGE, ROOT, cells
 
-ROOT: Final = Path(__file__).parents[2]
-PAGE: Final = (ROOT / "docs" / "reference" / "status.md").read_text(encoding="utf-8")
 CLIENTS: Final = {"clients.connected", "clients.max", "clients.refused"}
 """Fields that the front end adds to the replica's own."""
 WITH_TLS: Final = {
@@ -26,12 +23,6 @@ WITH_TLS: Final = {
     "epaxos_tls_reload_failed",
 }
 """Metrics that a replica without TLS lacks."""
-
-
-def cells(page: str, column: int) -> set[str]:
-    """Return the quoted names in a column of all tables."""
-    rows = [line.split("|")[1:-1] for line in page.splitlines() if line.startswith("|")]
-    return {name for row in rows if len(row) > column for name in re.findall("`(.+?)`", row[column])}
 
 
 def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
@@ -49,10 +40,7 @@ def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
 async def test_fields_and_metrics(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     found, metrics = set(CLIENTS), set(WITH_TLS)
     for protocol in PROTOCOLS:
-        async with open_cluster(replace(make_config(3), protocol=protocol), History) as cluster:
-            set_world(cluster)
-            await cluster.start()
-            await linked(cluster)
+        async with running(replace(make_config(3), protocol=protocol)) as cluster:
             found |= {*fields(cluster.replicas["CA"].status())}
             metrics |= {*re.findall(r"^# TYPE (\w+)", cluster.replicas["CA"].prometheus(), re.MULTILINE)}
     assert cells(PAGE, 2) == found

@@ -13,13 +13,13 @@ from epaxos.config import Config
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.runtime.clock import now_us
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair
 from epaxos.topology import load
 from epaxos.topology.bounds import epaxos_fast_us
 from tests.conftest import ClusterText
-from tests.integration.fake_replica import request
-from tests.integration.virtual import linked, quiet, set_world
+from tests.support.cluster import quiet, running
+from tests.support.fake_replica import request
 
 pytestmark = pytest.mark.trio
 
@@ -81,10 +81,7 @@ async def place(
     """Three replicas 20 ms apart, or as many as a test says, with what it says in their file."""
     n, extra, *protocol = getattr(request, "param", (3, ""))
     config = Config.parse("".join(f'protocol = "{each}"\n' for each in protocol) + cluster_text(n, extra=extra))
-    async with trio.open_nursery() as nursery, open_cluster(config, Kv, seed=chance) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with trio.open_nursery() as nursery, running(config, Kv, seed=chance) as cluster:
         await quiet(cluster)
         yield Place(cluster, nursery)
         nursery.cancel_scope.cancel()

@@ -32,11 +32,11 @@ from epaxos.security.certificates import certificates_of
 from epaxos.security.tls import REVOKE_AFTER_S, Tls
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
-from tests.certificates import context_of, secured, spoil
 from tests.conftest import MakeConfig
-from tests.integration.fake_replica import request
-from tests.integration.test_gateway import receive, receive_rest
-from tests.integration.virtual import linked, set_world
+from tests.support.certificates import context_of, secured, spoil
+from tests.support.cluster import linked, set_world
+from tests.support.fake_replica import request
+from tests.support.gateway import receive, receive_rest
 
 pytestmark = pytest.mark.trio
 

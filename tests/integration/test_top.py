@@ -17,7 +17,7 @@ from epaxos.observe.recent import RECENT_S
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.integration.virtual import History, linked, set_world
+from tests.support.cluster import History, running, set_world
 
 
 def shown(found: list[Status], width: int) -> str:
@@ -29,10 +29,7 @@ def shown(found: list[Status], width: int) -> str:
 
 @pytest.mark.trio
 async def test_only_the_last_seconds_count(autojump_clock: MockClock, make_config: MakeConfig) -> None:
-    async with open_cluster(make_config(3), History) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
+    async with running(make_config(3)) as cluster:
         replica = cluster.replicas["CA"]
         for rtt_us in (100_000, 200_000):
             cluster.network.delay(us=rtt_us // 2)

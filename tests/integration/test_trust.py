@@ -22,8 +22,8 @@ from epaxos.observe.log import Log
 from epaxos.security import chains
 from epaxos.security.certificates import certificates_of, load
 from epaxos.security.tls import REVOKE_AFTER_S, Tls
-from tests.certificates import Signed, write_pem
 from tests.conftest import MakeConfig
+from tests.support.certificates import Signed, write_pem
 
 pytestmark = pytest.mark.trio
 

@@ -21,7 +21,7 @@ from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.compat.later import SHOUT, shout
 from tests.conftest import ClusterText
-from tests.integration.virtual import linked, set_world
+from tests.support.cluster import linked, set_world
 
 pytestmark = pytest.mark.trio
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
-import hiredis
 import pytest
 import trio
 import trio.testing
@@ -20,56 +18,21 @@ from epaxos.kv.machine import Kv, PyKv
 from epaxos.kv.parse.table import TABLE, Shape, Spec
 from epaxos.kv.server import local
 from epaxos.kv.server.gateway import Gateway
-from epaxos.observe.log import Log
 from epaxos.packing import decode_run
 from epaxos.protocols.registry import BASELINES
 from epaxos.shell import admin
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.fake_replica import ALONE, FakeReplica, request
-from tests.integration.virtual import linked, set_world
+from tests.support.cluster import linked, set_world
+from tests.support.fake_replica import ALONE, FakeReplica
+from tests.support.gateway import ROLES, USERS, Site
 
 pytestmark = pytest.mark.trio
-
-ROLES: Final = {"root": "admin", "writer": "write", "reader": "read", "a": "write", "a-reader": "read"}
-USERS: Final = "".join(
-    f'[[user]]\nname = "{name}"\nrole = "{role}"\npassword = "{name}-word"\n'
-    + 'prefixes = ["a:", "_"]\n' * name.startswith("a")
-    for name, role in ROLES.items()
-)
-Ask = Callable[..., Awaitable[Any]]
-
-
-class Site:
-    def __init__(self, nursery: trio.Nursery) -> None:
-        self.replica, self.said, self._nursery = FakeReplica(), io.StringIO(), nursery
-        self.replica.config = Config.parse(ALONE + USERS)
-        self.gateway = Gateway(self.replica, self.replica.config.limits, log=Log("CA", out=self.said))
-        nursery.start_soon(self.gateway.blocked_clients.run)
-
-    async def connect(self, address: object = None) -> trio.abc.Stream:
-        mine, theirs = trio.testing.memory_stream_pair()
-        self._nursery.start_soon(self.gateway.serve, theirs)
-        return mine
-
-    async def log_in(self, user: str | None) -> Ask:
-        """Return a function that sends commands, if any, and returns the next reply. An error is its first word."""
-        stream, reader = await self.connect(), hiredis.Reader(encoding="utf-8", notEnoughData=...)
-
-        async def ask(text: str = "") -> Any:
-            lines = [[word.replace("~", " ").encode() for word in line.split()] for line in text.split(";") if line]
-            await stream.send_all(b"".join(request(*line) for line in lines))
-            while (reply := reader.gets()) is ...:
-                reader.feed(bytes(await stream.receive_some()))
-            return str(reply).split()[0] if isinstance(reply, hiredis.ReplyError) else reply
-
-        assert user is None or await ask(f"auth {user} {user}-word") == "OK"
-        return ask
 
 
 @pytest.fixture
 async def site(nursery: trio.Nursery) -> Site:
-    return Site(nursery)
+    return Site(nursery, FakeReplica(config=Config.parse(ALONE + USERS)))
 
 
 ARGUMENTS: Final = {

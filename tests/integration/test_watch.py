@@ -11,24 +11,16 @@ from trio.testing import MockClock
 from epaxos.client import Change, Client
 from epaxos.client.watch import BEAT_S
 from epaxos.config import Config
-from epaxos.kv.machine import Kv
-from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
-from tests.integration.test_clients import Site
-from tests.integration.virtual import linked, quiet, set_world
+from tests.support.gateway import Sites, open_sites
 
 pytestmark = pytest.mark.trio
 
 
 @pytest.fixture
-async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Site]:
-    async with trio.open_nursery() as nursery, open_cluster(Config.parse(cluster_text(3)), Kv) as cluster:
-        set_world(cluster)
-        await cluster.start()
-        await linked(cluster)
-        await quiet(cluster)
-        yield Site(cluster, nursery)
-        nursery.cancel_scope.cancel()
+async def site(autojump_clock: MockClock, cluster_text: ClusterText) -> AsyncIterator[Sites]:
+    async with open_sites(Config.parse(cluster_text(3))) as sites:
+        yield sites
 
 
 async def next_of(changes: AsyncIterator[Change]) -> Change:
@@ -36,7 +28,7 @@ async def next_of(changes: AsyncIterator[Change]) -> Change:
         return await anext(changes)
 
 
-async def test_a_watcher_hears_of_its_keys_from_all_sites(site: Site, autojump_clock: MockClock) -> None:
+async def test_a_watcher_hears_of_its_keys_from_all_sites(site: Sites, autojump_clock: MockClock) -> None:
     config = site.cluster.config
     near, far = (Client(config, name, connect=site.connect) for name in ("CA", "IR"))
     async with near, far, near.watch("job[1]:*") as changes:
@@ -49,7 +41,7 @@ async def test_a_watcher_hears_of_its_keys_from_all_sites(site: Site, autojump_c
         assert await next_of(changes) == (b"job[1]:*a", "expired")
 
 
-async def test_a_watcher_is_told_to_read_anew_when_its_replica_has_gone(site: Site, autojump_clock: MockClock) -> None:
+async def test_a_watcher_is_told_to_read_anew_when_its_replica_has_gone(site: Sites, autojump_clock: MockClock) -> None:
     config = site.cluster.config
     async with Client(config, "CA", connect=site.connect) as kv, kv.watch() as changes:
         assert await next_of(changes) == Change(None)
@@ -59,7 +51,7 @@ async def test_a_watcher_is_told_to_read_anew_when_its_replica_has_gone(site: Si
         assert await next_of(changes) == (b"k", "set")
 
 
-async def test_a_watcher_leaves_a_replica_without_a_quorum(site: Site, autojump_clock: MockClock) -> None:
+async def test_a_watcher_leaves_a_replica_without_a_quorum(site: Sites, autojump_clock: MockClock) -> None:
     cluster = site.cluster
     async with Client(cluster.config, "CA", connect=site.connect) as kv, kv.watch() as changes:
         assert await next_of(changes) == Change(None)

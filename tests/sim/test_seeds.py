@@ -21,7 +21,7 @@ from epaxos.testing.sim.seeds import MIX, SeedResult, Setting, play_of, run_seed
 from epaxos.testing.sim.shrinking import shrink
 from epaxos.testing.sim.summary import Summary
 from tests.sim.sequencer import Sequencer
-from tests.sim.test_sequencer import Askew, factory
+from tests.support.askew import Askew, factory
 
 
 def summed(results: list[SeedResult]) -> Summary:

@@ -7,23 +7,14 @@ from collections.abc import Iterator
 import pytest
 
 from epaxos.command import Batch
-from epaxos.execution.interface import Executor
-from epaxos.execution.total import TotalExecutor
 from epaxos.messages import Message
-from epaxos.protocols.interface import NOTHING, Decide, Effect, LogView, Protocol, ProtocolConfig, Random, Send
-from epaxos.protocols.registry import Factory
+from epaxos.protocols.interface import NOTHING, Decide, Effect, Send
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.testing.sim.silence import SILENCES
 from tests.sim.sequencer import Poll, Sequencer
+from tests.support.askew import Askew, factory
 
 SEEDS = range(20)
-
-
-def factory(kind: type[Sequencer]) -> Factory:
-    def build(config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:
-        return kind(config, rng, log), TotalExecutor(config.n)
-
-    return build
 
 
 @pytest.mark.parametrize("n", [1, 3, 5])
@@ -59,16 +50,6 @@ class Silent(Sequencer):
 
     def _receive(self, peer: int, message: Message) -> Iterator[Effect]:
         return iter(()) if isinstance(message, Poll) else super()._receive(peer, message)
-
-
-class Askew(Sequencer):
-    """One replica takes every second pair of batches the wrong way round."""
-
-    def _decision(self, index: int) -> Decide:
-        decision = super()._decision(index)
-        if self._config.me != 2:
-            return decision
-        return Decide(id=decision.id, payload=decision.payload, order=index + 1 if index % 2 else index - 1)
 
 
 class Chatty(Sequencer):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -19,63 +18,12 @@ from epaxos.packing import encode_run
 from epaxos.protocols.interface import Receive
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
-from tests.unit.engine.test_databases import Kept as Committed
+from tests.support.fetching import SOUND, balance, begun, checkpoint, half_fetched, left_behind, run, status
+from tests.support.rig import Kept as Committed
 
 pytestmark = pytest.mark.slow
 
 PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-SOUND = [b"$5\r\nsound\r\n"]
-
-
-def begun(protocol: str = "epaxos", keys: int = 0, **limits: int) -> ByHand:
-    """Return a cluster that compacts at once, with `keys` values of 60 kB."""
-    cluster = ByHand(3, protocol=protocol, **{"log_bytes": 0, "away_bytes": 0, **limits})
-    cluster.heal(3_000_000)
-    for command in set_("balance", "sound"), *(set_(f"k{key}", "v" * 60_000) for key in range(keys)):
-        cluster.submit(0, command)
-        cluster.heal(100_000)
-    return cluster
-
-
-def status(cluster: ByHand, i: int) -> dict[str, int]:
-    return cluster.sites[i].engine.checkpoints.status()
-
-
-def run(cluster: ByHand, seconds: int, arrives: Callable[[Flight], bool] = lambda flight: True) -> None:
-    """Deliver the messages that `arrives` lets through. A replica that finds its state diverged goes down."""
-    for _ in range(seconds * 10):
-        try:
-            while cluster.flights:
-                flight = cluster.flights.pop(0)
-                if arrives(flight):
-                    cluster.deliver(flight, again=True)
-            cluster.wait(100_000)
-        except MachineError:
-            (failed,) = (i for i, site in enumerate(cluster.sites) if site.up and site.engine.checkpoints.failure)
-            cluster.crash(failed)
-
-
-def checkpoint(cluster: ByHand, times: int = 1, at: int = 0) -> None:
-    for _ in range(times):
-        cluster.submit_run(at, CHECKPOINT_RUN, Waiter())
-        run(cluster, 3)
-        cluster.submit(at, set_("after", "it"))
-        run(cluster, 1)
-
-
-def left_behind(protocol: str, keys: int = 0, **limits: int) -> ByHand:
-    """Return a cluster whose third replica is down and needs a snapshot."""
-    cluster = begun(protocol, keys, **limits)
-    cluster.crash(2)
-    checkpoint(cluster, 2)
-    assert status(cluster, 0)["compacted"]
-    return cluster
-
-
-def balance(cluster: ByHand, i: int) -> list[bytes]:
-    waiter = cluster.submit(i, get("balance"))
-    run(cluster, 5)
-    return waiter.replies
 
 
 def damage(cluster: ByHand, i: int) -> None:
@@ -169,14 +117,6 @@ def test_a_fetch_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.sync(2)
     run(cluster, 1)
     assert balance(cluster, 2) == SOUND
-
-
-def half_fetched(protocol: str) -> ByHand:
-    cluster = left_behind(protocol, keys=20)
-    cluster.restart(2)
-    run(cluster, 1, lambda flight: not (isinstance(flight.message, Part) and flight.message.part > 10))
-    assert 0 < status(cluster, 2)["fetched_bytes"] < status(cluster, 2)["fetch_bytes"]
-    return cluster
 
 
 @PROTOCOLS

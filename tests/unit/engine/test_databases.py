@@ -5,22 +5,8 @@ from __future__ import annotations
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.machines.interface import Database
 from epaxos.protocols.interface import Decide, PeerUp
-from tests.unit.engine.test_engine import Rig, batch, id_
-
-
-class Kept(Database):
-    """Remembers the commits."""
-
-    def __init__(self, groups: int = 0) -> None:
-        self.commits = [groups]
-
-    def committed(self) -> int:
-        return self.commits[-1]
-
-    def commit(self, groups: int) -> None:
-        self.commits.append(groups)
+from tests.support.rig import Kept, Rig, batch, id_
 
 
 def decide(rig: Rig, *slots: int) -> None:

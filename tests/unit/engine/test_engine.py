@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 
 import pytest
 
-from epaxos.command import READ, Batch, Entry, Payload
-from epaxos.engine.core import Engine
-from epaxos.engine.epochs.configuration import Configuration
+from epaxos.command import READ, Batch, Entry
 from epaxos.engine.intake import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT
-from epaxos.engine.submission import NO_CLIENT, Backlog, Cancel, Limits, Submit, Version
-from epaxos.engine.turn import Turn
+from epaxos.engine.submission import NO_CLIENT, Backlog, Cancel, Submit, Version
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown
-from epaxos.execution.total import TotalExecutor
-from epaxos.ids import BatchNumber, Frontier, InstanceId
-from epaxos.machines.interface import BatchMachine, Database
+from epaxos.ids import BatchNumber
 from epaxos.messages import Message
 from epaxos.packing import barrier_run, decode_run, encode_run
 from epaxos.protocols.interface import (
@@ -25,16 +20,11 @@ from epaxos.protocols.interface import (
     Credit,
     Decide,
     Durable,
-    Effect,
-    Event,
     Executed,
     Learn,
     Note,
-    Now,
-    Order,
     PeerUp,
     Propose,
-    Protocol,
     Read,
     Save,
     Send,
@@ -46,60 +36,11 @@ from epaxos.protocols.interface import (
 )
 from epaxos.protocols.leader.messages import TimeoutNow
 from epaxos.storage.interface import FreeSpace
-from epaxos.storage.memory import MemoryDisk
-
-SECRET = bytes(16)
-
-
-class Puppet(Protocol):
-    """Records its events; answers with what was put into `answers` for that type of event."""
-
-    def __init__(self) -> None:
-        self.events: list[Event] = []
-        self.answers: dict[type, list[Effect]] = {Start: [Credit(n=100)]}
-        self.decisions: dict[InstanceId, tuple[Payload, Order]] = {}
-
-    def step(self, now: Now, event: Event) -> list[Effect]:
-        self.events.append(event)
-        return self.answers.pop(type(event), [])
-
-    def recall(self, id_: InstanceId) -> tuple[Payload, Order] | None:
-        return self.decisions.get(id_)
-
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
-        return b""
-
-    def status(self) -> Mapping[str, object]:
-        return {"events": len(self.events)}
-
-    def digest(self) -> bytes:
-        return repr(self.events).encode()
-
-    def of(self, kind: type) -> list[Event]:
-        return [event for event in self.events if isinstance(event, kind)]
+from tests.support.rig import SECRET, Echo, Puppet, Rig, batch, id_, run
 
 
 class ReadingPuppet(Puppet):
     reads_apart = True
-
-
-class Echo(BatchMachine):
-    """Replies to each command with its payload, and remembers them."""
-
-    def __init__(self) -> None:
-        self.applied: list[Batch] = []
-
-    def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:
-        if b"poison" in batch.data:
-            raise ZeroDivisionError("poison")
-        self.applied.append(batch)
-        return [b"%d" % span for span in spans]
-
-    def save(self) -> Iterable[bytes]:
-        return [batch.data for batch in self.applied]
-
-    def load(self, chunks: Iterable[bytes]) -> None:
-        self.applied = [Batch(chunk) for chunk in chunks]
 
 
 class Waiter:
@@ -111,58 +52,6 @@ class Waiter:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         self.heard.append(type(error))
-
-
-class Rig:
-    """An engine on a memory disk with a puppet for a protocol."""
-
-    def __init__(
-        self,
-        puppet: Puppet | None = None,
-        disk: MemoryDisk | None = None,
-        database: Database | None = None,
-        machine: Echo | None = None,
-        **limits: int,
-    ) -> None:
-        self.puppet = puppet or Puppet()
-        self.disk = disk or MemoryDisk()
-        self.machine = machine or Echo()
-        self.now_us = 0
-        self.engine = Engine(
-            me=0,
-            founding=Configuration.founding("puppet", "ABC"),
-            incarnation=1,
-            build=lambda *_: (self.puppet, TotalExecutor(1)),
-            machine=self.machine,
-            database=database,
-            log=self.disk,
-            limits=Limits(**{"lazy_us": 5_000, **limits}),
-        )
-
-    def turn(self, *inputs: object, at_us: int | None = None) -> Turn:
-        self.now_us = self.now_us if at_us is None else at_us
-        out = self.engine.turn(Now(self.now_us, self.now_us), inputs)  # type: ignore[arg-type]  # tests pass any input
-        if out.write is not None:
-            self.disk.write(out.write)
-        return out
-
-    def synced(self) -> Turn:
-        return self.turn(Durable(mark=self.disk.sync()))
-
-    def does(self, event: type, *effects: Effect) -> None:
-        self.puppet.answers[event] = list(effects)
-
-
-def id_(slot: int) -> InstanceId:
-    return InstanceId(0, slot, 0)
-
-
-def run(key: bytes = b"k", payload: bytes = b"p", flags: int = 0) -> bytes:
-    return encode_run(SECRET, [(Entry(0, flags, key, payload),)])
-
-
-def batch(number: int, payload: bytes = b"p") -> Batch:
-    return Batch.of(BatchNumber(9, 1, number), run(payload=payload))
 
 
 def submit(waiter: Waiter, packed: bytes | None = None, *, stream: int = 1, deadline_us: int = 10**9) -> Submit:

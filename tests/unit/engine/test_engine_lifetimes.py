@@ -15,8 +15,8 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import encode_run
 from epaxos.sessions.stamps import Stamp, open_run, stamped
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, append, get, mset, set_
-from tests.unit.kv.test_kv import command
-from tests.unit.kv.test_scripts import evaluated
+from tests.support.kv import command
+from tests.support.kv_scripts import evaluated
 
 PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 DAY_US = 86_400 * 10**6

@@ -12,12 +12,11 @@ from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member,
 from epaxos.engine.epochs.fitness import REPORT_US, Fitness, PeerFitness
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.keys import split_key
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
 from epaxos.engine.epochs.segment import LogSegment, Scc
 from epaxos.engine.learner.staging import staged_records
 from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.submission import Change, Version
-from epaxos.errors import ProtocolError, Rejected
+from epaxos.errors import ProtocolError
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.messages import Pull, Pulled
 from epaxos.packing import encode_run
@@ -26,39 +25,9 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.sessions.stamps import open_run
 from epaxos.storage.interface import FreeSpace, WriteBatch
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
+from tests.support.epochs import SECOND_US, A, B, C, D, E, checkpoint, cluster_of, outcome, write
 
-A, B, C, D, E = range(5)
 EACH = pytest.mark.parametrize("protocol", PROTOCOLS)
-SECOND_US = 1_000_000
-
-
-def cluster_of(protocol: str = "epaxos", spare: int = 0, *, compacts: bool = False) -> ByHand:
-    kept = 0 if compacts else 1 << 30
-    cluster = ByHand(protocol=protocol, preferred=A, spare=spare, batch_age_us=0, log_bytes=kept, away_bytes=kept)
-    cluster.heal(2 * SECOND_US)
-    return cluster
-
-
-def outcome(cluster: ByHand, waiter: Waiter) -> bytes | str:
-    """Run until the reply or the reason of the rejection is there."""
-    cluster.settle()
-    for _ in range(200):
-        if waiter.replies or waiter.errors:
-            break
-        cluster.heal(cluster.retry_us)
-    (found,) = [*waiter.replies, *waiter.errors]
-    assert isinstance(found, bytes | Rejected)
-    return found.reason if isinstance(found, Rejected) else found
-
-
-def write(cluster: ByHand, site: int, text: str = "x") -> None:
-    assert outcome(cluster, cluster.submit(site, append("k", text)))[:1] == b":"
-
-
-def checkpoint(cluster: ByHand, site: int) -> None:
-    cluster.submit_run(site, CHECKPOINT_RUN, waiter := Waiter())
-    assert outcome(cluster, waiter) == b""
-    cluster.heal(3 * SECOND_US)
 
 
 def log(cluster: ByHand, site: int) -> bytes:

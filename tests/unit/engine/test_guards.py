@@ -28,8 +28,8 @@ from epaxos.sessions.stamps import Stamp, open_run, stamped
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, get, set_
 from epaxos.testing.conformance import group
-from tests.unit.engine.test_catching_up import SOUND, balance, half_fetched, run
-from tests.unit.engine.test_epochs import SECOND_US, A, B, D, checkpoint, cluster_of, write
+from tests.support.epochs import SECOND_US, A, B, D, checkpoint, cluster_of, write
+from tests.support.fetching import SOUND, balance, half_fetched, run
 
 NEWER = 99
 

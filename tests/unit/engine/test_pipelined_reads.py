@@ -13,7 +13,7 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.packing import encode_run
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter
-from tests.unit.kv.test_kv import command
+from tests.support.kv import command
 
 EVERY_PROTOCOL = pytest.mark.parametrize("protocol", PROTOCOLS)
 READER, STREAM = 1, 7

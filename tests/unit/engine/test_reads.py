@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.protocols.epaxos.messages import PreAccept, ReadDeps, ReadDepsOK
 from epaxos.testing.byhand import get, set_
-from tests.unit.engine.test_epochs import SECOND_US, A, B, C, D, cluster_of, outcome
+from tests.support.epochs import SECOND_US, A, B, C, D, cluster_of, outcome
 
 
 def test_a_read_that_waits_for_the_end_of_its_epoch_is_asked_again_in_the_next() -> None:

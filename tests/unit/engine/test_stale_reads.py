@@ -15,7 +15,7 @@ from epaxos.packing import encode_run
 from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
 from epaxos.protocols.interface import Now
 from epaxos.testing.byhand import FOREVER_US, RETRY_US, SECRET, ByHand, Waiter, get, set_
-from tests.unit.kv.test_kv import command
+from tests.support.kv import command
 
 PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 OLD, NEW, NIL = b"$3\r\nold\r\n", b"$3\r\nnew\r\n", b"$-1\r\n"

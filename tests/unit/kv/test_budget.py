@@ -5,28 +5,12 @@ from __future__ import annotations
 import tracemalloc
 from typing import Any
 
-import hiredis
 import pytest
 
-from epaxos.command import Batch
-from epaxos.ids import BatchNumber
 from epaxos.kv.keyspace import budget
-from epaxos.kv.parse.commands import plan
-from epaxos.packing import encode_run
 from tests.fuzz.commands import OVER, TOO_MUCH, check, words_of
-from tests.unit.kv.test_kv import LIMITS, SECRET, Machine, both
-
-
-def batch(*lines: str, version: int = 3, time_ms: int = 1) -> Batch:
-    run = encode_run(SECRET, [plan(words_of(line.encode()), LIMITS) for line in lines])
-    return Batch.of(BatchNumber(0, 1, 1), run, 0, time_ms, version)
-
-
-def ask(kv: Any, *lines: str, **header: int) -> list[Any]:
-    """Run the lines as one batch, and return the parsed replies."""
-    reader = hiredis.Reader()
-    reader.feed(kv.apply_batch(batch(*lines, **header), [len(lines)])[0])
-    return [reader.gets() for _ in lines]
+from tests.support.kv import Machine, both
+from tests.support.kv_budget import ask, batch
 
 
 def refused(replies: list[Any]) -> list[bool]:

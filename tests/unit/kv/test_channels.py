@@ -11,7 +11,7 @@ from epaxos.errors import MachineError
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD, Message
 from epaxos.kv.keyspace.codes import Op
-from tests.unit.kv.test_kv import Machine, ask, batch, both, command
+from tests.support.kv import Machine, ask, batch, both, command
 
 
 class Ear:

@@ -2,35 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 from collections.abc import Callable
 from random import Random
-from typing import Any
 
 import pytest
 
-from epaxos.kv.keyspace.ends import GRACE_MS, Ends
-from epaxos.kv.keyspace.table import PyTable
-
-Tables = tuple[Any, Any]
-"""The keys with their values, and their ends."""
-
-
-def pure() -> Tables:
-    return PyTable(), Ends()
-
-
-def compiled() -> Tables:
-    module = importlib.import_module("epaxos._ext.kv")
-    values = module.Table()
-    return values, module.Ends(values)
-
-
-TWINS = [pytest.param(pure, id="pure")]
-if importlib.util.find_spec("epaxos._ext.kv"):
-    TWINS.append(pytest.param(compiled, id="compiled"))
-both = pytest.mark.parametrize("make", TWINS)
+from epaxos.kv.keyspace.ends import GRACE_MS
+from tests.support.kv_tables import Tables, both
 
 
 @both

@@ -2,55 +2,23 @@
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import pytest
 from hypothesis import given, settings, strategies as st
 
 from epaxos.command import OPTION_1, OPTION_4, READ, Batch, Command, Entry
-from epaxos.config.limits import LimitsConfig
 from epaxos.errors import MachineError, ProtocolError, StorageError
-from epaxos.ids import BatchNumber
 from epaxos.kv.commands import hashes
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
-from epaxos.kv.machine import Kv, PyKv
-from epaxos.kv.parse.commands import plan
-from epaxos.kv.parse.items import Local, ParseLimits, Refused
+from epaxos.kv.machine import Kv
 from epaxos.kv.saved import CHUNK_BYTES, save_records
 from epaxos.machines.interface import BatchMachine
-from epaxos.packing import encode_run
-
-SECRET = bytes(16)
-LIMITS = ParseLimits.of(LimitsConfig())
-Machine = Callable[[], Any]
-
-TWINS = [pytest.param(PyKv, id="pure")]
-if importlib.util.find_spec("epaxos._ext.kv"):
-    TWINS.append(pytest.param(importlib.import_module("epaxos._ext.kv").Kv, id="compiled"))
-both = pytest.mark.parametrize("machine", TWINS)
-
-
-def batch(*commands: Command) -> Batch:
-    return Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands))
-
-
-def command(text: str) -> Command:
-    planned = plan([word.encode() for word in text.split(" ")], LIMITS)
-    assert not isinstance(planned, Local | Refused)
-    return planned
-
-
-def ask(kv: Any, *texts: str) -> list[bytes]:
-    """The reply to each command, applied as one batch."""
-    replies: list[bytes] = kv.apply_batch(batch(*map(command, texts)), [1] * len(texts))
-    return replies
+from tests.support.kv import TWINS, Machine, ask, batch, both, command
 
 
 @both

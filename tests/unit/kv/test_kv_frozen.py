@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import struct
 import sys
 import tracemalloc
@@ -16,12 +15,9 @@ from epaxos.command import Entry
 from epaxos.kv import saved
 from epaxos.kv.commands.operations import pack_words
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import Hash, List, Set
-from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.saved import save_records
-from tests.unit.kv.test_kv import TWINS, Machine, ask, batch, both
-from tests.unit.kv.test_kv_types import command, random_commands
+from tests.support.kv import TWINS, Machine, alive, ask, batch, both
+from tests.support.kv_types import command, random_commands
 
 
 @pytest.fixture(autouse=True)
@@ -41,12 +37,6 @@ def read(kv: Any) -> bytes:
         pass
     digest: bytes = frozen.digest()
     return digest
-
-
-def alive() -> set[int]:
-    """The identities of the hashes, sets, sorted sets, lists and streams in this process."""
-    gc.collect()
-    return {id(each) for each in gc.get_objects() if type(each) in (Hash, Set, List, SortedSet, Stream)}
 
 
 def changes(rng: Random) -> Iterator[Any]:

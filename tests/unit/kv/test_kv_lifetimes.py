@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from random import Random
-from typing import Any
 
 import pytest
 
-from epaxos.command import READ, Batch, Command, Entry
+from epaxos.command import Command, Entry
 from epaxos.errors import MachineError, StorageError
-from epaxos.ids import BatchNumber
 from epaxos.kv.commands import expiry
 from epaxos.kv.commands.expiry import SET_FORM
 from epaxos.kv.commands.operations import pack_words
@@ -19,29 +17,11 @@ from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
 from epaxos.kv.machine import PyKv
 from epaxos.kv.saved import save_records
 from epaxos.machines.interface import Unanswered
-from epaxos.packing import encode_run
-from tests.unit.kv.test_kv import SECRET, TWINS, Machine, both, command
-
-T = 1_800_000_000_000
-"""A time in milliseconds since 1970, with whole seconds."""
+from tests.support.kv import TWINS, Machine, both, command
+from tests.support.kv_timed import T, as_write, ask, batch
 
 INVALID = "-ERR invalid expire time in '%s' command\r\n"
 NO_INTEGER = b"-ERR value is not an integer or out of range\r\n"
-
-
-def as_write(read: Command) -> Command:
-    return tuple(entry._replace(flags=entry.flags & ~READ) for entry in read)
-
-
-def batch(time_ms: int, *commands: Command) -> Batch:
-    return Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands), time_ms=time_ms)
-
-
-def ask(kv: Any, time_ms: int, *asked: str | Command) -> list[bytes]:
-    """The reply to each command, applied as one batch of this time."""
-    commands = [command(each) if isinstance(each, str) else each for each in asked]
-    replies: list[bytes] = kv.apply_batch(batch(time_ms, *commands), [1] * len(commands))
-    return replies
 
 
 def integer(value: int) -> bytes:

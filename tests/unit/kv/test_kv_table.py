@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from epaxos.kv.keyspace.table import PyTable
-from tests.unit.kv.test_ends import Tables, both as with_ends
-from tests.unit.kv.test_kv import Machine, ask, both as machines
+from tests.support.kv import Machine, ask, both as machines
+from tests.support.kv_tables import Tables, both as with_ends
 
 TWINS = [pytest.param(PyTable, id="pure")]
 if importlib.util.find_spec("epaxos._ext.kv"):

@@ -22,17 +22,11 @@ from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import format_float, parse_float
 from epaxos.kv.keyspace.store import MAX_MARKS
 from epaxos.kv.machine import OPERATIONS
-from epaxos.kv.parse.commands import plan
 from epaxos.kv.saved import save_records
-from tests.e2e.redis_stream import Stream
-from tests.unit.kv.test_kv import LIMITS, TWINS, Machine, batch, both
+from tests.support.kv import TWINS, Machine, batch, both
+from tests.support.kv_types import command, random_commands
 
 ALICE, BOB = b"a" * 16, b"b" * 16
-
-
-def command(*words: bytes) -> Command | None:
-    planned = plan(words, LIMITS)
-    return planned if type(planned) is tuple else None
 
 
 def ask(kv: Any, *texts: str) -> list[bytes]:
@@ -46,11 +40,6 @@ def apply(kv: Any, packed: Command) -> bytes:
     (reply,) = kv.apply_batch(batch(packed), [1])
     assert isinstance(reply, bytes)
     return reply
-
-
-def random_commands(seed: int, count: int) -> list[Command]:
-    stream = Stream(seed)
-    return [each for each in (command(*stream.next()) for _ in range(count)) if each]
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -18,7 +18,7 @@ from epaxos.kv.server.context import Client, Context, Server, Traffic
 from epaxos.kv.server.local import answer
 from epaxos.kv.server.shares import Shares
 from epaxos.security.users import Users
-from tests.integration.fake_replica import FakeReplica
+from tests.support.fake_replica import FakeReplica
 
 LIMITS = ParseLimits.of(LimitsConfig())
 BAD_NAME = b"-ERR Client names cannot contain spaces, newlines or special characters.\r\n"

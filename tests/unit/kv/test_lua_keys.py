@@ -10,8 +10,8 @@ from epaxos.command import WHOLE
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.scripting.scripts import compiled, key_places
-from tests.unit.kv.test_kv import LIMITS
-from tests.unit.kv.test_scripts import VOCABULARY
+from tests.support.kv import LIMITS
+from tests.support.kv_scripts import VOCABULARY
 
 PROVED = (
     "return 1",

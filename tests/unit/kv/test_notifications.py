@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from epaxos.kv.keyspace.channels import CHANNEL, Message
-from tests.unit.kv.test_kv import TWINS
-from tests.unit.kv.test_kv_lifetimes import T, ask
+from tests.support.kv import TWINS
+from tests.support.kv_timed import T, ask
 
 
 @pytest.mark.parametrize("twin", TWINS)

@@ -11,8 +11,8 @@ import pytest
 from epaxos.kv.keyspace import order
 from epaxos.kv.keyspace.members import Members
 from epaxos.testing.byhand import ByHand
-from tests.unit.kv.test_budget import ask, batch
-from tests.unit.kv.test_kv import Machine, both, command
+from tests.support.kv import Machine, both, command
+from tests.support.kv_budget import ask, batch
 
 
 @pytest.mark.parametrize("kind", dict.fromkeys([order.PyOrder, order.Order]))

@@ -20,7 +20,7 @@ from epaxos.kv.scripting import scripts
 from epaxos.packing import encode_run
 from tests.fuzz.lua import batch_of, check
 from tests.fuzz.lua_costs import HEAVY, LIGHT
-from tests.unit.kv.test_scripts import evaluated
+from tests.support.kv_scripts import evaluated
 
 UNDONE = b"-ERR the script was undone: "
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.command import READ, WHOLE, Batch, Command, Entry, whole
+from epaxos.command import WHOLE, Batch, Command, Entry, whole
 from epaxos.errors import MachineError
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.operations import pack_words
@@ -22,20 +22,14 @@ from epaxos.kv.scripting import stored
 from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import encode_run
 from tests.e2e.redis_stream import Stream
-from tests.unit.kv.test_kv import SECRET, TWINS
-from tests.unit.kv.test_kv_frozen import alive
-from tests.unit.kv.test_kv_types import command
+from tests.support.kv import SECRET, TWINS, alive
+from tests.support.kv_scripts import VOCABULARY, evaluated
+from tests.support.kv_types import command
 
 pytestmark = pytest.mark.parametrize("make", TWINS)
 
 LOOP = "local s = ('a'):rep(1e6) while true do s:find('b') end"
 NOW_MS = 1_700_000_000_000
-
-
-def evaluated(source: str, *keys: bytes, args: tuple[bytes, ...] = (), op: int = Op.EVAL) -> Command:
-    payload = pack_words((source.encode(), b"%d" % len(keys), *keys, *args))
-    flags = READ if op == Op.EVAL_RO or not keys else 0
-    return tuple(Entry(op, flags, key, b"" if i else payload) for i, key in enumerate(keys or (b"",)))
 
 
 def run(kv: Any, *commands: Command, time_ms: int = NOW_MS, version: int = 3) -> list[bytes]:
@@ -196,10 +190,6 @@ def test_a_fault_of_the_interpreter_undoes_the_script_and_stops_no_replica(
         assert reply == b"-ERR the script was undone: the interpreter has a fault\r\n"
         assert len(kv) == 0
     assert run(kv, evaluated(source, b"k")) == [b":1\r\n"]
-
-
-VOCABULARY = """help k s 0 1 -1 * + - $ > ( [a 0-0 count block match limit ex px nx xx get id create info stream
-    groups withscores weights store left right before by maxlen ~ = minid setname load exists a b nan inf 1.5"""
 
 
 def test_no_words_in_a_call_stop_the_replica(make: Any) -> None:

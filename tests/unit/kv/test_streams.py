@@ -10,8 +10,8 @@ import pytest
 from epaxos.errors import StorageError
 from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.saved_stream import load_stream, stream_words
-from tests.unit.kv.test_kv import Machine, both
-from tests.unit.kv.test_kv_lifetimes import ask
+from tests.support.kv import Machine, both
+from tests.support.kv_timed import ask
 
 BEFORE_STREAMS = (
     b"epaxkv\x00\x02\x05\x00\x00\x00\x00\x00\x00\x00"

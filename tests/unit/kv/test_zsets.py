@@ -14,8 +14,8 @@ from epaxos.kv.keyspace import sorted_set
 from epaxos.kv.keyspace.numbers import parse_double, read_double
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
 from epaxos.machines.interface import Unanswered
-from tests.unit.kv.test_kv import Machine, ask, both
-from tests.unit.kv.test_kv_lifetimes import T, as_write, ask as ask_at, command
+from tests.support.kv import Machine, ask, both, command
+from tests.support.kv_timed import T, as_write, ask as ask_at
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from epaxos.protocols.epaxos.messages import ValidatePart
 from epaxos.protocols.epaxos.state import Instance, State
 from epaxos.protocols.interface import PeerDown, Receive
 from epaxos.testing.byhand import ByHand, Waiter, set_
-from tests.unit.kv.test_kv import command
+from tests.support.kv import command
 
 A, B, C, D, E = range(5)
 SURVIVORS = (A, B, C)

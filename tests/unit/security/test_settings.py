@@ -14,8 +14,8 @@ from epaxos.cli.app import run
 from epaxos.config.security import Secret
 from epaxos.security.certificates import load
 from epaxos.security.users import Users, needs_admin
-from tests.certificates import secured, spoil
 from tests.conftest import ClusterText, MakeConfig
+from tests.support.certificates import secured, spoil
 
 USER = '[[user]]\nname = "app"\nrole = "write"\npassword = "98765"\n'
 

@@ -45,7 +45,8 @@ class FakeReplica:
     config = Config.parse(ALONE)
     tls = Tls(config, "CA", Log("CA", out=io.StringIO()))
 
-    def __init__(self, *, holding: bool = False) -> None:
+    def __init__(self, *, holding: bool = False, config: Config = config) -> None:
+        self.config = config
         self.dispatcher = self
         self.kv = Kv()
         self.machine = self.kv

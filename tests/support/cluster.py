@@ -1,19 +1,24 @@
-"""What the tests of the shell in virtual time share: a machine that remembers, a strike behind any step."""
+"""Clusters of whole replicas in virtual time: `running` starts one, and the rest drives and checks it."""
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from typing import Any
 
+import pytest
 import trio
 
 import epaxos
+from epaxos.config import Address, Config
 from epaxos.replica import Replica
 from epaxos.shell.pools import RunPool, TaskPool
 from epaxos.shell.proposals import Proposal
-from epaxos.testing.virtual.cluster import VirtualCluster
+from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+
+Cluster = VirtualCluster[Any]
 
 DELAY_US = 20_000
 SYNC_US = 1_000
@@ -52,6 +57,26 @@ def set_world(cluster: VirtualCluster[Any]) -> None:
     cluster.network.delay(us=DELAY_US)
     for disk in cluster.disks.values():
         disk.sync_us = SYNC_US
+
+
+@asynccontextmanager
+async def running(config: Config, machine: Callable[[], Any] = History, *, seed: int = 0) -> AsyncIterator[Cluster]:
+    """Start all replicas as in `set_world`, and wait for their links. The block has ten minutes of virtual time."""
+    async with open_cluster(config, machine, seed=seed) as cluster:
+        with trio.fail_after(600):
+            set_world(cluster)
+            await cluster.start()
+            await linked(cluster)
+            yield cluster
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Return when the condition holds."""
+    for _ in range(600):
+        if condition():
+            return
+        await trio.sleep(0.1)
+    raise TimeoutError("not within a minute of virtual time")
 
 
 class Outcomes:
@@ -146,3 +171,45 @@ async def quiet(cluster: VirtualCluster[Any]) -> None:
 def tasks() -> int:
     """How many tasks there are."""
     return trio.lowlevel.current_statistics().tasks_living
+
+
+KIB = 1 << 10
+
+
+def small(text: str, protocol: str = "epaxos", **limits: int) -> Config:
+    """Return the configuration with frequent checkpoints and little patience."""
+    config = Config.parse(text)
+    often = {"checkpoint_bytes": 64 * KIB, "snapshot_step_bytes": 64 * KIB}
+    limits = {**often, "log_bytes": 0, "away_bytes": 0, **limits}
+    return replace(config, protocol=protocol, limits=replace(config.limits, **limits))
+
+
+async def write(cluster: VirtualCluster[History], name: str, first: int, count: int) -> None:
+    for number in range(first, first + count):
+        await cluster.replicas[name].propose(b"%d" % number + bytes(4 * KIB), writes=[b"k"])
+
+
+class Unsure(History):
+    """A machine whose state depends on something else than its commands."""
+
+    wrong = False
+
+    def save(self) -> Iterable[bytes]:
+        return [*super().save(), *([b"1:?"] if self.wrong else [])]
+
+
+SETTLE_S = 5
+NOWHERE = Address("nowhere.test", 1)
+
+
+def refuse_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *calls: tuple[str, str]) -> None:
+    """Refuse these (caller, called), as a firewall does. Calls in the other direction succeed."""
+    dial, names = cluster.network.dial, cluster.config.names
+
+    async def filtered(me: int, peer: Any) -> Any:
+        called = cluster.network.addresses.get(peer, me) if isinstance(peer, Address) else peer
+        return await dial(me, NOWHERE if (names[me], names[called]) in calls else peer)
+
+    monkeypatch.setattr(cluster.network, "dial", filtered)
+    for pair in calls:
+        cluster.network.reset(*pair)

@@ -1,37 +1,11 @@
-"""What the tests of changing members share."""
+"""Steps of the tests that change the members of a virtual cluster."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from typing import Any
 
-import trio
-
-from epaxos.config import Config
-from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.integration.virtual import History, linked, set_world
-
-Cluster = VirtualCluster[Any]
-
-
-@asynccontextmanager
-async def running(config: Config, machine: Callable[[], Any] = History) -> AsyncIterator[Cluster]:
-    async with open_cluster(config, machine) as cluster:
-        with trio.fail_after(600):
-            set_world(cluster)
-            await cluster.start()
-            await linked(cluster)
-            yield cluster
-
-
-async def until(condition: Callable[[], object]) -> None:
-    for _ in range(600):
-        if condition():
-            return
-        await trio.sleep(0.1)
-    raise TimeoutError("not within a minute of virtual time")
+from tests.support.cluster import Cluster
 
 
 def join(cluster: Cluster, place: str, name: str | None = None, **options: Any) -> None:

@@ -1,0 +1,34 @@
+"""Embedded replicas on real directories, and backups of them."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+
+import epaxos
+from epaxos.bench.harness.ports import free_ports
+from epaxos.config import Config
+from epaxos.observe.log import Log
+from tests.conftest import WITHIN_S
+from tests.support.cluster import History
+
+PATIENT = f"[limits]\nrequest_timeout_ms = {int(WITHIN_S * 1000)}\n"
+
+
+@pytest.fixture
+def configure(cluster_text, tmp_path, monkeypatch):
+    """Returns the configuration of `n` replicas. Paths are relative to a new folder."""
+    monkeypatch.chdir(tmp_path)
+    return lambda n, limits="": Config.parse(cluster_text(n, ports=free_ports(2 * n), extra=PATIENT + limits))
+
+
+def opened(config, name, folder, machine=History, out=None, **options):
+    log = Log(name, config.names, out=out or io.StringIO(), form="json")
+    return epaxos.open_replica(config, name, machine, data=f"{folder}/{name}", log=log, **options)
+
+
+async def back_up(config, machine=History):
+    async with opened(config, "CA", "old", machine) as replica:
+        await replica.propose(b"one")
+        await replica.backup("backup")

@@ -1,0 +1,31 @@
+"""The tables of keys and of their expiry times, compiled and pure."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+from typing import Any
+
+import pytest
+
+from epaxos.kv.keyspace.ends import Ends
+from epaxos.kv.keyspace.table import PyTable
+
+Tables = tuple[Any, Any]
+"""The keys with their values, and their ends."""
+
+
+def pure() -> Tables:
+    return PyTable(), Ends()
+
+
+def compiled() -> Tables:
+    module = importlib.import_module("epaxos._ext.kv")
+    values = module.Table()
+    return values, module.Ends(values)
+
+
+TWINS = [pytest.param(pure, id="pure")]
+if importlib.util.find_spec("epaxos._ext.kv"):
+    TWINS.append(pytest.param(compiled, id="compiled"))
+both = pytest.mark.parametrize("make", TWINS)
