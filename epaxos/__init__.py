@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from epaxos.embedding.foreign import SyncReplica
     from epaxos.embedding.opening import open_replica
     from epaxos.embedding.proxy import replica_of, replicate, stale
+    from epaxos.embedding.ready_made import ReplicatedCounter, ReplicatedDict, ReplicatedLock, ReplicatedQueue
     from epaxos.embedding.replicated import Replicated, reads, writes
     from epaxos.embedding.state import state_of
     from epaxos.engine.apply.applied_log import LogEntry
@@ -65,6 +66,10 @@ __all__ = [
     "Rejected",
     "Replica",
     "Replicated",
+    "ReplicatedCounter",
+    "ReplicatedDict",
+    "ReplicatedLock",
+    "ReplicatedQueue",
     "ResponseError",
     "Snapshot",
     "Stale",
@@ -112,6 +117,10 @@ _HOMES: Final = {
     "Rejected": "epaxos.errors",
     "Replica": "epaxos.replica",
     "Replicated": "epaxos.embedding.replicated",
+    "ReplicatedCounter": "epaxos.embedding.ready_made",
+    "ReplicatedDict": "epaxos.embedding.ready_made",
+    "ReplicatedLock": "epaxos.embedding.ready_made",
+    "ReplicatedQueue": "epaxos.embedding.ready_made",
     "ResponseError": "epaxos.client",
     "Snapshot": "epaxos.shell.consumer",
     "Stale": "epaxos.client",

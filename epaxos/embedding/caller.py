@@ -12,10 +12,11 @@ from typing import Any, Final, cast
 import cbor2
 import trio
 
-from epaxos.embedding.commands import HEADER_SINCE, SEED_BYTES, array_of, command_of
+from epaxos.embedding.commands import SEED_BYTES, Header, command_of
 from epaxos.embedding.deploys import obstacle
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.schema import Schema
+from epaxos.embedding.values import VALUES_SINCE
 from epaxos.errors import Rejected, Unknown
 from epaxos.machines.opaque import opaque_query, result_of
 from epaxos.packing import encode_run
@@ -82,7 +83,7 @@ class Caller:
         """True while a replica may run 0.2.0, so that calls must have its format. Any thread may ask."""
         if self._is_legacy:
             with suppress(Rejected):  # the replica is loading a snapshot
-                self._is_legacy = self.replica.cluster_version < HEADER_SINCE
+                self._is_legacy = self.replica.cluster_version < VALUES_SINCE
         return self._is_legacy
 
     async def ask(self, calls: Sequence[bytes], keys: list[bytes], writes: bool, stale: bool = False) -> list[Any]:
@@ -103,11 +104,9 @@ class Caller:
 
     def _command(self, calls: Sequence[bytes], keys: list[bytes], default_ms: int = 0) -> bytes:
         """Return the command for one attempt. Raises Rejected while the cluster time is unknown."""
-        if self.is_legacy():
-            return array_of(calls)
         if not (time_ms := self._dispatcher.cluster_time_ms() or default_ms):
             raise Rejected("no_quorum", "no clocks of a majority are known: is a majority up? See `epaxos status`")
-        return command_of(calls, time_ms, next(self._seeds).to_bytes(SEED_BYTES), keys)
+        return command_of(calls, Header(time_ms, next(self._seeds).to_bytes(SEED_BYTES), keys, self.is_legacy()))
 
     async def _read(self, calls: Sequence[bytes], keys: list[bytes]) -> bytes:
         return await self.replica.read(self._command(calls, keys), reads=keys)

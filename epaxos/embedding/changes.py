@@ -15,6 +15,7 @@ from epaxos.embedding.proxy import Proxy, binding_of
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import Schema, schema_of
 from epaxos.engine.apply.applied_log import LogEntry
+from epaxos.errors import Unknown
 
 
 class _Fields(NamedTuple):
@@ -34,9 +35,10 @@ class Call(_Fields):
     result: Any = None
     """The value that the method has returned."""
     error: Exception | None = None
-    """The exception that the method has raised, or None."""
-    has_outcome: bool = False
-    """False if the log lacks `result` and `error`: below cluster version 4, and for results above 1 MiB."""
+    """The exception that the method has raised, or None if it has returned.
+
+    It is `Unknown` if the log lacks the outcome: before the upgrade from 0.2.0 was finished, or above 1 MiB.
+    """
     checkpoint: int = 0
     """The last checkpoint before the call. `follow(handle, checkpoint=…)` continues from there, at any replica."""
     cursor: str = ""
@@ -56,9 +58,11 @@ def _calls(schema: Schema, entry: LogEntry) -> list[Call]:
         bound.apply_defaults()
         calls.append(call := Call(f"{entry.id}.{number}", method.name, dict(bound.arguments)))
         call.checkpoint = entry.checkpoint
+        if entry.reply is None:
+            call.error = Unknown("the call has run, but the log lacks its outcome")
     if calls and entry.reply is not None:
         for call, outcome in zip(calls, cbor2.loads(entry.reply), strict=True):
-            call.has_outcome, call.error = True, error_of(schema.codec, outcome)
+            call.error = error_of(schema.codec, outcome)
             if call.error is None:
                 call.result = schema.codec.restore(outcome)
     return calls

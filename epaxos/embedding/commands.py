@@ -1,8 +1,10 @@
 """The command that carries calls of a replicated object through the log.
 
 A command is a CBOR array of calls, and a call is `[method, [argument, …]]`, with a map of keyword arguments as a third
-item if there are any. From cluster version 4 on, a `Header` precedes the calls. The reply is the array of the calls'
-outcomes (`outcomes.py`).
+item if there are any. The reply is the array of the calls' outcomes (`outcomes.py`).
+
+The first call has a fourth item, the command's `Header`. 0.2.0 sends none and ignores it, so it needs no cluster
+version. That matters to a new cluster, which has the newest version only once all its members have met.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ from typing import Any, Final, NamedTuple
 import cbor2
 
 from epaxos import cbor
+from epaxos.accel import quick
 
-HEADER_SINCE: Final = 4
-"""The cluster version from which on commands have a header."""
 SEED_BYTES: Final = 16
+_TWO_ITEMS: Final = 0x82
 
 
+@quick
 class Header(NamedTuple):
     """The values that the proposing replica chooses for a command. `decided.py` derives time and chance from them."""
 
@@ -28,6 +31,8 @@ class Header(NamedTuple):
     """Random bytes that no other command has."""
     keys: Sequence[bytes]
     """The keys of all calls. Without any the command conflicts with every other."""
+    is_legacy: bool
+    """True if the cluster version is below 4, so that the reply and the snapshots must have the formats of 0.2.0."""
 
 
 def array_of(items: Sequence[bytes]) -> bytes:
@@ -36,13 +41,14 @@ def array_of(items: Sequence[bytes]) -> bytes:
     return b"".join([bytes([0x80 | count[0]]), count[1:], *items])
 
 
-def command_of(calls: Sequence[bytes], time_ms: int, seed: bytes, keys: Sequence[bytes]) -> bytes:
-    """Return the command of encoded calls, with a header of the other arguments."""
-    return array_of([cbor.dumps((time_ms, seed, keys)), *calls])
+def command_of(calls: Sequence[bytes], header: Header) -> bytes:
+    """Return the command of encoded calls. The head of the first becomes that of an array of four items."""
+    no_keywords = b"\xa0" if calls[0][0] == _TWO_ITEMS else b""
+    return array_of([b"".join((b"\x84", calls[0][1:], no_keywords, cbor.dumps(tuple(header)))), *calls[1:]])
 
 
-def parse(command: bytes) -> tuple[list[Any] | None, list[list[Any]]]:
-    """Return the fields of a command's header, if it has one, and its calls. Other bytes have no calls."""
+def parse(command: bytes) -> tuple[Header | None, list[list[Any]]]:
+    """Return a command's header, if it has one, and its calls. Other bytes have no calls."""
     try:
         items = cbor2.loads(command)
     except cbor2.CBORDecodeError as error:
@@ -51,7 +57,4 @@ def parse(command: bytes) -> tuple[list[Any] | None, list[list[Any]]]:
         return None, []
     if type(items) is not list or not items or not all(type(item) is list and len(item) > 1 for item in items):
         return None, []
-    first = items[0]
-    if len(first) == len(Header._fields) and type(first[0]) is int and type(first[2]) is list:
-        return first, items[1:]
-    return None, items
+    return Header(*items[0].pop()) if len(items[0]) == 4 else None, items

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from epaxos.embedding.commands import HEADER_SINCE, Header
+from epaxos.embedding.commands import Header
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _FLOAT_BITS: Final = 53
@@ -48,9 +48,14 @@ class KeyClock:
         else:
             self._floor_ms, self.times_ms = self._latest_ms, {}
 
+    @property
+    def is_used(self) -> bool:
+        """True once a write has asked for the time."""
+        return self._latest_ms > 0
+
     def save(self) -> list[Any] | None:
-        """Return a copy for a snapshot, or None if no write has asked for the time."""
-        return [self._floor_ms, dict(self.times_ms)] if self._latest_ms else None
+        """Return a copy for a snapshot, or None if the clock is not used."""
+        return [self._floor_ms, dict(self.times_ms)] if self.is_used else None
 
 
 class Decided:
@@ -58,7 +63,7 @@ class Decided:
 
     __slots__ = ("header", "_clock", "_writes", "_now", "_draws")  # fmt: skip
 
-    def __init__(self, header: list[Any] | None, clock: KeyClock, writes: bool) -> None:
+    def __init__(self, header: Header | None, clock: KeyClock, writes: bool) -> None:
         self.header = header
         self._clock = clock
         self._writes = writes
@@ -112,11 +117,11 @@ def uuid() -> UUID:
 def _running(name: str, local: str) -> tuple[Decided, Header]:
     running = RUNNING.get()
     if running is not None and running.header is not None:
-        return running, Header(*running.header)
+        return running, running.header
     called = f"{sys._getframe(2).f_code.co_qualname} called epaxos.{name}()"
     if running is None:
         raise RuntimeError(
             f"{called} outside of a call that a replica applies. Use it in a method with `@epaxos.writes` or "
             f"`@epaxos.reads`, through the handle of `epaxos.replicate`; elsewhere use {local}"
         )
-    raise RuntimeError(f"{called}, which needs cluster version {HEADER_SINCE}: run `epaxos finish-upgrade` first")
+    raise RuntimeError(f"{called} in a call from epaxos 0.2.0, which has no time and no seed: use it in a new method")

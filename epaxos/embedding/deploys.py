@@ -18,14 +18,14 @@ import cbor2
 from epaxos.embedding.schema import Schema
 from epaxos.embedding.values import SCALARS, lacking
 
-_KINDS: Final = {int(kind): kind for kind in type(Parameter.KEYWORD_ONLY)}
+_KIND: Final[Any] = type(Parameter.KEYWORD_ONLY)
 
 
 def capabilities_of(schema: Schema) -> bytes:
     """Return the capabilities of a class. Reads are left out, since no other replica needs to run them."""
     methods = {
         name: [[each.name, int(each.kind), _default(each)] for each in method.signature.parameters.values()]
-        for name, method in sorted(schema.methods.items())
+        for name, method in sorted(schema.logged.items())
         if method.writes
     }
     return zlib.compress(cbor2.dumps({"methods": methods, "names": sorted(schema.codec.names())}))
@@ -43,7 +43,7 @@ def _read(capabilities: bytes) -> tuple[dict[str, Signature], frozenset[str]]:
     """Return the signatures, whose defaults are the texts of `_default`, and the names."""
     found = cbor2.loads(zlib.decompress(capabilities))
     signatures = {
-        method: Signature([Parameter(name, _KINDS[kind], default=text or Parameter.empty) for name, kind, text in rows])
+        method: Signature([Parameter(name, _KIND(kind), default=text or Parameter.empty) for name, kind, text in rows])
         for method, rows in found["methods"].items()
     }
     return signatures, frozenset(found["names"])
@@ -56,14 +56,14 @@ def obstacle(schema: Schema, call: bytes, voters: Mapping[str, bytes]) -> str:
     if not found:
         return ""
     causes = "; ".join(f"{voter} {why}" for voter, why in found.items())
-    return f"not every voter can run this call of {schema.methods[decoded[0]]} yet: {causes}. Finish the deploy first"
+    return f"not every voter can run this call of {schema.logged[decoded[0]]} yet: {causes}. Finish the deploy first"
 
 
 def _lacking(schema: Schema, call: bytes, decoded: list[Any], capabilities: bytes) -> str:
     signatures, names = _read(capabilities)
-    method = schema.methods[decoded[0]]
+    method = schema.logged[decoded[0]]
     args, kwargs = range(len(decoded[1])), {name: name for name in decoded[2]} if len(decoded) > 2 else {}
-    if (signature := signatures.get(method.name)) is None:
+    if (signature := signatures.get(decoded[0])) is None:
         return "lacks the method"
     try:
         theirs = signature.bind(*args, **kwargs).arguments

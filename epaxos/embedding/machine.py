@@ -13,7 +13,7 @@ from epaxos.embedding.decided import RUNNING, Decided, KeyClock
 from epaxos.embedding.deploys import capabilities_of
 from epaxos.embedding.method import SIMPLE, Method
 from epaxos.embedding.outcomes import is_host_failure, raised
-from epaxos.embedding.replicated import Replicated
+from epaxos.embedding.replicated import Replicated, options_of
 from epaxos.embedding.schema import Schema, schema_of
 from epaxos.embedding.state import ObjectState
 from epaxos.embedding.values import SCALARS
@@ -46,17 +46,18 @@ class ObjectMachine(DescribedMachine):
         if not calls:
             raise Refused("this replica runs a replicated object: call its methods instead of proposing bytes")
         writes = method_of(self._schema, calls[0]).writes  # reads and writes share no command
-        if writes and header is not None:
-            self.stored.is_legacy = False
-            if not header[2]:
-                self.clock.advance(0, ())
+        is_legacy = header is None or header.is_legacy
+        if writes and header is not None and not header.keys:
+            self.clock.advance(0, ())
         outline = None if writes else _outline(self.state)
         self.commands += 1
         began_s, token = perf_counter(), RUNNING.set(Decided(header, self.clock, writes))
         try:
-            reply = array_of([self._call(call, header is None) for call in calls])
+            reply = array_of([self._call(call, is_legacy) for call in calls])
         finally:
             RUNNING.reset(token)
+        if writes and (not is_legacy or self.clock.is_used):  # a class that asks for the time cannot run on 0.2.0
+            self.stored.is_legacy = False
         if (took_s := perf_counter() - began_s) >= SLOW_S:
             text = f"ran for {took_s:.1f} s, in which the replica answered neither calls nor peers"
             self._warn("slow_method", calls, f"{text}: do long work outside of the method, or in several calls")
@@ -78,12 +79,12 @@ class ObjectMachine(DescribedMachine):
                     raise MachineError(f"{method} raised {error!r}, which depends on the host") from error
             if isinstance(error, TypeError):
                 method.bind_logged(args, kwargs)
-            return raised(error, self._dumps(is_legacy), is_whole=not is_legacy)
+            return raised(error, self._dumps(is_legacy), is_legacy=is_legacy)
         try:
             return cbor.dumps(result) if type(result) in SIMPLE else self._dumps(is_legacy)(result)
         except (TypeError, ValueError, AttributeError) as error:
             failure = TypeError(f"{method} was applied, but has no result: {error}")
-            return raised(failure, self._dumps(is_legacy), is_whole=False)
+            return raised(failure, self._dumps(is_legacy), is_legacy=True)
 
     def _dumps(self, is_legacy: bool) -> Callable[[Any], bytes]:
         codec = self._schema.codec
@@ -107,7 +108,10 @@ class ObjectMachine(DescribedMachine):
 def _outline(state: Replicated) -> list[object]:
     """Return the identity or the size of each attribute. A change deeper down shows when states are compared."""
     outline: list[object] = []
-    for value in vars(state).values():
+    transient = options_of(type(state)).transient
+    for name, value in vars(state).items():
+        if name in transient:
+            continue
         if isinstance(value, Replicated):
             outline += _outline(value)
         else:
@@ -117,14 +121,14 @@ def _outline(state: Replicated) -> list[object]:
 
 def method_of(schema: Schema, call: list[Any]) -> Method:
     """Return the method of a call in the log. Raises MachineError if the class lacks it."""
-    if (method := schema.methods.get(call[0])) is None:
+    if (method := schema.logged.get(call[0])) is None:
         raise MachineError(f"{schema.cls.__name__} has no method {call[0]!r} here: run the release that has it")
     return method
 
 
 def decode(schema: Schema, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
     """Return the method and the arguments of a call in the log. Raises MachineError or UnknownType."""
-    method, args = schema.methods.get(call[0]) or method_of(schema, call), call[1]
+    method, args = schema.logged.get(call[0]) or method_of(schema, call), call[1]
     if not SCALARS.issuperset(map(type, args)):
         args = schema.codec.restore(args)
     return method, args, schema.codec.restore(call[2]) if len(call) > 2 else {}

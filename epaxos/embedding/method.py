@@ -29,9 +29,13 @@ SIMPLE: Final = SCALARS - {float}
 class Method:
     """One replicated method."""
 
-    def __init__(self, name: str, function: Callable[..., Any], access: Access, codec: Codec) -> None:
-        """The `name` of a method of a nested object begins with the path of that object, as in `jobs.put`."""
+    def __init__(self, name: str, logged_name: str, function: Callable[..., Any], access: Access, codec: Codec) -> None:
+        """The `name` of a method of a nested object begins with the path of that object, as in `jobs.put`.
+
+        Calls carry the `logged_name`, whose path has the stored names of the attributes, so that those can be renamed.
+        """
         self.name = name
+        self.logged_name = logged_name
         self.part = attrgetter(name.rpartition(".")[0]) if "." in name else None
         """The function that finds the nested object in the state, or None for a method of the class itself."""
         self.function = function
@@ -78,10 +82,10 @@ class Method:
         if kwargs or len(args) != self._arity or not all(map(isinstance, args, self._classes.values())):
             values = self._checked(args, kwargs)
         if not kwargs and SIMPLE.issuperset(map(type, args)):
-            data = cbor.dumps((self.name, args))
+            data = cbor.dumps((self.logged_name, args))
         else:
             dumps = self._codec.dumps_legacy if is_legacy else self._codec.dumps
-            data = dumps([self.name, list(args), kwargs] if kwargs else [self.name, list(args)])
+            data = dumps([self.logged_name, list(args), *([kwargs] if kwargs else [])])
         keys: list[bytes] = []
         for place in self._places:
             _add_keys(values[place], keys, self._codec)

@@ -1,8 +1,8 @@
 """The outcome of a call: its result, or its exception as data that the caller raises again.
 
 An exception has the tag `_RAISED` and the content `[classes, text, fields]`. `classes` is the `[module, name]` of its
-class and of each base, and `fields` the encoding of `[args, attributes]`, or null. In the reply to a command with a
-header, two more items follow: the frames of its traceback, and a list of its cause and the members of a group.
+class and of each base, and `fields` the encoding of `[args, attributes]`. A note among the attributes has the frames of
+its traceback. From cluster version 4 on, its cause or null follows, and then the members of an exception group.
 """
 
 from __future__ import annotations
@@ -48,28 +48,29 @@ def is_host_failure(error: BaseException) -> bool:
     return is_library or frame.f_code.co_code[innermost.tb_lasti] != _RAISE
 
 
-def raised(error: BaseException, dumps: Callable[[Any], bytes], *, is_whole: bool) -> bytes:
-    """Return the outcome of a call that has raised. Only an outcome that `is_whole` has the traceback and the cause."""
-    return cbor2.dumps(cbor2.CBORTag(_RAISED, _content(error, dumps, NESTING_MAX if is_whole else None)))
+def raised(error: BaseException, dumps: Callable[[Any], bytes], *, is_legacy: bool) -> bytes:
+    """Return the outcome of a call that has raised. One that `is_legacy` has no other exceptions in it."""
+    return cbor2.dumps(cbor2.CBORTag(_RAISED, _content(error, dumps, 0 if is_legacy else NESTING_MAX)))
 
 
-def _content(error: BaseException, dumps: Callable[[Any], bytes], nesting: int | None) -> list[Any]:
+def _content(error: BaseException, dumps: Callable[[Any], bytes], nesting: int) -> list[Any]:
     content = [[[each.__module__, each.__qualname__] for each in type(error).__mro__], _text(error)]
     args = error.args[:1] if isinstance(error, BaseExceptionGroup) else error.args
     if isinstance(error, OSError) and error.filename is not None:
         args = (error.errno, error.strerror, error.filename, None, error.filename2)
     attributes = {name: getattr(error, name) for name in _slots(type(error)) if hasattr(error, name)} | vars(error)
+    if frames := _frames(error):
+        attributes["__notes__"] = [*attributes.get("__notes__", ()), "\n".join(("The replica raised it at:", *frames))]
     try:
         fields = dumps([args, attributes])
     except _UNENCODABLE:
         kept = {name: _or_text(value, dumps) for name, value in attributes.items()}
         fields = dumps([tuple(_or_text(each, dumps) for each in args), kept])
-    if nesting is None:
+    if not nesting:
         return [*content, fields]
     cause = error.__cause__ if error.__suppress_context__ else error.__context__
-    related = [cause, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())] if nesting else [None]
-    nested = [None if each is None else _content(each, dumps, nesting - 1) for each in related]
-    return [*content, fields, _frames(error), nested]
+    related = [cause, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())]
+    return [*content, fields, *(None if each is None else _content(each, dumps, nesting - 1) for each in related)]
 
 
 def _slots(kind: type) -> Iterator[str]:
@@ -118,19 +119,19 @@ def result_of(codec: Codec, outcome: Any) -> Any:
 
 def _rebuilt(codec: Codec, content: Any) -> Exception:
     """Return the exception of the first class that can be found and made. No `__init__` of the program runs."""
-    classes, text, fields, frames, (cause, *members) = content if len(content) > 3 else (*content, (), [None])
+    classes, text, fields, *related = content
+    cause, *members = related or [None]
     args, attributes = ((text,), {}) if fields is None else codec.loads(fields)
     if members:
         args = (*args, [_rebuilt(codec, each) for each in members])
     error: Exception = Refused(f"{classes[0][1]}: {text}")  # SystemExit and the like would end the caller's program
+    vars(error)["__notes__"] = attributes.get("__notes__", [])
     for module, name in classes:
         with suppress(KeyError, AttributeError, TypeError):
             kind: Any = functools.reduce(getattr, name.split("."), sys.modules[module])
             if issubclass(kind, Exception) and not issubclass(kind, Rejected | Unknown):  # the call was applied
                 error = _made(kind, args, attributes)
                 break
-    if frames:
-        vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), "\n".join(("The replica raised it at:", *frames))]
     if cause is not None:
         object.__setattr__(error, "__cause__", _rebuilt(codec, cause))
     return error

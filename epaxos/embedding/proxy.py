@@ -140,7 +140,7 @@ def _awaited(schema: Schema, caller: Caller, replica: Replica, ask: _Ask, ask_al
     """`ask` may group calls, and `ask_alone` is as `Caller.ask_one`."""
 
     def bind(method: Method, is_stale: bool) -> Any:
-        asking = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else ask
+        asking: _Ask = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else ask
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             data, keys = method.encode(args, kwargs, caller.is_legacy())

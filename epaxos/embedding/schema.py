@@ -38,11 +38,15 @@ class Schema:
         stored_as = {new: old for each in reversed(options) for new, old in each.stored_as.items() if new in types}
         self.codec = Codec(records, converters, stored_as)
         self.methods = {
-            (dotted := f"{path}.{name}" if path else name): Method(dotted, function, access, self.codec)
+            (dotted := f"{path}.{name}" if path else name): Method(
+                dotted, _stored_prefix(objects, path) + name, function, access, self.codec
+            )
             for path, each in objects.items()
             for name, function in inspect.getmembers(type(each))
             if (access := access_of(function))
         }
+        self.logged = {method.logged_name: method for method in self.methods.values()}
+        """The methods by the names that their calls carry."""
         if not self.methods:
             raise TypeError(f"{self.cls.__name__} has no method with `@epaxos.writes` or `@epaxos.reads`")
 
@@ -69,6 +73,14 @@ def _objects(root: Replicated, path: str, paths: dict[int, str]) -> Iterator[tup
     for name, value in vars(root).items():
         if isinstance(value, Replicated) and name not in options_of(type(root)).transient:
             yield from _objects(value, f"{path}.{name}" if path else name, paths)
+
+
+def _stored_prefix(objects: dict[str, Replicated], path: str) -> str:
+    """Return the path of an object by the stored names of its attributes, with a dot behind each."""
+    if not path:
+        return ""
+    outer, _, name = path.rpartition(".")
+    return f"{_stored_prefix(objects, outer)}{options_of(type(objects[outer])).stored_as.get(name, name)}."
 
 
 def _attributes(new: Replicated) -> frozenset[str]:

@@ -20,7 +20,7 @@ from epaxos.protocols.interface import LogView
 KEY: Final = b"p"
 """The key of the record. Value: a CBOR map from the name of each other voter to its capabilities."""
 STORED_SINCE: Final = 4
-"""The cluster version from which on the record is written. An earlier release would let it go stale."""
+"""The record is written once the replica has agreed to this cluster version, since earlier releases lack it."""
 
 
 class PeerCapabilities:
@@ -48,6 +48,6 @@ class PeerCapabilities:
         reported = {peer.name: peer.report.capabilities or self._known.get(peer.name) for peer in self._roster.others()}
         self._known = {name: theirs for name, theirs in reported.items() if theirs}
         self.differing = {name: theirs for name, theirs in self._known.items() if theirs != self._own}
-        if self._known != self._stored and self._version.number >= STORED_SINCE:
+        if self._known != self._stored and self._version.agreed >= STORED_SINCE:
             self._stored = self._known
             self._put(SaveRecord(KEY, cbor.dumps(self._known)))

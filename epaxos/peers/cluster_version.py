@@ -58,6 +58,11 @@ class ClusterVersion:
         self.number = self._lowest()
         """The highest version that all members have agreed to: its features may be used."""
 
+    @property
+    def agreed(self) -> int:
+        """The version that this replica has agreed to. No release that lacks it can start on the replica's data."""
+        return self._peer_records.agreed
+
     def follow(self, peers: Mapping[str, str]) -> None:
         """Set the other voters, as a map from name to `Hello.key`.
 

@@ -22,6 +22,7 @@ _REPLACEMENTS: Final = {
     **dict.fromkeys(("time.monotonic", "time.monotonic_ns", "time.perf_counter"), f"{NOW} or an argument"),
 }
 """The function to use in place of each that differs between replicas."""
+_NOT_THE_PROGRAM: Final = sys.stdlib_module_names | {__name__.partition(".")[0]}
 
 
 class HostValue(NamedTuple):
@@ -51,7 +52,7 @@ def host_values(run: Callable[[], object]) -> list[HostValue]:
             return
         is_unseeded = owner is random.random.__self__ or isinstance(owner, random.SystemRandom)  # type: ignore[attr-defined]
         replacement = _RANDOM if is_unseeded else _REPLACEMENTS.get(name)
-        if replacement and _package(caller) not in (*sys.stdlib_module_names, "epaxos"):
+        if replacement and _package(caller) not in _NOT_THE_PROGRAM:
             name = f"random.{name.rpartition('.')[2]}" if is_unseeded else name.replace("posix", "os")
             found[HostValue(caller.f_globals.get("__name__", ""), _place(caller), name, replacement)] = None
 
@@ -70,6 +71,6 @@ def _package(frame: FrameType) -> str:
 
 def _place(frame: FrameType) -> str:
     """Return the function and its line. Generated code, such as a dataclass's `__init__`, counts as its caller."""
-    while frame.f_code.co_filename.startswith("<") and frame.f_back and _package(frame.f_back) != "epaxos":
+    while frame.f_code.co_filename.startswith("<") and frame.f_back and _package(frame.f_back) not in _NOT_THE_PROGRAM:
         frame = frame.f_back
     return f"{frame.f_code.co_qualname} (line {frame.f_lineno})"

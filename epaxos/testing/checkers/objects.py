@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import cbor2
 
-from epaxos.embedding.commands import SEED_BYTES, command_of
+from epaxos.embedding.commands import SEED_BYTES, Header, command_of
 from epaxos.embedding.encoding.forms import BUILT_IN, BUILT_IN_FORMS, RECORD, SCALARS
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.method import Method
@@ -75,7 +75,7 @@ def record(schema: Schema, calls: Callable[[Any, Random], object], seed: int, co
 
     def add(method: Method, /, *args: Any, **kwargs: Any) -> None:
         call, keys = method.encode(args, kwargs)
-        command = command_of([call], next(times_ms), chance.randbytes(SEED_BYTES), keys)
+        command = command_of([call], Header(next(times_ms), chance.randbytes(SEED_BYTES), keys, is_legacy=False))
         arguments = [*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())]
         recorded.append(Recorded(command, keys, method.writes, method.name, f"{method.name}({', '.join(arguments)})"))
 

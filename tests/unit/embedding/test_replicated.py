@@ -137,7 +137,7 @@ def test_an_exception_reaches_the_caller():
         call(machine, "fail", "own")
     assert raised.value.missing == 3
     for how, kind, text in [
-        ("key", KeyError, "^'k'$"),
+        ("key", KeyError, "^'k'\n"),
         ("odd", ValueError, "Box"),
         ("result", TypeError, "was applied"),
     ]:

@@ -1,0 +1,246 @@
+"""Replicated objects in virtual time: deploys, time, divergence, consumers, stale reads and snapshots on request."""
+
+import io
+import itertools
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.observe.health import defects
+from epaxos.runtime.clock import wall_us
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.integration.test_embedded_cluster import place
+from tests.integration.virtual import History, set_world
+
+pytestmark = pytest.mark.trio
+NAMES = ("CA", "VA", "IR")
+
+
+class Sites:
+    """Starts and stops replicas of objects, each in a task of its own."""
+
+    def __init__(self, cluster, nursery):
+        self.cluster, self._nursery, self._blocks = cluster, nursery, {}
+        self.at, self.events = {}, {name: io.StringIO() for name in cluster.config.names}
+
+    async def start(self, cls, *names, **options):
+        for name in names or self.cluster.config.names:
+            await self._nursery.start(self._run, cls, name, options)
+        return self.at[(names or NAMES)[0]]
+
+    async def _run(self, cls, name, options, task_status):
+        finish, ended = self._blocks[name] = trio.Event(), trio.Event()
+        arguments = place(self.cluster, name, self.events[name])
+        async with epaxos.replicate(cls, **arguments, admin=False, **options) as self.at[name]:
+            task_status.started()
+            await finish.wait()
+        ended.set()
+
+    async def stop(self, *names):
+        for name in names:
+            finish, ended = self._blocks.pop(name)
+            finish.set()
+            await ended.wait()
+
+    def status(self, name):
+        return epaxos.replica_of(self.at[name]).status()
+
+
+@pytest.fixture
+def world(cluster_text):
+    @asynccontextmanager
+    async def opened(n=3):
+        async with AsyncExitStack() as stack:
+            cluster = await stack.enter_async_context(open_cluster(epaxos.Config.parse(cluster_text(n)), History))
+            set_world(cluster)
+            nursery = await stack.enter_async_context(trio.open_nursery())
+            with trio.fail_after(600):
+                yield Sites(cluster, nursery)
+            nursery.cancel_scope.cancel()
+
+    return opened
+
+
+OUTSIDE = itertools.count()
+
+
+class Bank(epaxos.Replicated):
+    machine_name = "bank"
+
+    def __init__(self):
+        self.balances = {}
+
+    @epaxos.writes("account")
+    def add(self, account, amount):
+        if self.balances.get(account, 0) + amount < 0:
+            raise PermissionError("overdrawn")
+        self.balances[account] = self.balances.get(account, 0) + amount
+        return self.balances[account]
+
+    @epaxos.reads("account")
+    def balance(self, account):
+        return self.balances.get(account, 0)
+
+    @epaxos.writes("account")
+    def stamp(self, account):
+        self.balances[account] = epaxos.now(), epaxos.uuid(), epaxos.random()
+        return self.balances[account]
+
+    @epaxos.writes
+    def diverge(self):
+        self.balances["x"] = next(OUTSIDE)
+
+    @epaxos.writes
+    def spoil(self):
+        self.balances["x"] = object()
+
+    @epaxos.reads
+    def careless(self):
+        self.balances[next(OUTSIDE)] = 0
+
+
+class NewBank(Bank):
+    @epaxos.writes("account")
+    def close(self, account):
+        return self.balances.pop(account)
+
+
+async def test_a_new_method_waits_for_every_voter_also_one_that_is_down(autojump_clock, world):
+    async with world() as sites:
+        await (await sites.start(Bank)).add("ann", 5)
+        await trio.sleep(2)
+        await sites.stop("CA")
+        bank = await sites.start(NewBank, "CA")
+        with pytest.raises(epaxos.Rejected, match=r"too_new.*NewBank.close.*IR lacks the method; VA lacks"):
+            await bank.close("ann")
+        assert await bank.add("ann", 1) == 6
+        await sites.stop("CA", "VA", "IR")
+        bank = await sites.start(NewBank, "CA", "VA")
+        with pytest.raises(epaxos.Rejected, match=r"yet: IR lacks the method. Finish"):
+            await bank.close("ann")
+        await sites.start(NewBank, "IR")
+        assert await bank.close("ann") == 6
+
+
+async def test_a_removed_voter_holds_up_no_deploy(autojump_clock, world):
+    async with world() as sites:
+        await (await sites.start(Bank, "IR"), await sites.start(NewBank, "CA", "VA"))[1].add("ann", 5)
+        await trio.sleep(2)
+        await sites.stop("IR")
+        await epaxos.replica_of(sites.at["CA"]).remove_members("IR")
+        assert await sites.at["CA"].close("ann") == 5
+
+
+async def test_time_and_chance_are_equal_at_every_replica_and_in_a_replay(autojump_clock, world):
+    async with world() as sites:
+        bank = await sites.start(Bank, "CA", "VA")
+        saved = await bank.stamp("saved")
+        await epaxos.replica_of(bank).snapshot(fresh=True)
+        await trio.sleep(5)
+        logged = await bank.stamp("logged")
+        assert 0 <= wall_us() / 1e6 - logged[0].timestamp() < 0.2
+        assert logged[0] - saved[0] > timedelta(seconds=5) and logged[1] != saved[1]
+        await sites.stop("CA")
+        await sites.start(Bank, "CA", "IR")
+        for name in NAMES:
+            assert [await sites.at[name].balance(each) for each in ("saved", "logged")] == [saved, logged]
+
+
+async def test_the_times_of_keys_take_bounded_memory(autojump_clock, world, monkeypatch):
+    monkeypatch.setattr("epaxos.embedding.caller.CLOCK_KEYS_MAX", 4)
+    async with world(1) as sites:
+        bank = await sites.start(Bank)
+        for account in range(20):
+            await bank.stamp(account)
+            assert len(epaxos.replica_of(bank).machine.clock.times_ms) <= 5
+
+
+@pytest.mark.parametrize(("method", "problem"), [("diverge", "differs from"), ("spoil", "snapshot")])
+async def test_a_quiet_cluster_with_default_limits_is_unhealthy_within_a_minute(autojump_clock, world, method, problem):
+    async with world() as sites:
+        bank = await sites.start(Bank)
+        await trio.sleep(25)
+        await getattr(bank, method)()
+        await trio.sleep(30)
+        for name in NAMES:
+            assert problem in " ".join(defects(sites.status(name)))
+        metric = "epaxos_states_differ" if method == "diverge" else "epaxos_snapshot_failed"
+        assert f"\n{metric} 1\n" in epaxos.replica_of(bank).prometheus()
+
+
+async def test_an_idle_cluster_takes_no_checkpoints_and_a_read_is_a_reason_for_one(autojump_clock, world):
+    async with world() as sites:
+        bank = await sites.start(Bank)
+        await bank.add("ann", 1)
+        await sites.stop("IR")
+        await trio.sleep(70)
+        assert sites.status("CA")["checkpoints"]["executed"] == 1
+        await bank.careless()
+        await trio.sleep(3)
+        assert "Bank.careless changed the state" in sites.events["CA"].getvalue()
+        assert sites.status("VA")["checkpoints"]["differs_from"] == ["CA"]
+
+
+async def test_many_checkpoints_of_a_small_log_leave_few_positions(autojump_clock, world, monkeypatch):
+    monkeypatch.setattr("epaxos.engine.snapshot.checkpoints.POSITIONS_MAX", 3)
+    async with world(1) as sites:
+        replica = epaxos.replica_of(await sites.start(Bank))
+        for _ in range(8):
+            await replica.snapshot(fresh=True)
+        assert replica.status()["checkpoints"]["compacted"] == 5
+
+
+async def test_a_snapshot_on_request_has_every_answered_call_or_fails_aloud(autojump_clock, world):
+    async with world() as sites:
+        await sites.start(Bank)
+        for balance in (1, 2, 3):
+            await sites.at["VA"].add("ann", 1)
+            snapshot = await epaxos.replica_of(sites.at["CA"]).snapshot(fresh=True)
+            assert epaxos.state_of(Bank, snapshot.chunks).balances == {"ann": balance}
+        await sites.at["CA"].spoil()
+        await trio.sleep(1)
+        with pytest.raises(epaxos.Refused, match=r"Bank.balances"):
+            await epaxos.replica_of(sites.at["CA"]).snapshot(fresh=True)
+
+
+async def outcomes(calls, count):
+    found = [await anext(calls) for _ in range(count)]
+    return found, [type(call.error) if call.error else call.result for call in found]
+
+
+async def test_a_consumer_sees_outcomes_from_now_from_a_cursor_and_from_a_snapshot(autojump_clock, world):
+    async with world() as sites:
+        bank = await sites.start(Bank)
+        await bank.add("ann", 100)
+        snapshot = await epaxos.replica_of(sites.at["VA"]).snapshot(fresh=True)
+        await bank.add("ann", 1)
+        from_now = epaxos.follow(bank)
+        with pytest.raises(PermissionError):
+            await bank.add("ann", -900)
+        await bank.add("ann", 1)
+        (failed, _), seen = await outcomes(from_now, 2)
+        assert seen == [PermissionError, 102] and failed.arguments == {"account": "ann", "amount": -900}
+        await epaxos.replica_of(bank).snapshot(fresh=True)
+        await sites.stop("CA")
+        bank = await sites.start(Bank, "CA")
+        assert (await outcomes(epaxos.follow(bank, after=failed.cursor), 1))[1] == [102]
+        assert (await outcomes(epaxos.follow(bank, checkpoint=0), 2))[1] == [100, 101]
+        elsewhere, seen = await outcomes(epaxos.follow(sites.at["VA"], checkpoint=snapshot.checkpoint), 3)
+        assert seen == [101, PermissionError, 102] and elsewhere[1] == failed
+        with pytest.raises(epaxos.LogTruncated, match="another replica"):
+            await anext(epaxos.follow(sites.at["VA"], after=failed.cursor))
+        with pytest.raises(ValueError, match="cursor of a call"):
+            epaxos.follow(bank, after="7")
+
+
+async def test_a_stale_read_needs_no_quorum(autojump_clock, world):
+    async with world() as sites:
+        bank = await sites.start(Bank, "CA", "VA", timeout_s=2)
+        assert await epaxos.stale(bank).add("ann", 7) == 7
+        await sites.stop("VA")
+        assert await epaxos.stale(bank).balance("ann") == 7
+        with pytest.raises(epaxos.Rejected):
+            await bank.balance("ann")

@@ -1,0 +1,354 @@
+"""Calls at one machine: time and chance, exceptions, warnings, capabilities, and the ready-made classes."""
+
+import errno
+import json
+import random
+import sys
+import time
+import uuid
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from pathlib import PurePosixPath
+
+import cbor2
+import pytest
+
+import epaxos
+from epaxos.embedding.commands import Header, array_of, command_of
+from epaxos.embedding.deploys import capabilities_of, obstacle
+from epaxos.embedding.machine import ObjectMachine
+from epaxos.embedding.outcomes import result_of
+from epaxos.embedding.schema import schema_of
+from epaxos.testing import MachineFault, check_replicated
+
+
+class Site:
+    """A machine whose methods are called with a chosen time and seed. At the time None, commands have no header."""
+
+    def __init__(self, cls):
+        self.machine, self.schema = ObjectMachine(cls), schema_of(cls)
+        self.time_ms, self.seed, self.is_legacy = 1_000, bytes(16), False
+
+    def __call__(self, name, *args, **kwargs):
+        call, keys = self.schema.methods[name].encode(args, kwargs)
+        command = (
+            array_of([call])
+            if self.time_ms is None
+            else command_of([call], Header(self.time_ms, self.seed, keys, self.is_legacy))
+        )
+        return result_of(self.schema.codec, cbor2.loads(self.machine.apply(command))[0])
+
+    def at(self, time_ms):
+        self.time_ms = time_ms
+        return self
+
+    def restart(self):
+        chunks, self.machine = list(self.machine.save()), ObjectMachine(self.schema.cls)
+        self.machine.load(chunks)
+
+
+def now_ms():
+    return round(epaxos.now().timestamp() * 1000)
+
+
+class Stamps(epaxos.Replicated):
+    @epaxos.writes("key")
+    def write(self, key):
+        return now_ms()
+
+    @epaxos.writes
+    def write_all(self):
+        return now_ms()
+
+    @epaxos.reads("key")
+    def read(self, key):
+        return now_ms()
+
+    @epaxos.writes
+    def draw(self):
+        return epaxos.uuid(), epaxos.uuid(), epaxos.random(), epaxos.now()
+
+
+@pytest.mark.parametrize("is_legacy", [False, True], ids=["upgraded", "before all members have met"])
+def test_the_time_never_goes_back_for_a_key_and_keys_do_not_touch_each_other(is_legacy):
+    site = Site(Stamps)
+    site.is_legacy = is_legacy
+    assert [site.at(50)("write", "a"), site.at(40)("write", "a"), site.at(30)("write", "b")] == [50, 50, 30]
+    site.restart()
+    assert [site.at(20)("read", "a"), site.at(90)("read", "b"), site.at(20)("write", "b")] == [50, 90, 30]
+    assert [site.at(10)("write", ["b", "a"]), site.at(60)("write", "c"), site.at(10)("write_all")] == [50, 60, 60]
+    assert not site.machine.clock.times_ms
+    site.restart()
+    assert site.at(10)("write", "d") == 60
+
+
+def test_chance_is_a_function_of_the_command():
+    site = Site(Stamps)
+    one, other, number, moment = drawn = site("draw")
+    assert drawn == Site(Stamps)("draw") and one != other and one.version == 4
+    assert (str(one), number) == ("553e6c44-223e-4742-b2d1-6b9ae8871367", 0.4390126255760366), (
+        "a replay must draw what the first run drew"
+    )
+    assert moment == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
+    site.seed = b"x" * 16
+    assert not set(site("draw")[:3]) & set(drawn)
+
+
+@pytest.mark.parametrize("function", ["now", "random", "uuid"])
+def test_time_and_chance_outside_of_a_call_name_the_place(function):
+    class Early(Stamps):
+        def __init__(self):
+            self.value = getattr(epaxos, function)()
+
+    Site(Stamps)("draw")
+    with pytest.raises(RuntimeError, match=rf"Early.__init__ called epaxos.{function}\(\) outside of a call"):
+        ObjectMachine(Early)
+
+
+def test_a_call_of_the_release_before_has_no_time():
+    with pytest.raises(RuntimeError, match=r"now_ms called epaxos.now\(\) in a call from epaxos 0.2.0"):
+        Site(Stamps).at(None)("write", "a")
+
+
+class Missing(Exception):
+    def __init__(self, code, path):
+        self.code, self.path = code, path
+
+    def __str__(self):
+        return f"error {self.code} at {self.path}"
+
+
+@dataclass(frozen=True, slots=True)
+class OverQuota(Exception):
+    limit: int
+
+
+class Denied(PermissionError):
+    pass
+
+
+def caused():
+    try:
+        json.loads("{")
+    except ValueError as error:
+        raise Denied(errno.EACCES, "not yours", "plan") from error
+
+
+def endless():
+    return endless()
+
+
+def throw(error):
+    raise error
+
+
+FAULTS = {
+    "permission": lambda: throw(PermissionError("no")),
+    "timeout": lambda: throw(TimeoutError()),
+    "memory": lambda: throw(MemoryError()),
+    "interrupt": lambda: throw(KeyboardInterrupt()),
+    "exit": lambda: sys.exit(3),
+    "rejected": lambda: throw(epaxos.Rejected("busy")),
+    "missing": lambda: throw(Missing(404, PurePosixPath("/notes"))),
+    "quota": lambda: throw(OverQuota(10)),
+    "group": lambda: throw(ExceptionGroup("both", [KeyError("k"), OverQuota(1)])),
+    "caused": caused,
+    "allocation": lambda: bytes(1 << 62),
+    "file": lambda: open("/no/such/file"),  # noqa: SIM115
+    "import": lambda: __import__("no_such_module"),
+    "stack": endless,
+}
+
+
+class Faulty(epaxos.Replicated):
+    @epaxos.writes
+    def write(self, fault):
+        FAULTS[fault]()
+
+    @epaxos.reads
+    def read(self, fault):
+        FAULTS[fault]()
+
+
+def caught(fault, time_ms=1):
+    with pytest.raises(Exception) as raised:
+        Site(Faulty).at(time_ms)("write", fault)
+    return raised.value
+
+
+@pytest.mark.parametrize("time_ms", [None, 1])
+def test_an_exception_of_the_program_stops_no_replica(time_ms):
+    kinds = [type(caught(fault, time_ms)) for fault in ("permission", "timeout", "memory", "interrupt", "exit")]
+    assert kinds == [PermissionError, TimeoutError, MemoryError, epaxos.Refused, epaxos.Refused]
+    assert not isinstance(caught("rejected", time_ms), epaxos.Rejected), "the call was applied"
+
+
+@pytest.mark.parametrize("fault", ["allocation", "file", "import", "stack"])
+def test_a_failure_of_the_host_stops_a_write_and_fails_a_read(fault):
+    error = caught(fault)
+    assert type(error) is epaxos.MachineError and "Faulty.write raised" in str(error)
+    with pytest.raises(type(error.__cause__)):
+        Site(Faulty)("read", fault)
+
+
+def test_an_exception_arrives_whole():
+    assert str(caught("missing")) == "error 404 at /notes"
+    assert caught("quota") == OverQuota(10)
+    assert [type(each) for each in caught("group").exceptions] == [KeyError, OverQuota]
+    error = caught("caused")
+    assert (type(error), error.errno, error.filename) == (Denied, errno.EACCES, "plan")
+    assert (type(error.__cause__), error.__cause__.pos) == (json.JSONDecodeError, 1)
+    (note,) = error.__notes__
+    assert [line.split()[-1] for line in note.splitlines()[1:]] == ["Faulty.write", "caused"]
+    assert f'"{__file__}", line {caused.__code__.co_firstlineno + 4}' in note
+
+
+def test_without_a_header_an_exception_has_the_three_items_that_the_release_before_reads():
+    (outcome,) = cbor2.loads(ObjectMachine(Faulty).apply(cbor2.dumps([["write", ["caused"]]])))
+    assert len(outcome.value) == 3
+
+
+class Tags(epaxos.Replicated):
+    def __init__(self):
+        self.tags, self.reads = {}, 0
+
+    @epaxos.reads
+    def harmless(self):
+        return len(self.tags)
+
+    @epaxos.reads
+    def inserts(self):
+        return self.tags.setdefault("a", [])
+
+    @epaxos.reads
+    def counts(self):
+        self.reads += 1
+
+
+def test_a_read_that_changes_the_state_and_a_slow_method_are_named(monkeypatch):
+    site = Site(Tags)
+    clock = iter([0, 0.1, 0, 0.1, 0, 0.1, 0, 3])
+    monkeypatch.setattr("epaxos.embedding.machine.perf_counter", lambda: next(clock))
+    for name in ("harmless", "inserts", "counts", "harmless"):
+        site(name)
+    changed = [("read_changed_state", "Tags.inserts"), ("read_changed_state", "Tags.counts")]
+    assert list(site.machine.warnings) == [*changed, ("slow_method", "Tags.harmless")]
+
+
+def release(parameters):
+    namespace = {}
+    exec(f"def put(self, {parameters}): pass", namespace)
+    return type("Box", (epaxos.Replicated,), {"put": epaxos.writes(namespace["put"])})
+
+
+@pytest.mark.parametrize(
+    ("theirs", "own", "args", "kwargs", "why"),
+    [
+        ("a", "a, b=1", (1,), {}, ""),
+        ("a", "a, b=1", (1, 2), {}, "too many positional"),
+        ("a", "a, b=1", (1,), {"b": 2}, "unexpected keyword argument 'b'"),
+        ("a, b", "a, b=1", (1,), {}, "missing a required argument: 'b'"),
+        ("a, b=1", "a", (1,), {}, ""),
+        ("a", "renamed", (1,), {}, ""),
+        ("a, b", "b, a", (1, 1), {}, "another place"),
+        ("a, b", "b, a", (), {"a": 1, "b": 2}, ""),
+        ("a, b=0", "a, new=0, b=0", (1, 2), {}, "`b` in another place"),
+        ("a=1", "a=2", (), {}, "another default for `a`"),
+        ("a=1", "a=2", (3,), {}, ""),
+        ("*a, **k", "*a, b=1, **k", (1, 2), {"c": 3}, ""),
+    ],
+)
+def test_a_call_must_mean_the_same_to_every_voter(theirs, own, args, kwargs, why):
+    schema = schema_of(release(own))
+    call, _ = schema.methods["put"].encode(args, kwargs)
+    found = obstacle(schema, call, {"VA": capabilities_of(schema_of(release(theirs)))})
+    assert why in found and bool(found) == bool(why) == ("VA " in found)
+
+
+@dataclass
+class Ticket:
+    id: uuid.UUID = field(default_factory=uuid.uuid4)
+
+
+DRAWS = iter(range(1 << 30))
+SOURCES = {
+    "ticket": lambda: Ticket(),
+    "choice": lambda: random.randrange(1 << 60),
+    "today": lambda: date.today().year,
+    "time": lambda: time.time() > 0,
+    "global": lambda: next(DRAWS),
+    "decided": lambda: (epaxos.now(), epaxos.uuid(), random.Random(epaxos.random()).random()),
+}
+
+
+@pytest.mark.parametrize(
+    ("source", "cause"),
+    [
+        ("ticket", r"<lambda> \(line \d+\) calls uuid.uuid4\(\).*epaxos.uuid\(\)"),
+        ("choice", r"calls random.randrange\(\).*epaxos.random\(\)"),
+        ("today", r"calls date.today\(\).*epaxos.now\(\)"),
+        ("time", r"calls time.time\(\)"),
+        ("global", "outside of the object"),
+        ("decided", None),
+    ],
+)
+def test_the_kit_names_the_true_cause(source, cause):
+    class Last(epaxos.Replicated):
+        def __init__(self):
+            self.values = {}
+
+        @epaxos.writes("key")
+        def draw(self, key):
+            self.values[key] = SOURCES[source]()
+
+    if cause is None:
+        assert check_replicated(Last, lambda last, rng: last.draw(rng.choice("ab")), count=10).pairs
+    else:
+        with pytest.raises(MachineFault, match=cause) as raised:
+            check_replicated(Last, lambda last, _: last.draw("a"), count=3)
+        assert "order" not in raised.value.text
+
+
+def test_a_lock_expires_and_each_holder_has_a_higher_token():
+    lock = Site(epaxos.ReplicatedLock)
+    first = lock.at(1_000)("acquire", "job", "CA", 2)
+    assert lock.at(2_999)("acquire", "job", "VA", 2) is None and not lock("release", "job", "VA")
+    assert lock("acquire", "job", "CA", 2) == first, "a renewal"
+    assert [lock.at(4_998)("holder", "job"), lock.at(4_999)("holder", "job")] == ["CA", None]
+    assert not lock("release", "job", "CA")
+    second = lock("acquire", "job", "CA", 2)
+    assert lock("release", "job", "CA")
+    assert first < second < lock.at(1)("acquire", "job", "VA", 2)
+    assert Site(epaxos.ReplicatedLock).at(9_000)("acquire", "job", "IR", 2) > second, "as after a restore"
+    for ttl_s in (0, float("nan"), float("inf")):
+        with pytest.raises((ValueError, OverflowError)):
+            lock("acquire", "other", "CA", ttl_s)
+    assert lock("holder", "other") is None
+
+
+def test_the_dict_the_counter_and_the_queue():
+    table, counter, queue = map(Site, (epaxos.ReplicatedDict, epaxos.ReplicatedCounter, epaxos.ReplicatedQueue))
+    assert [table("compare_and_set", "b", None, 1), table("compare_and_set", "b", None, 2)] == [True, False]
+    assert [table("setdefault", "b", 3), table("setdefault", "a", 4), table("set", 7, 5)] == [1, 4, None]
+    assert [table("size"), len(table("copy")), table("pop", 7), table("pop", 7, 0)] == [3, 3, 5, 0]
+    assert [table("get", "b"), table("get", 7), list(table("copy").items())] == [1, None, [("a", 4), ("b", 1)]]
+    assert [counter("add"), counter("add", -3), counter("get")] == [1, -2, -2]
+    queue("put", "b"), queue("put", "a")
+    assert [queue("size"), queue("take"), queue("take"), queue("take", 0)] == [2, "b", "a", 0]
+
+
+@pytest.mark.thorough
+def test_the_keys_of_the_dict_and_the_lock_are_honest():
+    def on_dict(table, rng):
+        table.setdefault(rng.choice("abc"), rng.randrange(3))
+        table.compare_and_set(rng.choice("abc"), rng.randrange(3), 1)
+        table.pop(rng.choice("abc"))
+        table.copy()
+
+    def on_lock(lock, rng):
+        lock.acquire(rng.choice("ab"), rng.choice("xy"), 9)
+        lock.release(rng.choice("ab"), rng.choice("xy"))
+        lock.holder(rng.choice("ab"))
+
+    assert check_replicated(epaxos.ReplicatedDict, on_dict, count=40).pairs
+    assert check_replicated(epaxos.ReplicatedLock, on_lock, count=40).pairs
