@@ -15,7 +15,7 @@ from types import FunctionType, ModuleType
 from typing import Final
 
 from epaxos.errors import ConfigError, MachineError, StorageError
-from tests.unit.test_structure import MODULES, imports
+from tests.support.modules import MODULES, imports
 
 PAGE: Final = (Path(__file__).parents[2] / "docs" / "reference" / "stops.md").read_text(encoding="utf-8")
 CELLS: Final = re.findall(r"^\| `(.+?)` \|", PAGE, re.MULTILINE)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.test_structure import imports
+from tests.support.modules import imports
 
 LAYERS = (
     "replies",
