@@ -4,6 +4,7 @@
 Scalars, lists, dicts and the fields of records are written without a call of Python code.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem, PyDict_Next
 from cpython.float cimport PyFloat_AS_DOUBLE
@@ -21,6 +22,8 @@ cdef extern from "Python.h":
     const char *PyUnicode_AsUTF8AndSize(object text, Py_ssize_t *size) except NULL
     PyObject *new_bytes "PyBytes_FromStringAndSize"(const char *data, Py_ssize_t size) except NULL
     int resize_bytes "_PyBytes_Resize"(PyObject **data, Py_ssize_t size) except -1
+    bint PyGC_Disable()
+    bint PyGC_Enable()
     Py_ssize_t references "Py_REFCNT"(PyObject *value)
 
 cdef enum:
@@ -35,10 +38,12 @@ cdef enum:
     SIMPLE = 0xE0
 
     HEAD_BYTES = 9
+    HOLDERS = 2  # the references to an item that occurs once: its container's, and that of the loop over it
     FOLDED_BYTES = 96  # from this size on, `crc32_of` is faster than the tables
 
 cdef int DEPTH_MAX = forms.DEPTH_MAX
 cdef int REFERENCE = forms.REFERENCE
+cdef int BUILT_IN = forms.BUILT_IN
 cdef uint64_t LIST_SEED = pure.LIST_SEED
 cdef uint64_t MAP_SEED = pure.MAP_SEED
 cdef uint32_t TABLES[8][256]
@@ -72,6 +77,12 @@ cdef inline uint64_t digest_of(const uint8_t *at, size_t size) except? 0:
             ^ TABLES[3][at[4]] ^ TABLES[2][at[5]] ^ TABLES[1][at[6]] ^ TABLES[0][at[7]]
         )
         at += 8
+    if end - at >= 4:
+        state = (
+            TABLES[3][at[0] ^ state & 255] ^ TABLES[2][at[1] ^ state >> 8 & 255]
+            ^ TABLES[1][at[2] ^ state >> 16 & 255] ^ TABLES[0][at[3] ^ state >> 24]
+        )
+        at += 4
     while at < end:
         state = state >> 8 ^ TABLES[0][at[0] ^ state & 255]
         at += 1
@@ -150,9 +161,10 @@ cdef class Encoder:
         """See `PyEncoder.encode_shared`."""
         cdef Writer writer = Writer.__new__(Writer)
         writer.encoder, writer.seen = self, {}
-        return map(writer.whole, list(values))
+        return map(writer.whole_without_gc, list(values))
 
 
+@cython.final
 cdef class Writer:
     """The state of one run of the encoder. It writes into the bytes object that it returns, to save a copy."""
 
@@ -167,12 +179,21 @@ cdef class Writer:
     def __dealloc__(self):
         Py_XDECREF(self.out)
 
-    cpdef tuple whole(self, value):
+    def whole_without_gc(self, value):
+        """As `whole`. The first look at an instance's `__dict__` allocates it, which would start many collections."""
+        cdef bint was_enabled = PyGC_Disable()
+        try:
+            return self.whole(value)
+        finally:
+            if was_enabled:
+                PyGC_Enable()
+
+    cdef tuple whole(self, value):
         if self.out == NULL:
             self.out = new_bytes(NULL, 256)
         self.at = self.begin = <uint8_t *>PyBytes_AS_STRING(<object>self.out)
         self.end = self.begin + PyBytes_GET_SIZE(<object>self.out)
-        digest = self.write(value, DEPTH_MAX)
+        digest = self.write(value, DEPTH_MAX, 0)
         resize_bytes(&self.out, self.at - self.begin)
         data = <object>self.out
         Py_XDECREF(self.out)
@@ -188,19 +209,34 @@ cdef class Writer:
 
     cdef inline int head(self, uint8_t major, uint64_t number) except -1:
         """Write a head in its shortest form, and return its size."""
-        cdef int size, i
+        cdef int size
+        if number >> 32:
+            return self.long_head(major, number)
         if self.end - self.at < HEAD_BYTES:
             self.grow(HEAD_BYTES)
+        cdef uint8_t *at = self.at
         if number < 24:
-            self.at[0] = major | number
-            self.at += 1
-            return 1
-        size = 1 if number < 1 << 8 else 2 if number < 1 << 16 else 4 if number >> 32 == 0 else 8
-        self.at[0] = major | (24 if size == 1 else 25 if size == 2 else 26 if size == 4 else 27)
-        for i in range(size):
-            self.at[size - i] = number >> 8 * i & 0xFF
-        self.at += 1 + size
-        return 1 + size
+            size, at[0] = 1, major | number
+        elif number < 1 << 8:
+            size, at[0], at[1] = 2, major | 24, number
+        elif number < 1 << 16:
+            size, at[0], at[1], at[2] = 3, major | 25, number >> 8, number
+        else:
+            size, at[0], at[1], at[2], at[3], at[4] = 5, major | 26, number >> 24, number >> 16, number >> 8, number
+        self.at = at + size
+        return size
+
+    cdef inline int long_head(self, uint8_t major, uint64_t number) except -1:
+        """Write a head with eight bytes after the first, and return its size."""
+        cdef int i
+        if self.end - self.at < HEAD_BYTES:
+            self.grow(HEAD_BYTES)
+        cdef uint8_t *at = self.at
+        at[0] = major | 27
+        for i in range(8):
+            at[8 - i] = number >> 8 * i & 0xFF
+        self.at = at + HEAD_BYTES
+        return HEAD_BYTES
 
     cdef inline int append(self, const char *data, Py_ssize_t size) except -1:
         if self.end - self.at < size:
@@ -212,15 +248,14 @@ cdef class Writer:
     cdef inline int append_bytes(self, bytes data) except -1:
         return self.append(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
 
-    cdef uint64_t write(self, object value, int depth) except? 0:
-        """Write any value, and return its digest. The caller holds a reference to it."""
+    cdef uint64_t write(self, object value, int depth, int holders) except? 0:
+        """Write any value, and return its digest. With no more references than `holders` it cannot occur twice."""
         cdef Py_ssize_t size
         cdef const char *data
         cdef int overflow = 0, i
         cdef int64_t number
         cdef double real
         cdef uint64_t bits = 0
-        cdef char encoded[HEAD_BYTES]
         if type(value) is str or type(value) is bytes:
             if type(value) is str:
                 data = PyUnicode_AsUTF8AndSize(value, &size)
@@ -242,13 +277,9 @@ cdef class Writer:
             if not isfinite(real):
                 return self.write_rare(value)
             memcpy(&bits, &real, 8)
-            encoded[0] = <char>(SIMPLE | 27)
-            for i in range(8):
-                encoded[8 - i] = <char>(bits >> 8 * i)
-            size = HEAD_BYTES
-            self.append(encoded, size)
+            size = self.long_head(SIMPLE, bits)
         else:
-            return self.write_once(value, depth)
+            return self.write_once(value, depth, holders)
         return digest_of(self.at - size, size)
 
     cdef uint64_t write_rare(self, object value) except? 0:
@@ -256,13 +287,12 @@ cdef class Writer:
         self.append_bytes(data)
         return digest
 
-    cdef uint64_t write_once(self, object value, int depth) except? 0:
+    cdef uint64_t write_once(self, object value, int depth, int holders) except? 0:
         """Write a value that is no scalar, or a reference to it."""
         cdef uint64_t digest
         cdef tuple known
         cdef size_t key = <size_t><PyObject *>value
-        # An object that only its container and the caller refer to cannot occur twice.
-        cdef bint may_recur = self.seen is not None and references(<PyObject *>value) > 2
+        cdef bint may_recur = self.seen is not None and references(<PyObject *>value) > holders
         if may_recur:
             known = self.seen.get(key)
             if known is not None:
@@ -287,7 +317,7 @@ cdef class Writer:
         cdef Py_ssize_t left = len(items)
         self.head(ARRAY, left)
         for item in items:
-            group = mix(group + self.write(item, depth))
+            group = mix(group + self.write(item, depth, HOLDERS))
             left -= 1
         if left:
             raise RuntimeError("list changed size during iteration")
@@ -297,14 +327,14 @@ cdef class Writer:
         cdef uint64_t total = MAP_SEED, group
         self.head(MAP, len(items))
         for key, item in items.items():
-            group = mix(MAP_SEED + self.write(key, depth))
-            total += mix(group + self.write(item, depth))
+            group = mix(MAP_SEED + self.write(key, depth, HOLDERS))
+            total += mix(group + self.write(item, depth, HOLDERS))
         return mix(total)
 
     cdef uint64_t write_tagged(self, object value, int depth) except? 0:
         cdef PyObject *found = PyDict_GetItem(self.encoder.forms, type(value))
         cdef uint64_t total = 0, group
-        cdef int count = 0
+        cdef int count = 0, holders = HOLDERS
         cdef Form form
         cdef tuple items
         if found == NULL:
@@ -312,13 +342,17 @@ cdef class Writer:
         form = <Form>found
         if form.fields and not (form.has_dict and len(value.__dict__) != len(form.fields)):
             return self.write_fields(value, form, depth)
-        items = <tuple>value if type(value) is tuple and form.items is tuple else tuple(form.items(value))
+        if type(value) is tuple and form.tag == BUILT_IN:
+            items = <tuple>value
+        else:
+            items = tuple(form.items(value))
+            holders += form.tag == BUILT_IN  # a collection holds its items, and so does this copy
         self.head(TAG, form.tag)
         self.head(ARRAY, 1 + len(items))
         self.append_bytes(form.name)
         group = form.seed
         for item in items:
-            group = mix(group + self.write(item, depth))
+            group = mix(group + self.write(item, depth, holders))
             count += 1
             if count == form.width:
                 total, group, count = total + group, form.seed, 0
@@ -335,7 +369,7 @@ cdef class Writer:
             item = getattr(value, field.attribute)
             label = field.unused if type(item) is type(field.default) and item == field.default else field.used
             self.append_bytes(label.data)
-            total += mix(label.group + self.write(item, depth))
+            total += mix(label.group + self.write(item, depth, HOLDERS))
         return mix(total)
 
 

@@ -85,8 +85,8 @@ def _stored_prefix(objects: dict[str, Replicated], path: str) -> str:
 
 def _attributes(new: Replicated) -> frozenset[str]:
     """Return the attributes of a new instance, and those that only a later call of a method gives it."""
-    members = (each for cls in type(new).__mro__ for each in vars(cls).values())
-    functions = [inspect.unwrap(each) for each in members if inspect.isfunction(each)]
+    methods = inspect.getmembers(type(new), inspect.isfunction)
+    functions = [inspect.unwrap(each) for name, each in methods if name != "__init__"]
     return frozenset(vars(new)).union(*(_assigned(each.__code__) for each in functions if inspect.isfunction(each)))
 
 
