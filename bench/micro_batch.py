@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from epaxos import packing
 from epaxos.accel import choose
-from epaxos.command import ENTRY, HEADER, RUN_HEADER, Batch, Command, Entry
+from epaxos.command import ENTRY, HEADER, PACKED_HEADER, Batch, Command, Entry
 from epaxos.ids import BatchNumber, InstanceId, zero
 from epaxos.protocols.epaxos.deps import PyConflictIndex
 from epaxos.terminal.tables import ABSENT, Column, render
@@ -29,10 +29,10 @@ SIZES: Final = (1, 32, 1024)
 
 CODEC: Final = (
     "check_batch",
-    "encode_run",
-    "decode_run",
-    "merge_runs",
-    "cut_run",
+    "pack_commands",
+    "unpack_commands",
+    "merge_packed",
+    "cut_packed",
     "count_commands",
     "read_mask",
     "count_touching",
@@ -69,22 +69,22 @@ class Workload:
         for _ in range(count):
             keys = (b"key:%012d" % choice.randrange(live) for _ in range(size))
             self.commands.append([(Entry(1, 0, key, b"0123456789abcdef"),) for key in keys])
-        self.runs = [packing.encode_run(SECRET, commands) for commands in self.commands]
-        self.batches = [Batch.of(BatchNumber(0, 1, number), run) for number, run in enumerate(self.runs)]
-        self.stranger = packing.encode_run(SECRET, [(Entry(1, 0, b"stranger:%d" % i, b""),) for i in range(size)])
+        self.runs = [packing.pack_commands(SECRET, commands) for commands in self.commands]
+        self.batches = [Batch.of(BatchNumber(0, 1, number), packed) for number, packed in enumerate(self.runs)]
+        self.stranger = packing.pack_commands(SECRET, [(Entry(1, 0, b"stranger:%d" % i, b""),) for i in range(size)])
 
 
 def codec_calls(twin: Any, load: Workload) -> Iterator[tuple[str, Call]]:
     """Yield (name, call) for every function of the codec."""
     size = len(load.commands[0])
-    pieces = [[twin.cut_run(run, first, 1) for first in range(size)] for run in load.runs[:4]]
+    pieces = [[twin.cut_packed(packed, first, 1) for first in range(size)] for packed in load.runs[:4]]
     data = [batch.data for batch in load.batches]
     at = HEADER.size
     yield "check_batch", lambda i: twin.check_batch(data[i])
-    yield "encode_run", lambda i: twin.encode_run(SECRET, load.commands[i])
-    yield "decode_run", lambda i: twin.decode_run(data[i], at)
-    yield "merge_runs of 1", lambda i: twin.merge_runs(pieces[i % len(pieces)])
-    yield "cut_run of all", lambda i: twin.cut_run(data[i], 0, size, at)
+    yield "pack_commands", lambda i: twin.pack_commands(SECRET, load.commands[i])
+    yield "unpack_commands", lambda i: twin.unpack_commands(data[i], at)
+    yield "merge_packed of 1", lambda i: twin.merge_packed(pieces[i % len(pieces)])
+    yield "cut_packed of all", lambda i: twin.cut_packed(data[i], 0, size, at)
     yield "count_commands", lambda i: twin.count_commands(data[i], at)
     yield "read_mask", lambda i: twin.read_mask(data[i], at)
     yield "count_touching", lambda i: twin.count_touching(data[i], 1, at)
@@ -108,8 +108,8 @@ def filled(index_class: Any, live: int) -> Any:
         for first in range(0, live, 1000):
             keys = range(first, min(first + 1000, live))
             table = [ENTRY.pack(packing.key_hash(SECRET, b"key:%012d" % key), 0, 0, 1, 0) for key in keys]
-            run = RUN_HEADER.pack(len(table), 0) + b"".join(table)
-            index.register(InstanceId(0, 1, lane), Batch.of(BatchNumber(0, 1, 0), run))
+            packed = PACKED_HEADER.pack(len(table), 0) + b"".join(table)
+            index.register(InstanceId(0, 1, lane), Batch.of(BatchNumber(0, 1, 0), packed))
     return index
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from epaxos.accel import choose
-from epaxos.command import ENTRY, RUN_HEADER, Batch
+from epaxos.command import ENTRY, PACKED_HEADER, Batch
 from epaxos.execution.graph import PyGraphExecutor
 from epaxos.ids import BatchNumber, InstanceId, Vector
 from epaxos.terminal.tables import ABSENT, Column, render
@@ -49,22 +49,22 @@ class Row(NamedTuple):
 
 def packed(keys: Sequence[int]) -> bytes:
     """Return a run that writes these keys."""
-    return RUN_HEADER.pack(len(keys), 0) + b"".join(ENTRY.pack(key, 0, 0, 1, 0) for key in keys)
+    return PACKED_HEADER.pack(len(keys), 0) + b"".join(ENTRY.pack(key, 0, 0, 1, 0) for key in keys)
 
 
-def in_turn(runs: Sequence[bytes]) -> list[Decision]:
+def in_turn(packed_parts: Sequence[bytes]) -> list[Decision]:
     """Return instances of all lanes in turn, each after all before it."""
     seen, decisions = [0] * LANES, list[Decision]()
-    for at, run in enumerate(runs):
+    for at, packed in enumerate(packed_parts):
         id_ = InstanceId(0, at // LANES + 1, at % LANES)
-        decisions.append((id_, Batch.of(BatchNumber(id_.lane, 1, at), run), tuple(seen)))
+        decisions.append((id_, Batch.of(BatchNumber(id_.lane, 1, at), packed), tuple(seen)))
         seen[id_.lane] = id_.slot
     return decisions
 
 
-def in_a_ring(runs: Sequence[bytes]) -> list[Decision]:
+def in_a_ring(packed_parts: Sequence[bytes]) -> list[Decision]:
     """Return instances of all lanes in turn, each after all others."""
-    decisions = in_turn(runs)
+    decisions = in_turn(packed_parts)
     last = {id_.lane: id_.slot for id_, _, _ in decisions}
     return [
         (id_, batch, tuple(id_.slot - 1 if lane == id_.lane else last[lane] for lane in range(LANES)))
@@ -95,7 +95,7 @@ def learn_and_decide(executor: Any, decisions: Sequence[Decision]) -> None:
 def look(executor: Any, decisions: Sequence[Decision]) -> None:
     """Make the query that precedes the closing of a batch, beside `UNDER_WAY` other instances."""
     for _, batch, _ in decisions[UNDER_WAY:]:
-        executor.entangled(batch.run)
+        executor.contended(batch.packed)
 
 
 def measure(twin: str, executor: Callable[[int], Any], rounds: int) -> Iterator[Row]:

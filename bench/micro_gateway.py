@@ -19,7 +19,7 @@ from epaxos.command import Batch
 from epaxos.config.limits import LimitsConfig
 from epaxos.ids import BatchNumber
 from epaxos.kv.machine import PyKv
-from epaxos.kv.parse.items import ParseLimits, Run
+from epaxos.kv.parse.items import Packed, ParseLimits
 from epaxos.kv.parse.resp import PyParser
 
 COMMANDS: Final = 1024
@@ -73,9 +73,9 @@ def measure(rounds: int) -> Iterator[Row]:
         kv = machine()
         for command, buffer in pipelines():
             (run,) = parser(SECRET).feed(buffer, LIMITS)
-            assert isinstance(run, Run) and run.commands == COMMANDS
+            assert isinstance(run, Packed) and run.commands == COMMANDS
             yield Row(
-                twin, command, *_costs(parser(SECRET), kv, buffer, Batch.of(BatchNumber(0, 1, 1), run.run), rounds)
+                twin, command, *_costs(parser(SECRET), kv, buffer, Batch.of(BatchNumber(0, 1, 1), run.packed), rounds)
             )
 
 

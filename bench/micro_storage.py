@@ -68,15 +68,15 @@ def measure(path: Path, records: int, value_bytes: int, outstanding: int, second
     value = bytes(value_bytes)
     written: deque[int] = deque()
     latencies_us: list[float] = []
-    mark = done = 0
+    write_seq = done = 0
     cpu_began, began = time.process_time(), time.perf_counter()
     while (now := time.perf_counter()) < began + seconds:
-        while mark < done + outstanding:
-            first = mark * records
+        while write_seq < done + outstanding:
+            first = write_seq * records
             puts = tuple((b"record/%08d" % ((first + number) % KEYS), value) for number in range(records))
-            mark += 1
+            write_seq += 1
             written.append(time.perf_counter_ns())
-            store.write(WriteBatch(puts, (), mark))
+            store.write(WriteBatch(puts, (), write_seq))
         select.select([store], [], [])
         durable = store.acknowledge()
         woken_ns = time.perf_counter_ns()

@@ -72,11 +72,11 @@ HEADER: Final = struct.Struct("<BBHIQQ")
 TIMED_HEADER: Final = struct.Struct("<BBHIIIHHI")
 """As `HEADER`. A number of 48 bits is its lower 32 bits, then its upper 16; the time is its lower 16, then its upper
 32."""
-RUN_HEADER: Final = struct.Struct("<II")
+PACKED_HEADER: Final = struct.Struct("<II")
 ENTRY: Final = struct.Struct("<QIHBB")
 _ENTRY_BYTES: Final = ENTRY.size
-_HEADERS_BYTES: Final = HEADER.size + RUN_HEADER.size
-_FIRST_OP: Final = RUN_HEADER.size + ENTRY.size - 2
+_HEADERS_BYTES: Final = HEADER.size + PACKED_HEADER.size
+_FIRST_OP: Final = PACKED_HEADER.size + ENTRY.size - 2
 
 READ: Final = 0x01
 """The entry only reads its key (shared). Without this flag it writes the key (exclusive)."""
@@ -105,7 +105,7 @@ state machine never sees it."""
 
 MAX_KEY_BYTES: Final = 0xFFFF
 MAX_ENTRIES: Final = 1 << 16
-MAX_RUN_BYTES: Final = 1 << 26
+MAX_PACKED_BYTES: Final = 1 << 26
 """The limits of the format. `Config.limits` has the smaller limits in force."""
 
 
@@ -139,51 +139,51 @@ def whole(command: Command) -> Command:
     return (Entry(op, flags & ~READ | WHOLE, b"", payload),)
 
 
-def count_entries(run: bytes) -> int:
+def count_entries(packed: bytes) -> int:
     """Return the number of entries of a sound run."""
-    entries: int = RUN_HEADER.unpack_from(run)[0]
+    entries: int = PACKED_HEADER.unpack_from(packed)[0]
     return entries
 
 
-def operations(run: bytes) -> bytes:
+def operations(packed: bytes) -> bytes:
     """Return the operation of each entry of a sound run."""
-    return run[_FIRST_OP : _FIRST_OP + RUN_HEADER.unpack_from(run)[0] * _ENTRY_BYTES : _ENTRY_BYTES]
+    return packed[_FIRST_OP : _FIRST_OP + PACKED_HEADER.unpack_from(packed)[0] * _ENTRY_BYTES : _ENTRY_BYTES]
 
 
-def first_operation(run: bytes) -> int:
+def first_operation(packed: bytes) -> int:
     """Return the operation of the first entry of a sound run."""
-    return run[_FIRST_OP]
+    return packed[_FIRST_OP]
 
 
-def is_barrier(run: bytes, at: int = 0) -> bool:
+def is_barrier(packed: bytes, at: int = 0) -> bool:
     """True if the sound run at that offset is a Barrier. The byte before its only entry's flags is the operation."""
-    return run[at + _FIRST_OP] == BARRIER_OP
+    return packed[at + _FIRST_OP] == BARRIER_OP
 
 
-def is_revocation(run: bytes, at: int = 0) -> bool:
+def is_revocation(packed: bytes, at: int = 0) -> bool:
     """True if the sound run at that offset revokes a leaseholder."""
-    return run[at + _FIRST_OP] == REVOKE_OP
+    return packed[at + _FIRST_OP] == REVOKE_OP
 
 
-def stands_alone(run: bytes) -> bool:
+def stands_alone(packed: bytes) -> bool:
     """True if the sound run needs a batch of its own: it is a Barrier or a revocation."""
-    return run[_FIRST_OP] >= REVOKE_OP
+    return packed[_FIRST_OP] >= REVOKE_OP
 
 
-def has_one_key(run: bytes) -> bool:
+def has_one_key(packed: bytes) -> bool:
     """True if the sound run has a single entry, which does not touch the whole state."""
-    return run[0] == 1 and not run[1] and not run[_FIRST_OP + 1] & WHOLE
+    return packed[0] == 1 and not packed[1] and not packed[_FIRST_OP + 1] & WHOLE
 
 
-def is_opening(run: bytes) -> bool:
+def is_opening(packed: bytes) -> bool:
     """True if the sound run begins with the opening of a session."""
-    return first_operation(run) == SESSION_OPEN_OP
+    return first_operation(packed) == SESSION_OPEN_OP
 
 
 class Batch:
     """The payload of one instance: immutable bytes, shared by the instance, the frame and the log record."""
 
-    __slots__ = ("data", "name", "engine_entries", "time_ms")
+    __slots__ = ("data", "engine_entries", "name", "time_ms")
 
     data: bytes
     name: BatchNumber
@@ -212,15 +212,15 @@ class Batch:
 
     @classmethod
     def of(
-        cls, name: BatchNumber, run: bytes, engine_entries: int = 0, time_ms: int = 0, version: int = VERSION
+        cls, name: BatchNumber, packed: bytes, engine_entries: int = 0, time_ms: int = 0, version: int = VERSION
     ) -> Batch:
-        """Return the batch with this name and run. `engine_entries` is `packing.count_engine_entries(run)`.
+        """Return the batch with this name and run. `engine_entries` is `packing.count_engine_entries(packed)`.
 
         `version` is the cluster version.
         """
         batch = cls.__new__(cls)
         batch.name = name
-        batch.data = _header(name, engine_entries, time_ms, version) + run
+        batch.data = _header(name, engine_entries, time_ms, version) + packed
         batch.engine_entries = engine_entries
         batch.time_ms = time_ms
         return batch
@@ -231,7 +231,7 @@ class Batch:
         return self.data[0]
 
     @property
-    def run(self) -> bytes:
+    def packed(self) -> bytes:
         """The packed commands without the header (a copy)."""
         return self.data[HEADER.size :]
 
@@ -243,7 +243,7 @@ class Batch:
     @property
     def barrier_payload(self) -> bytes:
         """The content of a Barrier for the session table."""
-        return self.data[HEADER.size + RUN_HEADER.size + ENTRY.size :]
+        return self.data[HEADER.size + PACKED_HEADER.size + ENTRY.size :]
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Batch) and self.data == other.data

@@ -118,7 +118,7 @@ class Frontier(NamedTuple):
 class Watermarks:
     """A growing set of ids of one epoch, which is dense in each lane but for the last few slots."""
 
-    __slots__ = ("epoch", "low", "_beyond", "_bound")
+    __slots__ = ("_beyond", "_bound", "epoch", "low")
 
     def __init__(self, n: int) -> None:
         """An empty set for `n` lanes. ValueError for none."""
@@ -187,10 +187,10 @@ class Watermarks:
 
     def copy(self) -> Watermarks:
         """Return the same set, to grow on its own."""
-        twin = Watermarks(len(self.low))
-        twin.epoch, twin.low, twin._bound = self.epoch, self.low[:], self._bound
-        twin._beyond = [beyond.copy() for beyond in self._beyond]
-        return twin
+        clone = Watermarks(len(self.low))
+        clone.epoch, clone.low, clone._bound = self.epoch, self.low[:], self._bound
+        clone._beyond = [beyond.copy() for beyond in self._beyond]
+        return clone
 
     def lacks(self, lane: Lane, last: int) -> int:
         """Return how many slots of `lane` up to `last` are missing. No slot above `last` may be in the set."""

@@ -4,8 +4,9 @@
 `at=HEADER.size`, so that nothing is copied to be read. `py_…` are the pure Python twins. The plain names are the twins
 in use (`ext/batch.pyx` if it was built).
 
-Bytes from outside go through `check_run` or `check_batch` once, on receipt. The other functions take sound runs. They
-check the frame (lengths and limits) again, because that costs nothing, and never read or write outside of a buffer.
+Bytes from outside go through `check_packed` or `check_batch` once, on receipt. The other functions take sound runs.
+They check the frame (lengths and limits) again, because that costs nothing, and never read or write outside of a
+buffer.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from epaxos.command import (
     HEADER,
     MAX_ENTRIES,
     MAX_KEY_BYTES,
-    MAX_RUN_BYTES,
+    MAX_PACKED_BYTES,
+    PACKED_HEADER,
     READ,
     RESERVED,
-    RUN_HEADER,
     SESSION_OPEN_OP,
     WHOLE,
     Batch,
@@ -85,36 +86,36 @@ def py_key_hash(secret: bytes, key: bytes) -> int:
 # ---------------------------------------------------------------------------------------------------------- checking
 
 
-def _frame(run: bytes, at: int) -> tuple[int, int]:
-    """Return (entries, body bytes) of the run from `at` to the end of `run`. Raises ProtocolError if it does not fill
-    that."""
-    if at < 0 or len(run) - at < RUN_HEADER.size:
-        raise ProtocolError(f"{len(run)} bytes hold no run at {at}")
-    n, body_bytes = RUN_HEADER.unpack_from(run, at)
+def _frame(packed: bytes, at: int) -> tuple[int, int]:
+    """Return (entries, body bytes) of the run from `at` to the end of `packed`. Raises ProtocolError if it does not
+    fill that."""
+    if at < 0 or len(packed) - at < PACKED_HEADER.size:
+        raise ProtocolError(f"{len(packed)} bytes hold no run at {at}")
+    n, body_bytes = PACKED_HEADER.unpack_from(packed, at)
     if not 1 <= n <= MAX_ENTRIES:
         raise ProtocolError(f"a run of {n} entries; 1 to {MAX_ENTRIES} are allowed")
-    size = RUN_HEADER.size + n * ENTRY.size + body_bytes
-    if size > MAX_RUN_BYTES:
-        raise ProtocolError(f"a run of {size} bytes; at most {MAX_RUN_BYTES} are allowed")
-    if size != len(run) - at:
-        raise ProtocolError(f"a run of {size} bytes by its header has {len(run) - at}")
+    size = PACKED_HEADER.size + n * ENTRY.size + body_bytes
+    if size > MAX_PACKED_BYTES:
+        raise ProtocolError(f"a run of {size} bytes; at most {MAX_PACKED_BYTES} are allowed")
+    if size != len(packed) - at:
+        raise ProtocolError(f"a run of {size} bytes by its header has {len(packed) - at}")
     return n, body_bytes
 
 
-def walk(run: bytes, at: int = 0) -> Iterator[tuple[int, int, int, int, int]]:
+def walk(packed: bytes, at: int = 0) -> Iterator[tuple[int, int, int, int, int]]:
     """Yield the entries as (key hash, offset, key bytes, operation, flags)."""
-    n, _ = _frame(run, at)
-    first = at + RUN_HEADER.size
-    return ENTRY.iter_unpack(memoryview(run)[first : first + n * ENTRY.size])
+    n, _ = _frame(packed, at)
+    first = at + PACKED_HEADER.size
+    return ENTRY.iter_unpack(memoryview(packed)[first : first + n * ENTRY.size])
 
 
-def py_check_run(run: bytes, at: int = 0) -> int:
+def py_check_packed(packed: bytes, at: int = 0) -> int:
     """Return the number of commands of an untrusted run. Raises ProtocolError with the fault. Hashes are not
     recomputed."""
-    n, body_bytes = _frame(run, at)
+    n, body_bytes = _frame(packed, at)
     commands = 0
     key_end = 0
-    for i, (_, offset, key_bytes, op, flags) in enumerate(walk(run, at)):
+    for i, (_, offset, key_bytes, op, flags) in enumerate(walk(packed, at)):
         if i == 0 and (offset or flags & CONT):
             raise ProtocolError(f"the first entry has offset {offset}, flags {flags:#04x}: it does not begin the run")
         if offset < key_end:
@@ -135,7 +136,7 @@ def py_check_run(run: bytes, at: int = 0) -> int:
 def py_check_batch(data: bytes) -> Batch:
     """Return the batch in untrusted bytes. Raises ProtocolError with the fault."""
     batch = Batch(data)
-    py_check_run(data, HEADER.size)
+    py_check_packed(data, HEADER.size)
     if batch.engine_entries != py_count_engine_entries(data, HEADER.size):
         raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the run has others")
     return batch
@@ -145,7 +146,7 @@ def py_check_batch(data: bytes) -> Batch:
 
 
 def entry_fault(entry: Entry, alone: bool) -> str:
-    """Return why this entry, `alone` in its run or not, is malformed, or an empty text. For `encode_run` of
+    """Return why this entry, `alone` in its run or not, is malformed, or an empty text. For `pack_commands` of
     both twins."""
     if not 0 <= entry.op <= 0xFF or not 0 <= entry.flags <= 0xFF:
         return f"operation {entry.op}, flags {entry.flags}: each is one byte"
@@ -172,7 +173,7 @@ def _flatten(commands: Iterable[Command]) -> list[tuple[Entry, int]]:
     return flat
 
 
-def py_encode_run(secret: bytes, commands: Iterable[Command]) -> bytes:
+def py_pack_commands(secret: bytes, commands: Iterable[Command]) -> bytes:
     """Pack `commands`, hashing their keys under `secret`.
 
     Raises Rejected: "too_large" beyond the limits of the format, "malformed" for what it cannot express.
@@ -187,25 +188,28 @@ def py_encode_run(secret: bytes, commands: Iterable[Command]) -> bytes:
         if len(entry.key) > MAX_KEY_BYTES:
             raise Rejected("too_large", f"a key of {len(entry.key)} bytes; at most {MAX_KEY_BYTES} are allowed")
         hash_ = 0 if entry.flags & WHOLE else py_key_hash(secret, entry.key)
-        if RUN_HEADER.size + len(flat) * ENTRY.size + offset + len(entry.key) + len(entry.payload) > MAX_RUN_BYTES:
-            raise Rejected("too_large", f"the run is longer than the {MAX_RUN_BYTES} bytes allowed")
+        if (
+            PACKED_HEADER.size + len(flat) * ENTRY.size + offset + len(entry.key) + len(entry.payload)
+            > MAX_PACKED_BYTES
+        ):
+            raise Rejected("too_large", f"the run is longer than the {MAX_PACKED_BYTES} bytes allowed")
         table.append(ENTRY.pack(hash_, offset, len(entry.key), entry.op, entry.flags | cont))
         body += (entry.key, entry.payload)
         offset += len(entry.key) + len(entry.payload)
-    return b"".join((RUN_HEADER.pack(len(flat), offset), *table, *body))
+    return b"".join((PACKED_HEADER.pack(len(flat), offset), *table, *body))
 
 
-def py_decode_run(run: bytes, at: int = 0) -> list[Command]:
-    """Return the commands of a run. It is checked as by `check_run`."""
-    py_check_run(run, at)
-    n, _ = _frame(run, at)
-    body = at + RUN_HEADER.size + n * ENTRY.size
-    entries = list(walk(run, at))
-    ends = [body + entry[1] for entry in entries[1:]] + [len(run)]
+def py_unpack_commands(packed: bytes, at: int = 0) -> list[Command]:
+    """Return the commands of a run. It is checked as by `check_packed`."""
+    py_check_packed(packed, at)
+    n, _ = _frame(packed, at)
+    body = at + PACKED_HEADER.size + n * ENTRY.size
+    entries = list(walk(packed, at))
+    ends = [body + entry[1] for entry in entries[1:]] + [len(packed)]
     commands: list[list[Entry]] = []
     for (_, offset, key_bytes, op, flags), end in zip(entries, ends, strict=True):
         start = body + offset
-        entry = Entry(op, flags & ~CONT, run[start : start + key_bytes], run[start + key_bytes : end])
+        entry = Entry(op, flags & ~CONT, packed[start : start + key_bytes], packed[start + key_bytes : end])
         if flags & CONT:
             commands[-1].append(entry)
         else:
@@ -213,112 +217,113 @@ def py_decode_run(run: bytes, at: int = 0) -> list[Command]:
     return [tuple(command) for command in commands]
 
 
-def py_end_entries(run: bytes, last: bool, at: int = 0) -> list[Entry]:
-    """Return the first entry of each command, or the `last`. The run is checked as by `check_run`."""
-    return [command[-1 if last else 0] for command in py_decode_run(run, at)]
+def py_end_entries(packed: bytes, last: bool, at: int = 0) -> list[Entry]:
+    """Return the first entry of each command, or the `last`. The run is checked as by `check_packed`."""
+    return [command[-1 if last else 0] for command in py_unpack_commands(packed, at)]
 
 
-def py_payloads(run: bytes, at: int = 0) -> list[bytes]:
-    """Return the first payload of each command. The run is checked as by `check_run`."""
-    return [command[0].payload for command in py_decode_run(run, at)]
+def py_payloads(packed: bytes, at: int = 0) -> list[bytes]:
+    """Return the first payload of each command. The run is checked as by `check_packed`."""
+    return [command[0].payload for command in py_unpack_commands(packed, at)]
 
 
-def barrier_run(payload: bytes = b"") -> bytes:
+def pack_barrier(payload: bytes = b"") -> bytes:
     """Return the run of a Barrier, which is ordered against everything. `payload` is for the session table."""
-    return RUN_HEADER.pack(1, len(payload)) + ENTRY.pack(0, 0, 0, BARRIER_OP, WHOLE) + payload
+    return PACKED_HEADER.pack(1, len(payload)) + ENTRY.pack(0, 0, 0, BARRIER_OP, WHOLE) + payload
 
 
 # ----------------------------------------------------------------------------------------------- merging and cutting
 
 
-def py_merge_runs(runs: Sequence[bytes]) -> bytes:
-    """Return the commands of all `runs`, in order, as one run.
+def py_merge_packed(packed_parts: Sequence[bytes]) -> bytes:
+    """Return the commands of all `packed_parts`, in order, as one run.
 
     Raises ValueError for no run, and for a Barrier among several. Raises Rejected("too_large") beyond the format's
     limits.
     """
-    if len(runs) == 1:
-        return runs[0]
-    if not runs:
+    if len(packed_parts) == 1:
+        return packed_parts[0]
+    if not packed_parts:
         raise ValueError("no run to merge")
-    frames = [_frame(run, 0) for run in runs]
+    frames = [_frame(packed, 0) for packed in packed_parts]
     n, body_bytes = sum(frame[0] for frame in frames), sum(frame[1] for frame in frames)
-    if n > MAX_ENTRIES or RUN_HEADER.size + n * ENTRY.size + body_bytes > MAX_RUN_BYTES:
+    if n > MAX_ENTRIES or PACKED_HEADER.size + n * ENTRY.size + body_bytes > MAX_PACKED_BYTES:
         raise Rejected("too_large", f"{n} entries and a body of {body_bytes} bytes in one run")
     table, bodies, base = [], [], 0
-    for run, (_, size) in zip(runs, frames, strict=True):
-        for hash_, offset, key_bytes, op, flags in walk(run):
+    for packed, (_, size) in zip(packed_parts, frames, strict=True):
+        for hash_, offset, key_bytes, op, flags in walk(packed):
             if op == BARRIER_OP:
                 raise ValueError("a Barrier stands alone in its run")
             table.append(ENTRY.pack(hash_, base + offset, key_bytes, op, flags))
-        bodies.append(memoryview(run)[len(run) - size :])
+        bodies.append(memoryview(packed)[len(packed) - size :])
         base += size
-    return b"".join((RUN_HEADER.pack(n, body_bytes), *table, *bodies))
+    return b"".join((PACKED_HEADER.pack(n, body_bytes), *table, *bodies))
 
 
-def py_cut_run(run: bytes, first: int, count: int, at: int = 0) -> bytes:
+def py_cut_packed(packed: bytes, first: int, count: int, at: int = 0) -> bytes:
     """Return commands first … first+count-1 as a run of their own. Raises ValueError if some are missing or
     count is 0."""
-    n, body_bytes = _frame(run, at)
-    entries = list(walk(run, at))
+    n, body_bytes = _frame(packed, at)
+    entries = list(walk(packed, at))
     starts = [i for i, entry in enumerate(entries) if i == 0 or not entry[4] & CONT] + [n]
     if first < 0 or count < 1 or first + count >= len(starts):
         raise ValueError(f"commands {first} to {first + count - 1} of a run of {len(starts) - 1}")
     low, high = starts[first], starts[first + count]
     base, end = entries[low][1], entries[high][1] if high < n else body_bytes
     table = [ENTRY.pack(hash_, offset - base, *rest) for hash_, offset, *rest in entries[low:high]]
-    body = at + RUN_HEADER.size + n * ENTRY.size
-    return b"".join((RUN_HEADER.pack(high - low, end - base), *table, run[body + base : body + end]))
+    body = at + PACKED_HEADER.size + n * ENTRY.size
+    return b"".join((PACKED_HEADER.pack(high - low, end - base), *table, packed[body + base : body + end]))
 
 
-def writing_run(run: bytes) -> bytes:
+def as_writing(packed: bytes) -> bytes:
     """Return the run as `command.writing` returns each of its commands."""
-    n, _ = _frame(run, 0)
-    found = bytearray(run)
-    for at in range(RUN_HEADER.size + ENTRY.size - 1, RUN_HEADER.size + n * ENTRY.size, ENTRY.size):
+    n, _ = _frame(packed, 0)
+    found = bytearray(packed)
+    for at in range(PACKED_HEADER.size + ENTRY.size - 1, PACKED_HEADER.size + n * ENTRY.size, ENTRY.size):
         if not found[at] & WHOLE:
             found[at] &= ~READ
     return bytes(found)
 
 
-def exclusive_run(run: bytes) -> bytes:
-    """Return a run that conflicts with every command on the keys that `run` reads or writes. It is only for comparing.
+def as_exclusive(packed: bytes) -> bytes:
+    """Return a run that conflicts with every command on the keys that `packed` reads or writes. It is only for
+    comparing.
 
     A run without a pure read stays as it is: the commands of a session all read its key, and need no order for that.
     """
-    if 1 not in read_mask(run):
-        return run
-    found, flags = bytearray(run), _flags(run, 0)
+    if 1 not in read_mask(packed):
+        return packed
+    found, flags = bytearray(packed), _flags(packed, 0)
     found[flags] = found[flags].translate(_WITHOUT_READ)
     return bytes(found)
 
 
-def _flags(run: bytes, at: int) -> slice:
+def _flags(packed: bytes, at: int) -> slice:
     """Return the positions of the flags of all entries."""
-    first = at + RUN_HEADER.size + ENTRY.size - 1
-    return slice(first, first + RUN_HEADER.unpack_from(run, at)[0] * ENTRY.size, ENTRY.size)
+    first = at + PACKED_HEADER.size + ENTRY.size - 1
+    return slice(first, first + PACKED_HEADER.unpack_from(packed, at)[0] * ENTRY.size, ENTRY.size)
 
 
-def touches_whole(run: bytes, at: int = 0) -> bool:
+def touches_whole(packed: bytes, at: int = 0) -> bool:
     """True if some command touches the whole state."""
-    return bool(run[_flags(run, at)].translate(None, _WITH_A_KEY))
+    return bool(packed[_flags(packed, at)].translate(None, _WITH_A_KEY))
 
 
-def may_overtake(run: bytes, at: int = 0) -> bool:
+def may_overtake(packed: bytes, at: int = 0) -> bool:
     """True if a command may overtake a read that finds an ended key. Most runs only have commands on one key."""
-    return bool(run[_flags(run, at)].translate(None, _ORDINARY)) and 1 in read_mask(run, at)
+    return bool(packed[_flags(packed, at)].translate(None, _ORDINARY)) and 1 in read_mask(packed, at)
 
 
-def firm_reads(run: bytes, written: set[int]) -> bytes:
-    """Return the run with some reads as `writing_run` returns them: those that a later write would overtake.
+def firm_reads(packed: bytes, written: set[int]) -> bytes:
+    """Return the run with some reads as `as_writing` returns them: those that a later write would overtake.
 
     A read that finds an ended key is proposed again, behind its batch. Ended keys that the batch writes are removed
     before it. So a write overtakes a read if that has another key as well, or if the write is one of the whole state.
     A read of the whole state, and a read that this turns into a write, count as writes for the reads before them.
     `written` has the hashes of the keys that are written behind the run, and gets those that the run writes.
     """
-    entries = list(walk(run))
-    found = bytearray(run)
+    entries = list(walk(packed))
+    found = bytearray(packed)
     command: list[int] = []
     for at in reversed(range(len(entries))):
         command.append(at)
@@ -331,59 +336,59 @@ def firm_reads(run: bytes, written: set[int]) -> bytes:
             written |= keys
             for each in command:
                 if not entries[each][4] & WHOLE:
-                    found[RUN_HEADER.size + (each + 1) * ENTRY.size - 1] &= ~READ
+                    found[PACKED_HEADER.size + (each + 1) * ENTRY.size - 1] &= ~READ
         command.clear()
     return bytes(found)
 
 
-def py_without_engine_entries(run: bytes, keep: Sequence[bool], at: int = 0) -> bytes:
+def py_without_engine_entries(packed: bytes, keep: Sequence[bool], at: int = 0) -> bytes:
     """Return the commands that `keep` selects (one flag a command), without their engine entries. Hashes stay as they
     are.
 
     Raises ValueError if none is left, or if `keep` has another length.
     """
-    return _select(run, keep, at, SESSION_OPEN_OP - 1)
+    return _select(packed, keep, at, SESSION_OPEN_OP - 1)
 
 
-def py_select_run(run: bytes, keep: Sequence[int]) -> bytes:
+def py_select_packed(packed: bytes, keep: Sequence[int]) -> bytes:
     """As `without_engine_entries`, but the commands stay whole."""
-    return _select(run, keep, 0, BARRIER_OP)
+    return _select(packed, keep, 0, BARRIER_OP)
 
 
-def _select(run: bytes, keep: Sequence[int], at: int, last_op: int) -> bytes:
-    n, body_bytes = _frame(run, at)
-    body = at + RUN_HEADER.size + n * ENTRY.size
-    entries = list(walk(run, at))
+def _select(packed: bytes, keep: Sequence[int], at: int, last_op: int) -> bytes:
+    n, body_bytes = _frame(packed, at)
+    body = at + PACKED_HEADER.size + n * ENTRY.size
+    entries = list(walk(packed, at))
     ends = [entry[1] for entry in entries[1:]] + [body_bytes]
     table, parts, base, command = [], [], 0, -1
     for (hash_, offset, key_bytes, op, flags), end in zip(entries, ends, strict=True):
         command += not flags & CONT
         if command < len(keep) and keep[command] and op <= last_op:
             table.append(ENTRY.pack(hash_, base, key_bytes, op, flags))
-            parts.append(run[body + offset : body + end])
+            parts.append(packed[body + offset : body + end])
             base += end - offset
     if command + 1 != len(keep) or not table:
         raise ValueError(f"{sum(keep)} of {len(keep)} commands of a run of {command + 1}")
-    return b"".join((RUN_HEADER.pack(len(table), base), *table, *parts))
+    return b"".join((PACKED_HEADER.pack(len(table), base), *table, *parts))
 
 
 # ----------------------------------------------------------------------------------------------------------- looking
 
 
-def py_count_commands(run: bytes, at: int = 0) -> int:
+def py_count_commands(packed: bytes, at: int = 0) -> int:
     """Return the number of commands of the run."""
-    return sum(i == 0 or not entry[4] & CONT for i, entry in enumerate(walk(run, at)))
+    return sum(i == 0 or not entry[4] & CONT for i, entry in enumerate(walk(packed, at)))
 
 
-def py_count_engine_entries(run: bytes, at: int = 0) -> int:
+def py_count_engine_entries(packed: bytes, at: int = 0) -> int:
     """Return the number of entries with one of the engine's own operations."""
-    return sum(op >= SESSION_OPEN_OP for _, _, _, op, _ in walk(run, at))
+    return sum(op >= SESSION_OPEN_OP for _, _, _, op, _ in walk(packed, at))
 
 
-def py_read_mask(run: bytes, at: int = 0) -> bytes:
+def py_read_mask(packed: bytes, at: int = 0) -> bytes:
     """Return one byte for each command: 1 if all its entries only read, else 0."""
     mask = bytearray()
-    for *_, flags in walk(run, at):
+    for *_, flags in walk(packed, at):
         if flags & CONT and mask:
             mask[-1] &= flags & READ
         else:
@@ -391,13 +396,13 @@ def py_read_mask(run: bytes, at: int = 0) -> bytes:
     return bytes(mask)
 
 
-def py_keys_read(run: bytes, at: int = 0) -> int:
+def py_keys_read(packed: bytes, at: int = 0) -> int:
     """Return the most keys that one command reads, or 0 if some command writes. The whole state is `MAX_ENTRIES`.
 
     The empty key counts twice, so that EPaxos logs its reads: native clients probe a replica and its disk with one.
     """
     keys = most = 0
-    for _, _, key_bytes, _, flags in walk(run, at):
+    for _, _, key_bytes, _, flags in walk(packed, at):
         if not flags & READ:
             return 0
         keys = (keys if flags & CONT else 0) + (1 if key_bytes else 2)
@@ -405,21 +410,21 @@ def py_keys_read(run: bytes, at: int = 0) -> int:
     return most
 
 
-def py_count_touching(run: bytes, key_hash: int, at: int = 0) -> int:
+def py_count_touching(packed: bytes, key_hash: int, at: int = 0) -> int:
     """Return the number of commands that touch the key of that hash. One on the whole state touches every key."""
     count, counted = 0, False
-    for hash_, _, _, _, flags in walk(run, at):
+    for hash_, _, _, _, flags in walk(packed, at):
         counted = counted and bool(flags & CONT)
         if not counted and (flags & WHOLE or hash_ == key_hash):
             count, counted = count + 1, True
     return count
 
 
-def footprint(run: bytes, at: int = 0) -> Footprint:
+def footprint(packed: bytes, at: int = 0) -> Footprint:
     """Return what the run touches, unpacked."""
     keys: tuple[set[int], set[int]] = (set(), set())
     whole = [False, False]
-    for hash_, _, _, _, flags in walk(run, at):
+    for hash_, _, _, _, flags in walk(packed, at):
         if flags & WHOLE:
             whole[flags & READ] = True
         else:
@@ -433,17 +438,18 @@ def py_conflicting(a: bytes, b: bytes, at_a: int = 0, at_b: int = 0) -> bool:
 
 
 key_hash = choose("batch", "key_hash", py_key_hash)
-check_run = choose("batch", "check_run", py_check_run)
+check_packed = choose("batch", "check_packed", py_check_packed)
 check_batch = choose("batch", "check_batch", py_check_batch)
-encode_run = choose("batch", "encode_run", py_encode_run)
-decode_run = choose("batch", "decode_run", py_decode_run)
-merge_runs = choose("batch", "merge_runs", py_merge_runs)
+pack_commands = choose("batch", "pack_commands", py_pack_commands)
+encode_run = pack_commands  # the name in release 0.2.0
+unpack_commands = choose("batch", "unpack_commands", py_unpack_commands)
+merge_packed = choose("batch", "merge_packed", py_merge_packed)
 without_engine_entries = choose("batch", "without_engine_entries", py_without_engine_entries)
 end_entries = choose("batch", "end_entries", py_end_entries)
 payloads = choose("batch", "payloads", py_payloads)
-select_run = choose("batch", "select_run", py_select_run)
+select_packed = choose("batch", "select_packed", py_select_packed)
 keys_read = choose("batch", "keys_read", py_keys_read)
-cut_run = choose("batch", "cut_run", py_cut_run)
+cut_packed = choose("batch", "cut_packed", py_cut_packed)
 count_commands = choose("batch", "count_commands", py_count_commands)
 count_engine_entries = choose("batch", "count_engine_entries", py_count_engine_entries)
 read_mask = choose("batch", "read_mask", py_read_mask)

@@ -17,7 +17,7 @@ from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import opaque_command, opaque_query, outcomes_of
 from epaxos.membership.changes import Changes, Job
 from epaxos.membership.plan import TIMEOUT_S, Plan
-from epaxos.packing import barrier_run
+from epaxos.packing import pack_barrier
 from epaxos.sessions.session import Session, open_session
 from epaxos.shell.consumer import LogReader, Snapshot, read_snapshot, take_snapshot
 from epaxos.shell.dispatcher import NOT_OPAQUE, Dispatcher
@@ -94,7 +94,7 @@ class Replica:
 
         A Barrier is ordered against every command and has no effect. Raises as `propose`.
         """
-        await self.dispatcher.ask_run(barrier_run())
+        await self.dispatcher.ask_packed(pack_barrier())
 
     def session(
         self, *, fifo: bool = False, resume: tuple[str, int] | None = None, close: bool = True
@@ -107,9 +107,9 @@ class Replica:
         """
         return open_session(self.dispatcher, fifo=fifo, resume=resume, close=close)
 
-    def pool(self, waiter: Waiter, run: bytes) -> int:
+    def pool(self, waiter: Waiter, packed: bytes) -> int:
         """See `Dispatcher.pool`. Release 0.2.0 has published this name."""
-        return self.dispatcher.pool(waiter, run)
+        return self.dispatcher.pool(waiter, packed)
 
     def log(self, after: int = 0, *, checkpoint: int | None = None, of: str | None = None) -> AsyncIterator[LogEntry]:
         """Iterate over the commands that this replica executed after the cursor `after`, or after a `checkpoint`.
@@ -140,7 +140,7 @@ class Replica:
         That raises Refused if the state cannot be saved, and otherwise as `propose`.
         """
         if fresh:
-            await take_snapshot(self.dispatcher.running, self.dispatcher.ask_run)
+            await take_snapshot(self.dispatcher.running, self.dispatcher.ask_packed)
         return await read_snapshot(self.dispatcher.running)
 
     async def serve_forever(self) -> None:

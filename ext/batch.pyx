@@ -14,10 +14,10 @@ from layout cimport (
     ENTRY,
     MAX_ENTRIES,
     MAX_KEY_BYTES,
-    MAX_RUN_BYTES,
+    MAX_PACKED_BYTES,
     READ,
     RESERVED,
-    RUN_HEADER,
+    PACKED_HEADER,
     SESSION_OPEN_OP,
     WHOLE,
     Entry,
@@ -28,7 +28,7 @@ from layout cimport (
     explain,
     framed,
     mixed,
-    run_body,
+    packed_body,
     store_u32,
 )
 from siphash cimport siphash
@@ -42,10 +42,10 @@ cdef object new_tuple = tuple.__new__  # the constructor of a NamedTuple is Pyth
 # ---------------------------------------------------------------------------------------------------------- checking
 
 
-cdef int64_t sound(const unsigned char *run) noexcept nogil:
+cdef int64_t sound(const unsigned char *packed) noexcept nogil:
     """The number of commands of a framed run, or -1 when its entries are not sound."""
-    cdef uint32_t n = entry_count(run), i
-    cdef const Entry *table = entry_table(run)
+    cdef uint32_t n = entry_count(packed), i
+    cdef const Entry *table = entry_table(packed)
     cdef int64_t commands = 0, key_end = 0
     cdef unsigned int wrong = table[0].offset != 0
     wrong |= table[0].flags & CONT
@@ -56,19 +56,19 @@ cdef int64_t sound(const unsigned char *run) noexcept nogil:
         wrong |= table[i].op == BARRIER_OP and (n != 1 or table[i].flags != WHOLE)
         key_end = <int64_t>table[i].offset + table[i].key_bytes
         commands += not table[i].flags & CONT
-    return -1 if wrong or key_end > body_bytes(run) else commands
+    return -1 if wrong or key_end > body_bytes(packed) else commands
 
 
-cdef int64_t checked(bytes run, Py_ssize_t at) except -1:
-    cdef int64_t commands = sound(framed(run, at))
+cdef int64_t checked(bytes packed, Py_ssize_t at) except -1:
+    cdef int64_t commands = sound(framed(packed, at))
     if commands < 0:
-        explain(run, at)
+        explain(packed, at)
     return commands
 
 
-def check_run(bytes run not None, Py_ssize_t at=0):
-    """See `packing.py_check_run`."""
-    return checked(run, at)
+def check_packed(bytes packed not None, Py_ssize_t at=0):
+    """See `packing.py_check_packed`."""
+    return checked(packed, at)
 
 
 def check_batch(bytes data not None):
@@ -114,7 +114,7 @@ cdef list flatten(commands, bytearray conts):
 
 cdef int64_t admit(list flat) except -1:
     """How long the body of these entries is; Rejected when one of them, or the whole, cannot be packed."""
-    cdef int64_t size = 0, limit = MAX_RUN_BYTES - RUN_HEADER - ENTRY * <int64_t>len(flat)
+    cdef int64_t size = 0, limit = MAX_PACKED_BYTES - PACKED_HEADER - ENTRY * <int64_t>len(flat)
     cdef int64_t op, flags
     cdef bytes key, payload
     for entry in flat:
@@ -136,7 +136,7 @@ cdef int64_t admit(list flat) except -1:
             )
         size += PyBytes_GET_SIZE(key) + PyBytes_GET_SIZE(payload)
         if size > limit:
-            raise Rejected("too_large", f"the run is longer than the {MAX_RUN_BYTES} bytes allowed")
+            raise Rejected("too_large", f"the run is longer than the {MAX_PACKED_BYTES} bytes allowed")
     return size
 
 
@@ -150,17 +150,17 @@ cdef int refuse(entry, bint alone) except -1:
     return 0
 
 
-def encode_run(bytes secret not None, commands):
-    """See `packing.py_encode_run`."""
+def pack_commands(bytes secret not None, commands):
+    """See `packing.py_pack_commands`."""
     cdef const unsigned char *keyed = secret_bytes(secret)
     cdef bytearray conts = bytearray()
     cdef list flat = flatten(commands, conts)
     cdef int64_t size = admit(flat)
     cdef uint32_t n = <uint32_t>len(flat), i, offset = 0
-    cdef bytes run = PyBytes_FromStringAndSize(NULL, RUN_HEADER + <Py_ssize_t>n * ENTRY + size)
-    cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(run)
-    cdef unsigned char *body = start + RUN_HEADER + <Py_ssize_t>n * ENTRY
-    cdef Entry *table = <Entry *>(start + RUN_HEADER)
+    cdef bytes packed = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + <Py_ssize_t>n * ENTRY + size)
+    cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(packed)
+    cdef unsigned char *body = start + PACKED_HEADER + <Py_ssize_t>n * ENTRY
+    cdef Entry *table = <Entry *>(start + PACKED_HEADER)
     cdef bytes key, payload
     cdef int op, flags
     cdef const unsigned char *cont = <const unsigned char *>PyByteArray_AS_STRING(conts)
@@ -177,16 +177,16 @@ def encode_run(bytes secret not None, commands):
         offset += <uint32_t>PyBytes_GET_SIZE(key)
         memcpy(body + offset, PyBytes_AS_STRING(payload), PyBytes_GET_SIZE(payload))
         offset += <uint32_t>PyBytes_GET_SIZE(payload)
-    return run
+    return packed
 
 
-def decode_run(bytes run not None, Py_ssize_t at=0):
-    """See `packing.py_decode_run`."""
-    checked(run, at)
-    cdef const unsigned char *start = framed(run, at)
+def unpack_commands(bytes packed not None, Py_ssize_t at=0):
+    """See `packing.py_unpack_commands`."""
+    checked(packed, at)
+    cdef const unsigned char *start = framed(packed, at)
     cdef uint32_t n = entry_count(start), i, key_end, end
     cdef const Entry *table = entry_table(start)
-    cdef const char *body = <const char *>run_body(start)
+    cdef const char *body = <const char *>packed_body(start)
     cdef list commands = [], command = []
     for i in range(n):
         key_end = table[i].offset + table[i].key_bytes
@@ -204,43 +204,43 @@ def decode_run(bytes run not None, Py_ssize_t at=0):
 # ---------------------------------------------------------------------------------------------- merging and cutting
 
 
-def merge_runs(runs):
-    """See `packing.py_merge_runs`."""
-    cdef Py_ssize_t count = len(runs)
+def merge_packed(parts):
+    """See `packing.py_merge_packed`."""
+    cdef Py_ssize_t count = len(parts)
     if count == 1:
-        return runs[0]
+        return parts[0]
     if not count:
         raise ValueError("no run to merge")
     cdef int64_t n = 0, size = 0
     cdef const unsigned char *source
-    cdef bytes run
-    for run in runs:
-        source = framed(run, 0)
+    cdef bytes packed
+    for packed in parts:
+        source = framed(packed, 0)
         n += entry_count(source)
         size += body_bytes(source)
-    if n > MAX_ENTRIES or RUN_HEADER + n * ENTRY + size > MAX_RUN_BYTES:
+    if n > MAX_ENTRIES or PACKED_HEADER + n * ENTRY + size > MAX_PACKED_BYTES:
         raise Rejected("too_large", f"{n} entries and a body of {size} bytes in one run")
-    cdef bytes merged = PyBytes_FromStringAndSize(NULL, RUN_HEADER + n * ENTRY + size)
+    cdef bytes merged = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + n * ENTRY + size)
     cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(merged)
-    cdef Entry *table = <Entry *>(start + RUN_HEADER)
+    cdef Entry *table = <Entry *>(start + PACKED_HEADER)
     cdef uint32_t base = 0
     store_u32(start, <uint32_t>n)
     store_u32(start + 4, <uint32_t>size)
-    for run in runs:
-        source = <const unsigned char *>PyBytes_AS_STRING(run)
+    for packed in parts:
+        source = <const unsigned char *>PyBytes_AS_STRING(packed)
         if copy_table(table, source, base):
             raise ValueError("a Barrier stands alone in its run")
-        memcpy(start + RUN_HEADER + n * ENTRY + base, run_body(source), body_bytes(source))
+        memcpy(start + PACKED_HEADER + n * ENTRY + base, packed_body(source), body_bytes(source))
         table += entry_count(source)
         base += body_bytes(source)
     return merged
 
 
-cdef bint copy_table(Entry *target, const unsigned char *run, uint32_t base) noexcept nogil:
-    """Copy the entries of `run` with `base` added to their offsets; is there a Barrier among them?"""
-    cdef uint32_t n = entry_count(run), i
+cdef bint copy_table(Entry *target, const unsigned char *packed, uint32_t base) noexcept nogil:
+    """Copy the entries of `packed` with `base` added to their offsets; is there a Barrier among them?"""
+    cdef uint32_t n = entry_count(packed), i
     cdef bint barrier = False
-    memcpy(target, entry_table(run), <size_t>n * ENTRY)
+    memcpy(target, entry_table(packed), <size_t>n * ENTRY)
     for i in range(n):
         target[i].offset += base
         barrier |= target[i].op == BARRIER_OP
@@ -258,13 +258,13 @@ cdef uint32_t skip_commands(const Entry *table, uint32_t i, uint32_t n, int64_t 
     return n + 1 if count else i
 
 
-def end_entries(bytes run not None, bint last, Py_ssize_t at=0):
+def end_entries(bytes packed not None, bint last, Py_ssize_t at=0):
     """See `packing.py_end_entries`."""
-    checked(run, at)
-    cdef const unsigned char *start = framed(run, at)
+    checked(packed, at)
+    cdef const unsigned char *start = framed(packed, at)
     cdef uint32_t n = entry_count(start), i, key_end
     cdef const Entry *table = entry_table(start)
-    cdef const char *body = <const char *>run_body(start)
+    cdef const char *body = <const char *>packed_body(start)
     cdef list found = []
     for i in range(n):
         if i + last == n or not table[i + last].flags & CONT:
@@ -274,13 +274,13 @@ def end_entries(bytes run not None, bint last, Py_ssize_t at=0):
     return found
 
 
-def payloads(bytes run not None, Py_ssize_t at=0):
+def payloads(bytes packed not None, Py_ssize_t at=0):
     """See `packing.py_payloads`."""
-    checked(run, at)
-    cdef const unsigned char *start = framed(run, at)
+    checked(packed, at)
+    cdef const unsigned char *start = framed(packed, at)
     cdef uint32_t n = entry_count(start), i
     cdef const Entry *table = entry_table(start)
-    cdef const char *body = <const char *>run_body(start)
+    cdef const char *body = <const char *>packed_body(start)
     return [
         body[table[i].offset + table[i].key_bytes:entry_end(table, i, n, body_bytes(start))]
         for i in range(n)
@@ -288,19 +288,19 @@ def payloads(bytes run not None, Py_ssize_t at=0):
     ]
 
 
-def without_engine_entries(bytes run not None, keep, Py_ssize_t at=0):
+def without_engine_entries(bytes packed not None, keep, Py_ssize_t at=0):
     """See `packing.py_without_engine_entries`."""
-    return select(run, keep, at, SESSION_OPEN_OP - 1)
+    return select(packed, keep, at, SESSION_OPEN_OP - 1)
 
 
-def select_run(bytes run not None, keep):
-    """See `packing.py_select_run`."""
-    return select(run, keep, 0, BARRIER_OP)
+def select_packed(bytes packed not None, keep):
+    """See `packing.py_select_packed`."""
+    return select(packed, keep, 0, BARRIER_OP)
 
 
-cdef bytes select(bytes run, keep, Py_ssize_t at, uint8_t last_op):
-    checked(run, at)
-    cdef const unsigned char *source = framed(run, at)
+cdef bytes select(bytes packed, keep, Py_ssize_t at, uint8_t last_op):
+    checked(packed, at)
+    cdef const unsigned char *source = framed(packed, at)
     cdef uint32_t n = entry_count(source), i, kept = 0, size = 0, length
     cdef const Entry *table = entry_table(source)
     cdef bytes wanted = bytes(keep)
@@ -314,10 +314,10 @@ cdef bytes select(bytes run, keep, Py_ssize_t at, uint8_t last_op):
             size += entry_end(table, i, n, body_bytes(source)) - table[i].offset
     if command + 1 != len(wanted) or not kept:
         raise ValueError(f"{sum(keep)} of {len(keep)} commands of a run of {command + 1}")
-    cdef bytes rest = PyBytes_FromStringAndSize(NULL, RUN_HEADER + <Py_ssize_t>kept * ENTRY + size)
+    cdef bytes rest = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + <Py_ssize_t>kept * ENTRY + size)
     cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(rest)
-    cdef unsigned char *body = start + RUN_HEADER + <Py_ssize_t>kept * ENTRY
-    cdef Entry *target = <Entry *>(start + RUN_HEADER)
+    cdef unsigned char *body = start + PACKED_HEADER + <Py_ssize_t>kept * ENTRY
+    cdef Entry *target = <Entry *>(start + PACKED_HEADER)
     store_u32(start, kept)
     store_u32(start + 4, size)
     size = 0
@@ -325,16 +325,16 @@ cdef bytes select(bytes run, keep, Py_ssize_t at, uint8_t last_op):
         if chosen[i]:
             length = entry_end(table, i, n, body_bytes(source)) - table[i].offset
             memcpy(target, table + i, ENTRY)
-            memcpy(body + size, run_body(source) + table[i].offset, length)
+            memcpy(body + size, packed_body(source) + table[i].offset, length)
             target.offset = size
             target += 1
             size += length
     return rest
 
 
-def cut_run(bytes run not None, int64_t first, int64_t count, Py_ssize_t at=0):
-    """See `packing.py_cut_run`."""
-    cdef const unsigned char *source = framed(run, at)
+def cut_packed(bytes packed not None, int64_t first, int64_t count, Py_ssize_t at=0):
+    """See `packing.py_cut_packed`."""
+    cdef const unsigned char *source = framed(packed, at)
     cdef uint32_t n = entry_count(source), low = n, high = n + 1, i
     cdef const Entry *table = entry_table(source)
     if first >= 0 and count >= 1:
@@ -345,55 +345,55 @@ def cut_run(bytes run not None, int64_t first, int64_t count, Py_ssize_t at=0):
         raise ValueError(f"commands {first} to {first + count - 1} of a run of {commands_in(source)}")
     cdef int64_t base = table[low].offset, end = entry_end(table, high - 1, n, body_bytes(source))
     if not base <= end <= body_bytes(source):
-        explain(run, at)
-    cdef int64_t head = RUN_HEADER + <int64_t>(high - low) * ENTRY
-    cdef bytes piece = PyBytes_FromStringAndSize(NULL, head + end - base)
-    cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(piece)
-    cdef Entry *target = <Entry *>(start + RUN_HEADER)
+        explain(packed, at)
+    cdef int64_t head = PACKED_HEADER + <int64_t>(high - low) * ENTRY
+    cdef bytes cut = PyBytes_FromStringAndSize(NULL, head + end - base)
+    cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(cut)
+    cdef Entry *target = <Entry *>(start + PACKED_HEADER)
     store_u32(start, high - low)
     store_u32(start + 4, <uint32_t>(end - base))
     memcpy(target, table + low, <size_t>(high - low) * ENTRY)
     for i in range(high - low):
         target[i].offset -= <uint32_t>base
-    memcpy(start + head, run_body(source) + base, end - base)
-    return piece
+    memcpy(start + head, packed_body(source) + base, end - base)
+    return cut
 
 
 # ----------------------------------------------------------------------------------------------------------- looking
 
 
-cdef uint32_t commands_in(const unsigned char *run) noexcept nogil:
+cdef uint32_t commands_in(const unsigned char *packed) noexcept nogil:
     """How many commands a framed run holds: its first entry begins one, whatever its flags say."""
-    cdef uint32_t n = entry_count(run), i, count = 1
-    cdef const Entry *table = entry_table(run)
+    cdef uint32_t n = entry_count(packed), i, count = 1
+    cdef const Entry *table = entry_table(packed)
     for i in range(1, n):
         count += not table[i].flags & CONT
     return count
 
 
-def count_commands(bytes run not None, Py_ssize_t at=0):
+def count_commands(bytes packed not None, Py_ssize_t at=0):
     """See `packing.py_count_commands`."""
-    return commands_in(framed(run, at))
+    return commands_in(framed(packed, at))
 
 
-cdef int64_t engine_entries(const unsigned char *run) noexcept nogil:
+cdef int64_t engine_entries(const unsigned char *packed) noexcept nogil:
     """How many entries have one of the engine's own operations."""
-    cdef uint32_t n = entry_count(run), i
-    cdef const Entry *table = entry_table(run)
+    cdef uint32_t n = entry_count(packed), i
+    cdef const Entry *table = entry_table(packed)
     cdef int64_t found = 0
     for i in range(n):
         found += table[i].op >= SESSION_OPEN_OP
     return found
 
 
-def count_engine_entries(bytes run not None, Py_ssize_t at=0):
+def count_engine_entries(bytes packed not None, Py_ssize_t at=0):
     """See `packing.py_count_engine_entries`."""
-    return engine_entries(framed(run, at))
+    return engine_entries(framed(packed, at))
 
 
-def read_mask(bytes run not None, Py_ssize_t at=0):
+def read_mask(bytes packed not None, Py_ssize_t at=0):
     """See `packing.py_read_mask`."""
-    cdef const unsigned char *start = framed(run, at)
+    cdef const unsigned char *start = framed(packed, at)
     cdef uint32_t n = entry_count(start), i
     cdef const Entry *table = entry_table(start)
     cdef bytes mask = PyBytes_FromStringAndSize(NULL, commands_in(start))
@@ -408,9 +408,9 @@ def read_mask(bytes run not None, Py_ssize_t at=0):
     return mask
 
 
-def keys_read(bytes run not None, Py_ssize_t at=0):
+def keys_read(bytes packed not None, Py_ssize_t at=0):
     """See `packing.py_keys_read`."""
-    cdef const unsigned char *start = framed(run, at)
+    cdef const unsigned char *start = framed(packed, at)
     cdef const Entry *table = entry_table(start)
     cdef uint32_t i, keys = 0, most = 0
     for i in range(entry_count(start)):
@@ -421,9 +421,9 @@ def keys_read(bytes run not None, Py_ssize_t at=0):
     return most
 
 
-def count_touching(bytes run not None, uint64_t key_hash, Py_ssize_t at=0):
+def count_touching(bytes packed not None, uint64_t key_hash, Py_ssize_t at=0):
     """See `packing.py_count_touching`."""
-    cdef const unsigned char *start = framed(run, at)
+    cdef const unsigned char *start = framed(packed, at)
     cdef uint32_t n = entry_count(start), i, count = 0
     cdef const Entry *table = entry_table(start)
     cdef bint counted = False
@@ -441,10 +441,10 @@ cdef struct Touch:
     bint whole_writes
 
 
-cdef Touch touch(const unsigned char *run) noexcept nogil:
+cdef Touch touch(const unsigned char *packed) noexcept nogil:
     """What a run touches beyond single keys."""
-    cdef uint32_t n = entry_count(run), i
-    cdef const Entry *table = entry_table(run)
+    cdef uint32_t n = entry_count(packed), i
+    cdef const Entry *table = entry_table(packed)
     cdef Touch found = Touch(False, False, False)
     for i in range(n):
         found.writes |= not table[i].flags & READ

@@ -65,12 +65,12 @@ cdef inline void put(uint64_t *highest, uint64_t slot) noexcept nogil:
         highest[0] = slot
 
 
-cdef inline bint above(const uint64_t *slots, const uint64_t *floor, int n) noexcept nogil:
-    """True if any write or read slot of a key is above `floor`."""
+cdef inline bint above(const uint64_t *slots, const uint64_t *low_watermark, int n) noexcept nogil:
+    """True if any write or read slot of a key is above `low_watermark`."""
     cdef uint64_t difference = 0
     cdef int lane
     for lane in range(n):
-        difference |= (floor[lane] - slots[lane]) | (floor[lane] - slots[n + lane])
+        difference |= (low_watermark[lane] - slots[lane]) | (low_watermark[lane] - slots[n + lane])
     return difference >> 63  # slots have 62 bits, so only a difference below 0 has the highest one
 
 
@@ -90,7 +90,7 @@ cdef class ConflictIndex:
     cdef size_t segments_room
     cdef uint64_t *all
     cdef uint64_t *whole
-    cdef uint64_t *floor
+    cdef uint64_t *low_watermark
     cdef uint64_t *deps
     cdef uint64_t *given
     cdef uint32_t *found
@@ -107,7 +107,7 @@ cdef class ConflictIndex:
         if self.table == NULL or self.all == NULL:
             raise MemoryError
         self.whole = self.all + 2 * n
-        self.floor = self.all + 4 * n
+        self.low_watermark = self.all + 4 * n
         self.deps = self.all + 5 * n
         self.given = self.all + 6 * n
 
@@ -125,20 +125,20 @@ cdef class ConflictIndex:
         """See `deps.PyConflictIndex.lead`."""
         cdef int lane = self.lane_of(id_)
         cdef uint64_t slot = id_[1]
-        if slot <= max(self.all[lane], self.all[self.n + lane], self.floor[lane]):
+        if slot <= max(self.all[lane], self.all[self.n + lane], self.low_watermark[lane]):
             raise ValueError(f"{id_} is not above the ids of its lane registered before")
-        cdef const unsigned char *run = framed(batch.data, BATCH_HEADER)
-        self.look(run, True)
-        self.add(run, lane, slot)
+        cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
+        self.look(packed, True)
+        self.add(packed, lane, slot)
         return self.vector()
 
     def preaccept(self, id_, batch, tuple init_dep not None):
         """See `deps.PyConflictIndex.preaccept`."""
         cdef int lane = self.lane_of(id_)
         self.load(init_dep)
-        cdef const unsigned char *run = framed(batch.data, BATCH_HEADER)
-        self.look(run, True)
-        self.add(run, lane, id_[1])
+        cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
+        self.look(packed, True)
+        self.add(packed, lane, id_[1])
         self.deps[lane] = 0
         raise_to(self.deps, self.given, self.n)
         return self.vector()
@@ -146,22 +146,22 @@ cdef class ConflictIndex:
     def register(self, id_, batch):
         """See `deps.PyConflictIndex.register`."""
         cdef int lane = self.lane_of(id_)
-        cdef const unsigned char *run = framed(batch.data, BATCH_HEADER)
-        self.look(run, True)
-        self.add(run, lane, id_[1])
+        cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
+        self.look(packed, True)
+        self.add(packed, lane, id_[1])
 
     def conflicts(self, batch, int skip_lane=-1):
         """See `deps.PyConflictIndex.conflicts`."""
-        cdef const unsigned char *run = framed(batch.data, BATCH_HEADER)
-        self.look(run, False)
+        cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
+        self.look(packed, False)
         if 0 <= skip_lane < self.n:
             self.deps[skip_lane] = 0
         return self.vector()
 
-    def forget(self, tuple floor not None):
-        """See `deps.PyConflictIndex.forget`."""
-        self.load(floor)
-        raise_to(self.floor, self.given, self.n)
+    def garbage_collect(self, tuple low_watermark not None):
+        """See `deps.PyConflictIndex.garbage_collect`."""
+        self.load(low_watermark)
+        raise_to(self.low_watermark, self.given, self.n)
         if not self.unswept:
             self.unswept = self.keys
 
@@ -176,21 +176,21 @@ cdef class ConflictIndex:
 
     def copy(self):
         """See `deps.PyConflictIndex.copy`."""
-        cdef ConflictIndex twin = ConflictIndex(self.n)
+        cdef ConflictIndex clone = ConflictIndex(self.n)
         cdef uint32_t number
         cdef uint64_t key_hash, mix
         cdef size_t at = 0
-        memcpy(twin.all, self.all, 5 * <size_t>self.n * sizeof(uint64_t))
+        memcpy(clone.all, self.all, 5 * <size_t>self.n * sizeof(uint64_t))
         for number in range(<uint32_t>self.keys):
-            twin.room_to_insert(1)
+            clone.room_to_insert(1)
             key_hash = self.block(number)[0]
             mix = mixed(key_hash)
-            twin.probe(twin.table, twin.bits, mix, key_hash, &at)
-            twin.keys += 1
-            twin.table[at] = mix >> 32 << 32 | twin.keys
-            memcpy(twin.block(number), self.block(number), self.stride * sizeof(uint64_t))
-        twin.unswept = self.unswept
-        return twin
+            clone.probe(clone.table, clone.bits, mix, key_hash, &at)
+            clone.keys += 1
+            clone.table[at] = mix >> 32 << 32 | clone.keys
+            memcpy(clone.block(number), self.block(number), self.stride * sizeof(uint64_t))
+        clone.unswept = self.unswept
+        return clone
 
     def __len__(self):
         return self.keys
@@ -217,13 +217,13 @@ cdef class ConflictIndex:
     cdef tuple vector(self):
         return tuple([self.deps[i] for i in range(self.n)])
 
-    cdef int look(self, const unsigned char *run, bint insert) except -1:
+    cdef int look(self, const unsigned char *packed, bint insert) except -1:
         """Set `deps` to what the run conflicts with, and leave the block of each entry in `found`.
 
         With `insert` every key of the run has a block afterwards; otherwise an entry of an unknown key has none.
         """
-        cdef uint32_t n = entry_count(run), i, count
-        cdef const Entry *entries = entry_table(run)
+        cdef uint32_t n = entry_count(packed), i, count
+        cdef const Entry *entries = entry_table(packed)
         cdef int lane
         if insert and self.unswept:
             self.tidy(SWEEP * n)  # not later: it moves blocks
@@ -236,7 +236,7 @@ cdef class ConflictIndex:
             self.find(entries + i, count, self.found + i, insert)
             self.raise_deps(entries + i, count, self.found + i)
         for lane in range(self.n):
-            if self.deps[lane] <= self.floor[lane]:
+            if self.deps[lane] <= self.low_watermark[lane]:
                 self.deps[lane] = 0
         return 0
 
@@ -311,10 +311,10 @@ cdef class ConflictIndex:
         if not every:
             raise_to(self.deps, self.whole + n, n)
 
-    cdef void add(self, const unsigned char *run, int lane, uint64_t slot) noexcept nogil:
+    cdef void add(self, const unsigned char *packed, int lane, uint64_t slot) noexcept nogil:
         """Register a run whose blocks `look` has found."""
-        cdef uint32_t n = entry_count(run), i
-        cdef const Entry *entries = entry_table(run)
+        cdef uint32_t n = entry_count(packed), i
+        cdef const Entry *entries = entry_table(packed)
         cdef int column
         for i in range(n):
             column = lane + (self.n if entries[i].flags & READ else 0)
@@ -334,7 +334,7 @@ cdef class ConflictIndex:
                 self.prefetch_word(<uint32_t>(self.keys - i))
             for _i in range(part):
                 self.unswept -= 1
-                if not above(self.block(<uint32_t>self.unswept) + 1, self.floor, self.n):
+                if not above(self.block(<uint32_t>self.unswept) + 1, self.low_watermark, self.n):
                     self.drop(<uint32_t>self.unswept)
             count -= part
 

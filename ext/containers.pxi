@@ -20,7 +20,7 @@ cdef enum Outcome:
     FAILED
 
 cdef object Hash = store.Hash, Set = store.Set, List = store.List, SortedSet = store.SortedSet, Stream = store.Stream
-cdef object unpack_words = operations.unpack_words
+cdef object unpack_args = operations.unpack_args
 cdef Py_ssize_t SMALL = members.SMALL
 
 
@@ -46,44 +46,44 @@ cdef object need(state, Table values, Part at, kind):
 
 cdef Outcome add_to_container(state, Table values, uint8_t op, Part at, Buffer *out) except FAILED:
     """Run one of the operations above."""
-    cdef list words = unpack_words(payload_of(at))
-    if not words:
+    cdef list args = unpack_args(payload_of(at))
+    if not args:
         return NOT_RUN
-    if op == SADD or (op == HSET and len(words) % 2 == 0):
+    if op == SADD or (op == HSET and len(args) % 2 == 0):
         found = need(state, values, at, Hash if op == HSET else Set)
-        return NOT_RUN if found is None else add_members(found, words, op == HSET, out)
+        return NOT_RUN if found is None else add_members(found, args, op == HSET, out)
     if op == LPUSH or op == RPUSH:
         found = need(state, values, at, List)
-        return NOT_RUN if found is None else push(found, words, op == LPUSH, out)
-    if op == ZADD and len(words) == 2 and len(words[0]) < 32 and words[0].replace(b".", b"", 1).isdigit():
+        return NOT_RUN if found is None else push(found, args, op == LPUSH, out)
+    if op == ZADD and len(args) == 2 and len(args[0]) < 32 and args[0].replace(b".", b"", 1).isdigit():
         found = need(state, values, at, SortedSet)
-        return NOT_RUN if found is None else put_score(found, words[1], float(words[0]), out)
-    if op == XADD and len(words) > 1 and len(words) % 2 and words[0] == b"*":
+        return NOT_RUN if found is None else put_score(found, args[1], float(args[0]), out)
+    if op == XADD and len(args) > 1 and len(args) % 2 and args[0] == b"*":
         found = need(state, values, at, Stream)
         if found is not None and found.last_id != stream.MAX_ID:
-            return add_entry(found, words[1:], state.now_ms, out)
+            return add_entry(found, args[1:], state.now_ms, out)
     return NOT_RUN
 
 
-cdef Outcome add_members(found, list words, bint paired, Buffer *out) except FAILED:
+cdef Outcome add_members(found, list args, bint paired, Buffer *out) except FAILED:
     cdef Py_ssize_t before = len(found), i = 0
-    cdef bint stays_small = found._order is None and before + len(words) <= SMALL
-    while i < len(words):
-        value = words[i + 1] if paired else None
+    cdef bint stays_small = found._order is None and before + len(args) <= SMALL
+    while i < len(args):
+        value = args[i + 1] if paired else None
         if stays_small:
-            PyDict_SetItem(found, words[i], value)
+            PyDict_SetItem(found, args[i], value)
         else:
-            found[words[i]] = value
+            found[args[i]] = value
         i += 2 if paired else 1
     say_number(out, c":", len(found) - before)
     return CHANGED if paired or len(found) > before else UNCHANGED
 
 
-cdef Outcome push(found, list words, bint left, Buffer *out) except FAILED:
+cdef Outcome push(found, list args, bint left, Buffer *out) except FAILED:
     if left:
-        found.extendleft(words)
+        found.extendleft(args)
     else:
-        found.extend(words)
+        found.extend(args)
     say_number(out, c":", len(found))
     return CHANGED
 
@@ -103,8 +103,8 @@ cdef Outcome add_entry(found, list pairs, now_ms, Buffer *out) except FAILED:
     buffer_init(&fields)
     try:
         say_number(&fields, c"*", len(pairs))
-        for word in pairs:
-            say_bulk(&fields, <PyObject *>word)
+        for arg in pairs:
+            say_bulk(&fields, <PyObject *>arg)
         found.add(id_, PyBytes_FromStringAndSize(<const char *>fields.data, fields.size))
     finally:
         buffer_free(&fields)

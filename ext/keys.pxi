@@ -2,7 +2,7 @@
 # includes it.
 
 cdef enum:
-    ROW = 1
+    INDEXED = 1
     WRITES = 2
 
     CHUNK = 32  # entries looked up together: their cache misses overlap

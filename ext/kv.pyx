@@ -39,7 +39,7 @@ from layout cimport (
     entry_table,
     load_u32,
     prefetch,
-    run_body,
+    packed_body,
 )
 from digits cimport DIGITS, parse_i64, write_i64
 from siphash cimport siphash
@@ -47,13 +47,13 @@ from siphash cimport siphash
 from bisect import bisect_left, insort
 from os import urandom
 
-from epaxos import command as packed
+from epaxos.command import Entry as CommandEntry
 from epaxos.kv.commands import operations, registry, strings
 from epaxos.kv import machine as pure
-from epaxos.kv.keyspace import budget, ends, events, store
+from epaxos.kv.keyspace import budget, expires, events, store
 from epaxos.kv.keyspace.order import Order
 from epaxos.machines.interface import Unanswered
-from epaxos.packing import check_run
+from epaxos.packing import check_packed
 
 cdef enum:
     GET = 0x01
@@ -84,7 +84,7 @@ cdef enum:
     FORM_KEEP = 3
     FORM_AT = 4
 
-cdef int64_t GRACE_MS = ends.GRACE_MS
+cdef int64_t GRACE_MS = expires.GRACE_MS
 cdef Py_ssize_t SHORT_BYTES = budget.SHORT_BYTES, FRAME_BYTES = budget.FRAME_BYTES
 cdef bytes NOT_AN_INTEGER = store.refuse(operations.NOT_AN_INTEGER).reply
 cdef bytes OVERFLOW = store.refuse(operations.OVERFLOW).reply
@@ -99,7 +99,7 @@ cdef class View
 
 include "index.pxi"
 include "table.pxi"
-include "ends.pxi"
+include "expires.pxi"
 
 
 cdef struct Part:
@@ -138,14 +138,14 @@ cdef inline bytes payload_of(Part at):
 
 
 cdef tuple command_of(const Walk *walk, uint32_t first, uint32_t end):
-    """Unpacked, as `decode_run` gives it."""
+    """Unpacked, as `unpack_commands` gives it."""
     cdef list entries = []
     cdef tuple fields  # without this declaration, type inference of Cython never ends
     cdef Part at
     for i in range(first, end):
         at = part(walk, i)
         fields = walk.table[i].op, walk.table[i].flags & ~CONT, key_of(at), payload_of(at)
-        entries.append(new_tuple(packed.Entry, fields))
+        entries.append(new_tuple(CommandEntry, fields))
     return tuple(entries)
 
 
@@ -172,9 +172,9 @@ cdef class Kv:
 
     def __init__(self):
         self.values = Table()
-        self.pure = pure.PyKv(self.values, Ends(self.values))
+        self.pure = pure.PyKv(self.values, Expires(self.values))
         self.marks = self.pure.store.marks
-        self.waiting = self.pure.store.news.waiting
+        self.waiting = self.pure.store.notifications.waiting
         self.followed = self.pure.store.channels.followed
         self.unanswered = []
 
@@ -189,9 +189,9 @@ cdef class Kv:
         return self.pure.count_ends()
 
     @property
-    def news(self):
-        """See `PyKv.news`."""
-        return self.pure.news
+    def notifications(self):
+        """See `PyKv.notifications`."""
+        return self.pure.notifications
 
     def get(self, bytes key not None):
         """See `PyKv.get`."""
@@ -213,34 +213,34 @@ cdef class Kv:
         """See `PyKv.since`."""
         return self.pure.since()
 
-    def timed(self):
-        """See `PyKv.timed`."""
-        return self.pure.timed()
+    def timed_ops(self):
+        """See `PyKv.timed_ops`."""
+        return self.pure.timed_ops()
 
-    def telling(self):
-        """See `PyKv.telling`."""
-        return self.pure.telling()
+    def publishing_ops(self):
+        """See `PyKv.publishing_ops`."""
+        return self.pure.publishing_ops()
 
     @property
     def channels(self):
         """See `PyKv.channels`."""
         return self.pure.channels
 
-    def freeing(self):
-        """See `PyKv.freeing`."""
-        return self.pure.freeing()
+    def freeing_ops(self):
+        """See `PyKv.freeing_ops`."""
+        return self.pure.freeing_ops()
 
     def is_harmless(self, entry):
         """See `PyKv.is_harmless`."""
         return self.pure.is_harmless(entry)
 
-    def growth(self, run):
+    def growth(self, packed):
         """See `PyKv.growth`."""
-        return self.pure.growth(run)
+        return self.pure.growth(packed)
 
-    def has_ends(self):
-        """See `PyKv.has_ends`."""
-        return self.values.ending > 0
+    def has_expires(self):
+        """See `PyKv.has_expires`."""
+        return self.values.expiring > 0
 
     def removal(self, time_ms, me, n, most_bytes, under_way):
         """See `PyKv.removal`."""
@@ -265,10 +265,10 @@ cdef class Kv:
     def apply_batch(self, batch, spans):
         """See `PyKv.apply_batch`."""
         cdef bytes data = batch.data
-        cdef int64_t commands = check_run(data, BATCH_HEADER), span
-        cdef const unsigned char *run = <const unsigned char *>PyBytes_AS_STRING(data) + BATCH_HEADER
+        cdef int64_t commands = check_packed(data, BATCH_HEADER), span
+        cdef const unsigned char *packed = <const unsigned char *>PyBytes_AS_STRING(data) + BATCH_HEADER
         cdef Walk walk = Walk(
-            entry_table(run), <const char *>run_body(run), NULL, entry_count(run), body_bytes(run), 0, 0
+            entry_table(packed), <const char *>packed_body(packed), NULL, entry_count(packed), body_bytes(packed), 0, 0
         )
         cdef Buffer out
         cdef list replies = []
@@ -278,8 +278,8 @@ cdef class Kv:
         self.unanswered = []
         self.now_ms = batch.time_ms
         self.pure.begin(batch)
-        if self.values.ending:
-            self.end_written(&walk)
+        if self.values.expiring:
+            self.expire_written(&walk)
         if not spans:
             self.apply(&walk, commands, NULL, 0)
             return replies
@@ -313,10 +313,10 @@ cdef class Kv:
     cdef inline bint has_ended(self, Part at) noexcept:
         """See `Store.has_ended`."""
         cdef uint64_t found = self.values.place(at.key, at.key_bytes, at.hash)[0]
-        return found and self.values.end_of(<uint32_t>found - 1) < self.now_ms
+        return found and self.values.expiry_of(<uint32_t>found - 1) < self.now_ms
 
-    cdef int end_written(self, const Walk *walk) except -1:
-        """See `PyKv._end_written`."""
+    cdef int expire_written(self, const Walk *walk) except -1:
+        """See `PyKv._expire_written`."""
         cdef int64_t count = 0
         cdef Part at
         self.pure.store.event = events.ENDED
@@ -329,7 +329,7 @@ cdef class Kv:
             self.pure.store.ended += count
         return 0
 
-    cdef bint reads_ended(self, const Walk *walk, uint32_t first, uint32_t end) except -1:
+    cdef bint reads_expired(self, const Walk *walk, uint32_t first, uint32_t end) except -1:
         """See `PyKv._reads_ended`."""
         cdef uint32_t i
         for i in range(first, end):
@@ -353,7 +353,7 @@ cdef class Kv:
                 self.values.expect_cell(walk.hashes[first + CELLS_AHEAD])
             if first + VALUES_AHEAD < walk.n:
                 self.values.expect_value(walk.hashes[first + VALUES_AHEAD])
-            if out != NULL and self.values.ending and self.reads_ended(walk, first, end):
+            if out != NULL and self.values.expiring and self.reads_expired(walk, first, end):
                 self.unanswered.append(Unanswered(number, commands - left, out.size))
             else:
                 self.command(walk, first, end, out)
@@ -403,7 +403,7 @@ cdef class Kv:
             return 0
         if op == EXEC and self.transact(walk, first, end, out):
             return 0
-        if op == SWEEP and self.is_bare(walk, first, end):  # `end_written` has done it
+        if op == SWEEP and self.is_bare(walk, first, end):  # `expire_written` has done it
             return say(out, b"+OK\r\n", 5)
         if out == NULL and end == first + 1 and walk.table[first].flags & READ and op in READING:
             return 0
@@ -449,13 +449,13 @@ cdef class Kv:
     cdef inline int put_payload(self, Part at) except -1:
         """As `Store.put_new`."""
         self.values.put_string(at.key, at.key_bytes, at.hash, at.payload, at.payload_bytes)
-        if self.values.ending:
-            self.end_at(at, NO_END)
+        if self.values.expiring:
+            self.expire_at(at, NO_EXPIRY)
         return self.touch(key_of(at)) if self.is_watched() else 0
 
-    cdef inline int end_at(self, Part at, uint64_t end_ms) except -1:
+    cdef inline int expire_at(self, Part at, uint64_t expires_at_ms) except -1:
         """Let a key that exists end then, or never."""
-        return self.values.set_end(<uint32_t>self.values.place(at.key, at.key_bytes, at.hash)[0] - 1, end_ms)
+        return self.values.set_expiry(<uint32_t>self.values.place(at.key, at.key_bytes, at.hash)[0] - 1, expires_at_ms)
 
     cdef bint drop(self, Part at) except -1:
         """As `Store.drop`."""
@@ -503,27 +503,27 @@ cdef class Kv:
         cdef Py_ssize_t size = at.payload_bytes - FORM_BYTES - 2 * <Py_ssize_t>sizeof(uint32_t)
         cdef const unsigned char *form = <const unsigned char *>at.payload + at.payload_bytes - FORM_BYTES
         cdef uint32_t value_bytes, form_bytes
-        cdef int64_t end_ms
+        cdef int64_t expires_at_ms
         if size < 0:
             return False
         memcpy(&value_bytes, at.payload, sizeof(value_bytes))
         memcpy(&form_bytes, form - sizeof(form_bytes), sizeof(form_bytes))
         if value_bytes != size or form_bytes != FORM_BYTES or form[0] > FORM_XX or form[1] > FORM_AT:
             return False
-        memcpy(&end_ms, form + 2, sizeof(end_ms))
+        memcpy(&expires_at_ms, form + 2, sizeof(expires_at_ms))
         if form[1] < FORM_KEEP:
-            if end_ms < 0 or end_ms > <int64_t>(<uint64_t>-1 >> 1) - <int64_t>self.now_ms:
+            if expires_at_ms < 0 or expires_at_ms > <int64_t>(<uint64_t>-1 >> 1) - <int64_t>self.now_ms:
                 return False
-            end_ms += self.now_ms
+            expires_at_ms += self.now_ms
         if form[0] and (self.look(at) != NULL) == (form[0] == FORM_NX):
             say_bulk(out, NULL)
             return True
         self.values.put_string(at.key, at.key_bytes, at.hash, at.payload + sizeof(value_bytes), size)
-        if form[1] != FORM_KEEP and (end_ms < 0 or <uint64_t>end_ms < self.now_ms):
+        if form[1] != FORM_KEEP and (expires_at_ms < 0 or <uint64_t>expires_at_ms < self.now_ms):
             self.drop(at)
         else:
             if form[1] != FORM_KEEP:
-                self.end_at(at, end_ms)
+                self.expire_at(at, expires_at_ms)
             if self.is_watched():
                 self.touch(key_of(at))
         say(out, b"+OK\r\n", 5)

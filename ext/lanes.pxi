@@ -82,16 +82,16 @@ cdef class Lanes:
         return -1
 
     cdef int mark_executed(self, int lane, int64_t slot) except -1:
-        cdef int64_t mark = self.watermark[lane]
+        cdef int64_t watermark = self.watermark[lane]
         tail = <set>self.tails[lane]
-        if slot != mark + 1:
+        if slot != watermark + 1:
             tail.add(slot)
             return 0
-        mark = slot
-        while tail and mark + 1 in tail:
-            mark += 1
-            tail.remove(mark)
-        self.watermark[lane] = mark
+        watermark = slot
+        while tail and watermark + 1 in tail:
+            watermark += 1
+            tail.remove(watermark)
+        self.watermark[lane] = watermark
         return 0
 
     cdef int become(self, frontier) except -1:

@@ -1,7 +1,7 @@
 """The layout of runs and batches (epaxos/command.py) for compiled code: read in place, never unpacked.
 
 Everything here is inline. `framed` is the one gate: pointers into a run come from it, after it has found the lengths
-right. It says nothing about the entries: what has not been through `check_run` needs its offsets bounded before use.
+right. It says nothing about the entries: what has not been through `check_packed` needs its offsets bounded before use.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
@@ -36,7 +36,7 @@ cdef packed struct Entry:
 
 cdef enum:
     BATCH_HEADER = 24
-    RUN_HEADER = 8
+    PACKED_HEADER = 8
     ENTRY = 16
 
     READ = 0x01
@@ -48,7 +48,7 @@ cdef enum:
 
     MAX_KEY_BYTES = 0xFFFF
     MAX_ENTRIES = 1 << 16
-    MAX_RUN_BYTES = 1 << 26
+    MAX_PACKED_BYTES = 1 << 26
 
 
 cdef inline uint32_t load_u32(const unsigned char *p) noexcept nogil:
@@ -62,24 +62,24 @@ cdef inline void store_u32(unsigned char *p, uint32_t value) noexcept nogil:
     memcpy(p, &value, 4)
 
 
-cdef inline uint32_t entry_count(const unsigned char *run) noexcept nogil:
+cdef inline uint32_t entry_count(const unsigned char *packed) noexcept nogil:
     """How many entries the run has."""
-    return load_u32(run)
+    return load_u32(packed)
 
 
-cdef inline uint32_t body_bytes(const unsigned char *run) noexcept nogil:
+cdef inline uint32_t body_bytes(const unsigned char *packed) noexcept nogil:
     """How long its body is."""
-    return load_u32(run + 4)
+    return load_u32(packed + 4)
 
 
-cdef inline const Entry *entry_table(const unsigned char *run) noexcept nogil:
+cdef inline const Entry *entry_table(const unsigned char *packed) noexcept nogil:
     """Its entries."""
-    return <const Entry *>(run + RUN_HEADER)
+    return <const Entry *>(packed + PACKED_HEADER)
 
 
-cdef inline const unsigned char *run_body(const unsigned char *run) noexcept nogil:
+cdef inline const unsigned char *packed_body(const unsigned char *packed) noexcept nogil:
     """Where the offsets of its entries are counted from."""
-    return run + RUN_HEADER + <size_t>load_u32(run) * ENTRY
+    return packed + PACKED_HEADER + <size_t>load_u32(packed) * ENTRY
 
 
 cdef inline uint32_t entry_end(const Entry *table, uint32_t i, uint32_t n, uint32_t body) noexcept nogil:
@@ -87,31 +87,31 @@ cdef inline uint32_t entry_end(const Entry *table, uint32_t i, uint32_t n, uint3
     return table[i + 1].offset if i + 1 < n else body
 
 
-cdef inline bint frame(const unsigned char *run, int64_t size) noexcept nogil:
+cdef inline bint frame(const unsigned char *packed, int64_t size) noexcept nogil:
     """Do these `size` bytes have the lengths, within the limits, of one run? Says nothing about its entries."""
-    if size < RUN_HEADER or size > MAX_RUN_BYTES:
+    if size < PACKED_HEADER or size > MAX_PACKED_BYTES:
         return False
-    cdef int64_t n = load_u32(run)
-    return 1 <= n <= MAX_ENTRIES and size == RUN_HEADER + n * ENTRY + <int64_t>load_u32(run + 4)
+    cdef int64_t n = load_u32(packed)
+    return 1 <= n <= MAX_ENTRIES and size == PACKED_HEADER + n * ENTRY + <int64_t>load_u32(packed + 4)
 
 
-cdef inline const unsigned char *framed(bytes run, Py_ssize_t at) except NULL:
-    """Where the run begins that fills `run` from `at` to its end; ProtocolError when it does not."""
-    if run is None:
+cdef inline const unsigned char *framed(bytes packed, Py_ssize_t at) except NULL:
+    """Where the run begins that fills `packed` from `at` to its end; ProtocolError when it does not."""
+    if packed is None:
         raise TypeError("a run is bytes")
-    cdef Py_ssize_t size = PyBytes_GET_SIZE(run)
-    cdef const unsigned char *start = <const unsigned char *>PyBytes_AS_STRING(run)
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(packed)
+    cdef const unsigned char *start = <const unsigned char *>PyBytes_AS_STRING(packed)
     if at < 0 or at > size or not frame(start + at, size - at):
-        explain(run, at)
+        explain(packed, at)
     return start + at
 
 
-cdef inline int explain(bytes run, Py_ssize_t at) except -1:
+cdef inline int explain(bytes packed, Py_ssize_t at) except -1:
     """Raise the ProtocolError that names the fault: the pure twin has the words, the compiled one the speed."""
     from epaxos.errors import ProtocolError
-    from epaxos.packing import py_check_run
+    from epaxos.packing import py_check_packed
 
-    py_check_run(run, at)
+    py_check_packed(packed, at)
     raise ProtocolError("an unsound run")
 
 

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twins of `records.py_group_bytes` and `wal.py_encode_group` in `epaxos/storage/`."""
+"""The compiled twins of `records.py_write_batch_bytes` and `wal.py_encode_write_batch` in `epaxos/storage/`."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint16_t, uint32_t, uint64_t
@@ -45,9 +45,9 @@ cdef Py_ssize_t records_size(tuple puts, tuple drops) except -1:
     return size
 
 
-def group_bytes(group):
-    """See `records.py_group_bytes`."""
-    return records_size(tuple(group.puts), tuple(group.drops))
+def write_batch_bytes(batch):
+    """See `records.py_write_batch_bytes`."""
+    return records_size(tuple(batch.puts), tuple(batch.drops))
 
 
 cdef inline char *put(char *to, bytes data) noexcept:
@@ -59,9 +59,9 @@ cdef inline bint is_large(bytes value) noexcept:
     return len(value) >= LARGE_BYTES
 
 
-def encode_group(group, Py_ssize_t size, uint32_t pages, uint64_t life, uint64_t sequence, uint64_t synced):
-    """See `wal.py_encode_group`."""
-    cdef tuple puts = tuple(group.puts), drops = tuple(group.drops)
+def encode_write_batch(batch, Py_ssize_t size, uint32_t pages, uint64_t life, uint64_t sequence, uint64_t synced):
+    """See `wal.py_encode_write_batch`."""
+    cdef tuple puts = tuple(batch.puts), drops = tuple(batch.drops)
     cdef Py_ssize_t used = sizeof(Head) + sizeof(Entry) * (len(puts) + len(drops)) + records_size(puts, drops)
     if size < used:
         raise ValueError(f"a group of {used} bytes does not fit {size}")

@@ -12,14 +12,14 @@ from libc.string cimport memchr, memcpy, memmove
 
 from buffer cimport Buffer, buffer_append, buffer_extend, buffer_free, buffer_init
 from digits cimport parse_i64
-from layout cimport CONT, ENTRY, MAX_ENTRIES, RUN_HEADER, WHOLE, Entry, store_u32
+from layout cimport CONT, ENTRY, MAX_ENTRIES, PACKED_HEADER, WHOLE, Entry, store_u32
 from siphash cimport siphash
 
 from epaxos.kv.commands.registry import ONE
 from epaxos.kv.parse import commands
 from epaxos.kv.parse import resp as pure
 from epaxos.kv.parse.inline import split_inline
-from epaxos.kv.parse.items import Run
+from epaxos.kv.parse.items import Packed
 from epaxos.kv.parse.table import TABLE
 
 cdef object new_tuple = tuple.__new__  # the constructor of a NamedTuple is Python code
@@ -28,7 +28,7 @@ cdef enum:
     LINE_BYTES = 64 * 1024
     MAX_ARGS = 0x7FFFFFFF
     MAX_BULK_BYTES = 1 << 29
-    STRANGER_WORDS = 10
+    STRANGER_ARGS = 10
     STRANGER_BULK_BYTES = 16 * 1024
     SHORT_LINE_BYTES = 8
 
@@ -36,7 +36,7 @@ cdef enum:
     KEY_VALUE = 2
     KEYS = 3
     PAIRS = 4
-    WORDS = 6
+    ARGS = 6
 
     TYPED = 0x80
 
@@ -83,7 +83,7 @@ cdef int fill_specs() except -1:
     global spec_count
     cdef bytes name, constant
     for name, spec in sorted(TABLE.items(), key=lambda row: row[0] not in (b"get", b"set", b"incr")):  # search order
-        is_plain = spec.shape in (KEY, KEY_VALUE, KEYS, PAIRS) or (spec.shape == WORDS and spec.keys == ONE)
+        is_plain = spec.shape in (KEY, KEY_VALUE, KEYS, PAIRS) or (spec.shape == ARGS and spec.keys == ONE)
         if not is_plain or spec.subcommands or len(name) > 8 or not name.isalpha():
             continue
         constant = spec.payload
@@ -105,7 +105,7 @@ cdef int fill_specs() except -1:
 fill_specs()
 
 
-cdef struct Word:
+cdef struct Arg:
     # One word of a command, in place.
     const unsigned char *at
     Py_ssize_t size
@@ -117,16 +117,16 @@ cdef struct Place:
     Py_ssize_t size
 
 
-cdef const Spec *find(const Word *words, Py_ssize_t count) noexcept nogil:
+cdef const Spec *find(const Arg *args, Py_ssize_t count) noexcept nogil:
     """The plain command that these words are, or NULL: then Python knows what they are."""
     cdef uint64_t name
     cdef int i
-    if words[0].size > 8:
+    if args[0].size > 8:
         return NULL
-    name = name_word(words[0].at, words[0].size)
+    name = name_word(args[0].at, args[0].size)
     for i in range(spec_count):
-        if specs[i].name == name and specs[i].name_bytes == words[0].size:
-            if specs[i].shape == WORDS:
+        if specs[i].name == name and specs[i].name_bytes == args[0].size:
+            if specs[i].shape == ARGS:
                 return &specs[i] if count == specs[i].arity or 0 < -specs[i].arity <= count else NULL
             if specs[i].shape == KEY:
                 return &specs[i] if count == 2 else NULL
@@ -138,52 +138,52 @@ cdef const Spec *find(const Word *words, Py_ssize_t count) noexcept nogil:
     return NULL
 
 
-cdef inline bint says(Word word, const char *name, Py_ssize_t size) noexcept nogil:
+cdef inline bint says(Arg arg, const char *name, Py_ssize_t size) noexcept nogil:
     """Is this the name, in any case?"""
-    return word.size == size and name_word(word.at, size) == name_word(<const unsigned char *>name, size)
+    return arg.size == size and name_word(arg.at, size) == name_word(<const unsigned char *>name, size)
 
 
 cdef struct Timed:
     # A SET with an end, in place.
-    Word key
-    Word value
+    Arg key
+    Arg value
     int64_t number
     uint8_t how
     uint8_t condition
 
 
-cdef inline uint8_t condition(Word word) noexcept nogil:
-    return FORM_NX if says(word, "nx", 2) else FORM_XX if says(word, "xx", 2) else 0
+cdef inline uint8_t condition(Arg arg) noexcept nogil:
+    return FORM_NX if says(arg, "nx", 2) else FORM_XX if says(arg, "xx", 2) else 0
 
 
-cdef bint read_timed(const Word *words, Py_ssize_t count, Timed *timed) noexcept nogil:
+cdef bint read_timed(const Arg *args, Py_ssize_t count, Timed *timed) noexcept nogil:
     """Is this SETEX, PSETEX, or SET with one expiry option and at most NX or XX, and is its number right?"""
     cdef int64_t unit_ms = 1
-    cdef Word number
-    timed.key = words[1]
+    cdef Arg number
+    timed.key = args[1]
     timed.condition = 0
-    if 5 <= count <= 6 and says(words[0], "set", 3):
-        timed.value = words[2]
-        words += 3
+    if 5 <= count <= 6 and says(args[0], "set", 3):
+        timed.value = args[2]
+        args += 3
         if count == 6:
-            timed.condition = condition(words[0]) or condition(words[2])
+            timed.condition = condition(args[0]) or condition(args[2])
             if not timed.condition:
                 return False
-            if condition(words[0]):
-                words += 1
-        if says(words[0], "ex", 2) or says(words[0], "exat", 4):
+            if condition(args[0]):
+                args += 1
+        if says(args[0], "ex", 2) or says(args[0], "exat", 4):
             unit_ms = 1000
-        elif not says(words[0], "px", 2) and not says(words[0], "pxat", 4):
+        elif not says(args[0], "px", 2) and not says(args[0], "pxat", 4):
             return False
-        timed.how = FORM_SET if words[0].size == 2 else FORM_AT
-        number = words[1]
-    elif count == 4 and says(words[0], "setex", 5):
+        timed.how = FORM_SET if args[0].size == 2 else FORM_AT
+        number = args[1]
+    elif count == 4 and says(args[0], "setex", 5):
         unit_ms = 1000
         timed.how = FORM_SETEX
-        timed.value, number = words[3], words[2]
-    elif count == 4 and says(words[0], "psetex", 6):
+        timed.value, number = args[3], args[2]
+    elif count == 4 and says(args[0], "psetex", 6):
         timed.how = FORM_PSETEX
-        timed.value, number = words[3], words[2]
+        timed.value, number = args[3], args[2]
     else:
         return False
     if not parse_i64(<const char *>number.at, number.size, &timed.number) or timed.number <= 0:
@@ -215,7 +215,7 @@ cdef class Parser:
     cdef int64_t announced
     cdef bint begun
     cdef object oversized
-    cdef int64_t words_left
+    cdef int64_t args_left
     cdef int64_t bytes_left
 
     # During one call of `feed`: what there is, where the command at hand begins in it, and what is allowed.
@@ -227,13 +227,13 @@ cdef class Parser:
     cdef int64_t value_limit
     cdef int64_t bulk_limit
     cdef int64_t command_limit
-    cdef int64_t run_limit
-    cdef int64_t run_commands
+    cdef int64_t packed_limit
+    cdef int64_t packed_commands
     cdef bint stranger
     cdef bint subscribed
     cdef bint typed
     cdef list items
-    cdef Buffer words
+    cdef Buffer args
     cdef Buffer table
     cdef Buffer body
     cdef int64_t commands
@@ -242,7 +242,7 @@ cdef class Parser:
     def __cinit__(self):
         buffer_init(&self.buffer)
         buffer_init(&self.places)
-        buffer_init(&self.words)
+        buffer_init(&self.args)
         buffer_init(&self.table)
         buffer_init(&self.body)
 
@@ -274,7 +274,7 @@ cdef class Parser:
         self.limit(limits)
         self.items = []
         try:
-            self.run()
+            self.parse_all()
             self.hold(direct)
             return self.items
         finally:
@@ -288,8 +288,8 @@ cdef class Parser:
         self.limits = limits
         self.key_limit = limits.key_bytes
         self.value_limit = limits.value_bytes
-        self.run_limit = limits.run_bytes
-        self.run_commands = limits.run_commands
+        self.packed_limit = limits.packed_bytes
+        self.packed_commands = limits.packed_commands
         self.stranger = limits.stranger
         self.subscribed = limits.subscribed
         self.typed = limits.dialect == 3
@@ -314,12 +314,12 @@ cdef class Parser:
 
     cdef void forget(self) noexcept:
         """Give the memory back that one call needs."""
-        buffer_free(&self.words)
+        buffer_free(&self.args)
         buffer_free(&self.table)
         buffer_free(&self.body)
         self.commands = 0
 
-    cdef int run(self) except -1:
+    cdef int parse_all(self) except -1:
         """Parse until the end, a partial command, or a breach of the protocol."""
         cdef int step = DONE
         self.paused = False
@@ -366,12 +366,12 @@ cdef class Parser:
         size = end - self.at
         if size and self.start[end - 1] == c"\r":
             size -= 1
-        words = split_inline(PyBytes_FromStringAndSize(<const char *>self.start + self.at, size))
-        if words is None:
+        args = split_inline(PyBytes_FromStringAndSize(<const char *>self.start + self.at, size))
+        if args is None:
             return self.wrong(pure.broken(b"unbalanced quotes in request"))
         self.consumed(end + 1)
-        if words:
-            self.plan(words)
+        if args:
+            self.plan(args)
         return DONE
 
     cdef int multibulk(self) except -1:
@@ -385,7 +385,7 @@ cdef class Parser:
                 return step
             if self.announced > MAX_ARGS:
                 return self.wrong(pure.broken(b"invalid multibulk length"))
-            if self.stranger and self.announced > STRANGER_WORDS:
+            if self.stranger and self.announced > STRANGER_ARGS:
                 return self.wrong(pure.broken(b"unauthenticated multibulk length"))
             self.at = next_
             self.begun = True
@@ -395,7 +395,7 @@ cdef class Parser:
                 return step
             if size > self.bulk_limit or next_ + size + 2 - self.begin > self.command_limit:
                 self.oversized = pure.oversized(size, self.limits)
-                self.words_left = self.announced - self.places.size // sizeof(Place) - 1
+                self.args_left = self.announced - self.places.size // sizeof(Place) - 1
                 self.bytes_left = size + 2
                 self.at = next_
                 self.places.size = 0
@@ -422,7 +422,7 @@ cdef class Parser:
             self.begin = self.at
             if self.bytes_left:
                 return MORE
-            if not self.words_left:
+            if not self.args_left:
                 reply, self.oversized = self.oversized, None
                 self.consumed(self.at)
                 self.flush()
@@ -431,7 +431,7 @@ cdef class Parser:
             step = self.bulk(&next_, &size)
             if step != DONE:
                 return step
-            self.words_left -= 1
+            self.args_left -= 1
             self.bytes_left = size + 2
             self.at = next_
 
@@ -470,22 +470,22 @@ cdef class Parser:
         cdef Py_ssize_t count = self.places.size // sizeof(Place), i
         cdef const Place *places = <const Place *>self.places.data
         cdef const unsigned char *base = self.start + self.begin
-        cdef Word *words
+        cdef Arg *args
         cdef const Spec *spec
         cdef Timed timed
         self.consumed(self.at)
         if count == 0:
             return 0
-        self.words.size = 0
-        words = <Word *>buffer_extend(&self.words, count * sizeof(Word))
+        self.args.size = 0
+        args = <Arg *>buffer_extend(&self.args, count * sizeof(Arg))
         for i in range(count):
-            words[i] = Word(base + places[i].at, places[i].size)
-        spec = NULL if self.subscribed else find(words, count)
-        if spec != NULL and self.pack(spec, words + 1, count - 1):
+            args[i] = Arg(base + places[i].at, places[i].size)
+        spec = NULL if self.subscribed else find(args, count)
+        if spec != NULL and self.pack(spec, args + 1, count - 1):
             return 0
-        if not self.subscribed and count > 1 and read_timed(words, count, &timed) and self.pack_timed(&timed):
+        if not self.subscribed and count > 1 and read_timed(args, count, &timed) and self.pack_timed(&timed):
             return 0
-        self.plan([PyBytes_FromStringAndSize(<const char *>words[i].at, words[i].size) for i in range(count)])
+        self.plan([PyBytes_FromStringAndSize(<const char *>args[i].at, args[i].size) for i in range(count)])
         return 0
 
     cdef int plan(self, list args) except -1:
@@ -503,35 +503,35 @@ cdef class Parser:
             self.entry(
                 op,
                 <uint8_t>(flags | cont),
-                Word(<const unsigned char *>PyBytes_AS_STRING(key), len(key)),
-                Word(<const unsigned char *>PyBytes_AS_STRING(payload), len(payload)),
+                Arg(<const unsigned char *>PyBytes_AS_STRING(key), len(key)),
+                Arg(<const unsigned char *>PyBytes_AS_STRING(payload), len(payload)),
             )
             cont = CONT
         return self.count()
 
-    cdef bint pack(self, const Spec *spec, const Word *words, Py_ssize_t count) except -1:
+    cdef bint pack(self, const Spec *spec, const Arg *args, Py_ssize_t count) except -1:
         """Pack a plain command; False, and nothing done, when it exceeds a bound."""
         cdef bint paired = spec.shape in (KEY_VALUE, PAIRS)
         cdef Py_ssize_t entries = count // 2 if paired else count, i
-        cdef int64_t size = RUN_HEADER + entries * <int64_t>ENTRY
-        cdef Word constant = Word(&spec.constant[0], spec.constant_bytes)
-        cdef Word key, payload = constant
-        if spec.shape == WORDS:
-            return self.pack_words(spec.op, spec.flags | (TYPED if spec.typed and self.typed else 0), words, count)
+        cdef int64_t size = PACKED_HEADER + entries * <int64_t>ENTRY
+        cdef Arg constant = Arg(&spec.constant[0], spec.constant_bytes)
+        cdef Arg key, payload = constant
+        if spec.shape == ARGS:
+            return self.pack_args(spec.op, spec.flags | (TYPED if spec.typed and self.typed else 0), args, count)
         for i in range(entries):
-            key = words[2 * i] if paired else words[i]
+            key = args[2 * i] if paired else args[i]
             if paired:
-                payload = words[2 * i + 1]
+                payload = args[2 * i + 1]
             if key.size > self.key_limit or payload.size > self.value_limit:
                 return False
             size += key.size + payload.size
-        if entries > MAX_ENTRIES or size > self.run_limit:
+        if entries > MAX_ENTRIES or size > self.packed_limit:
             return False
-        self.room_for(entries, size - RUN_HEADER)
+        self.room_for(entries, size - PACKED_HEADER)
         for i in range(entries):
-            key = words[2 * i] if paired else words[i]
+            key = args[2 * i] if paired else args[i]
             if paired:
-                payload = words[2 * i + 1]
+                payload = args[2 * i + 1]
             self.entry(spec.op, <uint8_t>(spec.flags | CONT if i else spec.flags), key, payload)
         self.count()
         return True
@@ -539,27 +539,27 @@ cdef class Parser:
     cdef bint pack_timed(self, const Timed *timed) except -1:
         """Pack a SET with an end, as `encode._ending` does; False, and nothing done, when it exceeds a bound."""
         cdef unsigned char form[FORM_BYTES]
-        cdef Word words[3]
+        cdef Arg args[3]
         form[0], form[1] = timed.condition, timed.how
         memcpy(&form[2], &timed.number, sizeof(int64_t))
-        words[0], words[1], words[2] = timed.key, timed.value, Word(&form[0], FORM_BYTES)
-        return self.pack_words(SETEX, 0, words, 3)
+        args[0], args[1], args[2] = timed.key, timed.value, Arg(&form[0], FORM_BYTES)
+        return self.pack_args(SETEX, 0, args, 3)
 
-    cdef bint pack_words(self, uint8_t op, uint8_t flags, const Word *words, Py_ssize_t count) except -1:
+    cdef bint pack_args(self, uint8_t op, uint8_t flags, const Arg *args, Py_ssize_t count) except -1:
         """Pack a key and its arguments; False, and nothing done, when they exceed a bound."""
         cdef int64_t size = 0
         cdef Py_ssize_t i
         for i in range(1, count):
-            size += 4 + words[i].size
-        if words[0].size > self.key_limit or size > self.value_limit:
+            size += 4 + args[i].size
+        if args[0].size > self.key_limit or size > self.value_limit:
             return False
-        if RUN_HEADER + ENTRY + words[0].size + size > self.run_limit:
+        if PACKED_HEADER + ENTRY + args[0].size + size > self.packed_limit:
             return False
-        self.room_for(1, ENTRY + words[0].size + size)
-        self.entry(op, flags, words[0], Word(words[0].at, 0))  # memcpy takes no NULL, even for 0 bytes
+        self.room_for(1, ENTRY + args[0].size + size)
+        self.entry(op, flags, args[0], Arg(args[0].at, 0))  # memcpy takes no NULL, even for 0 bytes
         for i in range(1, count):
-            store_u32(buffer_extend(&self.body, 4), <uint32_t>words[i].size)
-            buffer_append(&self.body, words[i].at, words[i].size)
+            store_u32(buffer_extend(&self.body, 4), <uint32_t>args[i].size)
+            buffer_append(&self.body, args[i].at, args[i].size)
         self.count()
         return True
 
@@ -568,11 +568,11 @@ cdef class Parser:
     cdef int room_for(self, int64_t entries, int64_t size) except -1:
         """Close the run at hand if so many entries, of so many bytes with their bodies, would not fit it."""
         cdef int64_t held = <int64_t>(self.table.size + self.body.size)
-        if RUN_HEADER + held + size > self.run_limit or <int64_t>self.table.size // ENTRY + entries > MAX_ENTRIES:
+        if PACKED_HEADER + held + size > self.packed_limit or <int64_t>self.table.size // ENTRY + entries > MAX_ENTRIES:
             return self.flush()
         return 0
 
-    cdef inline int entry(self, uint8_t op, uint8_t flags, Word key, Word payload) except -1:
+    cdef inline int entry(self, uint8_t op, uint8_t flags, Arg key, Arg payload) except -1:
         cdef Entry *entry = <Entry *>buffer_extend(&self.table, ENTRY)
         entry.key_hash = 0 if flags & WHOLE else siphash(self.secret, key.at, key.size)
         entry.offset = <uint32_t>self.body.size
@@ -587,19 +587,19 @@ cdef class Parser:
     cdef inline int count(self) except -1:
         """One more command is in the run."""
         self.commands += 1
-        return self.flush() if self.commands == self.run_commands else 0
+        return self.flush() if self.commands == self.packed_commands else 0
 
     cdef int flush(self) except -1:
         """Close the run at hand."""
         if not self.commands:
             return 0
-        cdef bytes run = PyBytes_FromStringAndSize(NULL, RUN_HEADER + self.table.size + self.body.size)
-        cdef unsigned char *to = <unsigned char *>PyBytes_AS_STRING(run)
+        cdef bytes packed = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + self.table.size + self.body.size)
+        cdef unsigned char *to = <unsigned char *>PyBytes_AS_STRING(packed)
         store_u32(to, <uint32_t>(self.table.size // ENTRY))
         store_u32(to + 4, <uint32_t>self.body.size)
-        memcpy(to + RUN_HEADER, self.table.data, self.table.size)
-        memcpy(to + RUN_HEADER + self.table.size, self.body.data, self.body.size)
-        self.items.append(new_tuple(Run, (run, self.commands)))
+        memcpy(to + PACKED_HEADER, self.table.data, self.table.size)
+        memcpy(to + PACKED_HEADER + self.table.size, self.body.data, self.body.size)
+        self.items.append(new_tuple(Packed, (packed, self.commands)))
         self.table.size = self.body.size = 0
         self.commands = 0
         return 0

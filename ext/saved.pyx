@@ -10,7 +10,7 @@ from buffer cimport Buffer, buffer_append, buffer_extend, buffer_free, buffer_in
 
 cdef enum:
     STRING = 0  # the kinds of `epaxos/kv/saved.py`
-    END = 5
+    EXPIRY = 5
 
 
 cdef packed struct Record:
@@ -22,7 +22,7 @@ cdef packed struct Record:
 def pack_small(items, Py_ssize_t upto_bytes, Py_ssize_t most_bytes):
     """See `py_pack_small`."""
     cdef Buffer out
-    cdef uint64_t total = 0, end_ms
+    cdef uint64_t total = 0, expires_at_ms
     cdef size_t first
     cdef bytes key
     buffer_init(&out)
@@ -31,8 +31,8 @@ def pack_small(items, Py_ssize_t upto_bytes, Py_ssize_t most_bytes):
             key, part = item
             first = out.size
             if PyLong_CheckExact(part):
-                end_ms = part
-                write(&out, END, key, <const char *>&end_ms, sizeof(end_ms))
+                expires_at_ms = part
+                write(&out, EXPIRY, key, <const char *>&expires_at_ms, sizeof(expires_at_ms))
             elif PyBytes_CheckExact(part) and PyBytes_GET_SIZE(part) <= most_bytes:
                 write(&out, STRING, key, PyBytes_AS_STRING(part), PyBytes_GET_SIZE(part))
             else:

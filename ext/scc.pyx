@@ -23,7 +23,7 @@ from epaxos.ids import Frontier, InstanceId
 
 include "lanes.pxi"
 include "keys.pxi"
-include "rows.pxi"
+include "key_index.pxi"
 
 
 # ------------------------------------------------------------------------------------------------------------- executor
@@ -37,8 +37,8 @@ cdef class GraphExecutor(Lanes):
     cdef int64_t *reach
     cdef int64_t *seen
     cdef list nodes
-    cdef list lots
-    cdef list lot_slots
+    cdef list wait_lists
+    cdef list awaited_slots
     cdef list gaps
     cdef list ready
     cdef set wanted
@@ -61,11 +61,11 @@ cdef class GraphExecutor(Lanes):
         if self.reach == NULL or self.table.slots == NULL:
             raise MemoryError
         self.seen = self.reach + n
-        self.whole = new_row(n)
-        self.all = new_row(n)
+        self.whole = new_key_index(n)
+        self.all = new_key_index(n)
         self.nodes = [{} for _ in range(n)]
-        self.lots = [{} for _ in range(n)]
-        self.lot_slots = [[] for _ in range(n)]
+        self.wait_lists = [{} for _ in range(n)]
+        self.awaited_slots = [[] for _ in range(n)]
         self.gaps = [set() for _ in range(n)]
         self.ready = []
         self.wanted = set()
@@ -76,12 +76,12 @@ cdef class GraphExecutor(Lanes):
         cdef size_t i
         if self.table.slots != NULL:
             for i in range(<size_t>1 << self.table.bits):
-                if self.table.slots[i].who & ROW:
-                    free_row(<KeyIndex *>(self.table.slots[i].who & ~<uintptr_t>ROW), self.n)
+                if self.table.slots[i].who & INDEXED:
+                    free_key_index(<KeyIndex *>(self.table.slots[i].who & ~<uintptr_t>INDEXED), self.n)
         free(self.table.slots)
         free(self.reach)
-        free_row(self.whole, self.n)
-        free_row(self.all, self.n)
+        free_key_index(self.whole, self.n)
+        free_key_index(self.all, self.n)
 
     # ----------------------------------------------------------------------------------------------------- the contract
 
@@ -97,16 +97,16 @@ cdef class GraphExecutor(Lanes):
     def decide(self, decisions):
         """See `graph.PyGraphExecutor.decide`."""
         cdef int64_t slot
-        cdef list groups = []
+        cdef list sccs = []
         for id_, _, order in decisions:
             self.place(id_, &slot)
             self.load(order)
         self.begun = True
         for id_, payload, order in decisions:
             if self.decided(id_, payload, order):
-                groups.append([id_])
-        self.drain(groups)
-        return groups
+                sccs.append([id_])
+        self.drain(sccs)
+        return sccs
 
     def resume(self, frontier):
         """See `graph.PyGraphExecutor.resume`."""
@@ -151,7 +151,7 @@ cdef class GraphExecutor(Lanes):
     def reached(self, order, batch):
         """See `graph.PyGraphExecutor.reached`."""
         cdef Node node = Node.__new__(Node), other
-        cdef KeyIndex *row
+        cdef KeyIndex *key_index
         cdef uintptr_t who
         cdef uint32_t at
         cdef bint write = False
@@ -160,9 +160,9 @@ cdef class GraphExecutor(Lanes):
         if self.first_unknown(self.vector) >= 0:
             return False
         for at in range(2 + node.count):
-            row = self.target(node, at, &write)
-            if row != NULL:
-                if has_under(row, self.n, self.vector, write):
+            key_index = self.target(node, at, &write)
+            if key_index != NULL:
+                if has_under(key_index, self.n, self.vector, write):
                     return False
             elif at >= 2 and not node.entries[at - 2].flags & WHOLE:
                 who = find(&self.table, node.entries[at - 2].key_hash).who
@@ -172,9 +172,9 @@ cdef class GraphExecutor(Lanes):
                         return False
         return True
 
-    def entangled(self, bytes run not None):
-        """See `graph.PyGraphExecutor.entangled`."""
-        cdef const unsigned char *start = framed(run, 0)
+    def contended(self, bytes packed not None):
+        """See `graph.PyGraphExecutor.contended`."""
+        cdef const unsigned char *start = framed(packed, 0)
         cdef const Entry *entries = entry_table(start)
         cdef uint32_t n = entry_count(start), i
         cdef Py_ssize_t commands = 0
@@ -255,7 +255,7 @@ cdef class GraphExecutor(Lanes):
         if self.wanted and node.id in self.wanted:
             self.wanted.remove(node.id)
             self.missing_ = None
-        self.wake(node, node.lot)
+        self.wake(node, node.wait_list)
         return 0
 
     cdef int add(self, Node node) except -1:
@@ -267,9 +267,9 @@ cdef class GraphExecutor(Lanes):
         cdef Slot *there
         cdef uint32_t i
         (<dict>self.nodes[lane])[node.id[1]] = node
-        cdef int wanted = row_add(self.all, n, lane, slot, address, node.writes)
+        cdef int wanted = index_add(self.all, n, lane, slot, address, node.writes)
         if node.whole_write or node.whole_read:
-            wanted |= row_add(self.whole, n, lane, slot, address, node.whole_write)
+            wanted |= index_add(self.whole, n, lane, slot, address, node.whole_write)
         resize_for(&self.table, self.table.keys + node.count)
         for i in range(node.count):
             if i % CHUNK == 0:
@@ -282,12 +282,12 @@ cdef class GraphExecutor(Lanes):
                 there.key_hash = entries[i].key_hash
                 there.who = <uintptr_t>address | (WRITES if write else 0)
                 self.table.keys += 1
-            elif there.who & ROW:
-                wanted |= row_add(<KeyIndex *>(there.who & ~<uintptr_t>ROW), n, lane, slot, address, write)
+            elif there.who & INDEXED:
+                wanted |= index_add(<KeyIndex *>(there.who & ~<uintptr_t>INDEXED), n, lane, slot, address, write)
             elif there.who & ~<uintptr_t>WRITES == <uintptr_t>address:
                 there.who |= WRITES if write else 0
             else:
-                wanted |= row_add(self.crowd(there), n, lane, slot, address, write)
+                wanted |= index_add(self.crowd(there), n, lane, slot, address, write)
         if wanted and node.state == UNDECIDED:
             self.wanted.add(node.id)
             self.missing_ = None
@@ -297,21 +297,21 @@ cdef class GraphExecutor(Lanes):
     cdef KeyIndex *crowd(self, Slot *there) except NULL:
         node = <Node><void *>(there.who & ~<uintptr_t>WRITES)
         cdef bint write = there.who & WRITES != 0
-        cdef KeyIndex *row = new_row(self.n)
-        there.who = <uintptr_t>row | ROW
-        row_add(row, self.n, node.lane, node.slot, <void *>node, write)
+        cdef KeyIndex *key_index = new_key_index(self.n)
+        there.who = <uintptr_t>key_index | INDEXED
+        index_add(key_index, self.n, node.lane, node.slot, <void *>node, write)
         if node.announced:
-            self.row_want(row, node.deps, write)
-        return row
+            self.index_want(key_index, node.deps, write)
+        return key_index
 
     cdef int forget(self, Node node) except -1:
         cdef const Entry *entries = node.entries
         cdef Slot *there
-        cdef KeyIndex *row
+        cdef KeyIndex *key_index
         cdef uint32_t i
-        row_remove(self.all, self.n, node.lane, node.slot)
+        index_remove(self.all, self.n, node.lane, node.slot)
         if node.whole_write or node.whole_read:
-            row_remove(self.whole, self.n, node.lane, node.slot)
+            index_remove(self.whole, self.n, node.lane, node.slot)
         for i in range(node.count):
             if i % CHUNK == 0:
                 prefetch_keys(&self.table, entries + i, min(<uint32_t>CHUNK, node.count - i))
@@ -320,12 +320,12 @@ cdef class GraphExecutor(Lanes):
             there = find(&self.table, entries[i].key_hash)
             if not there.who:
                 continue
-            if there.who & ROW:
-                row = <KeyIndex *>(there.who & ~<uintptr_t>ROW)
-                row_remove(row, self.n, node.lane, node.slot)
-                if row.writers or row.readers:
+            if there.who & INDEXED:
+                key_index = <KeyIndex *>(there.who & ~<uintptr_t>INDEXED)
+                index_remove(key_index, self.n, node.lane, node.slot)
+                if key_index.writers or key_index.readers:
                     continue
-                free_row(row, self.n)
+                free_key_index(key_index, self.n)
             clear(&self.table, there)
         resize_for(&self.table, self.table.keys)
         del (<dict>self.nodes[node.lane])[node.id[1]]
@@ -333,7 +333,7 @@ cdef class GraphExecutor(Lanes):
 
     cdef int became_known(self, int lane, int64_t slot) except -1:
         cdef int64_t known = self.known[lane]
-        cdef WaitList lot
+        cdef WaitList wait_list
         gaps = <set>self.gaps[lane]
         if gaps and slot in gaps:
             gaps.remove(slot)
@@ -345,22 +345,22 @@ cdef class GraphExecutor(Lanes):
         while (nodes and known + 1 in nodes) or (tail and known + 1 in tail):
             known += 1
         self.known[lane] = known
-        slots = <list>self.lot_slots[lane]
+        slots = <list>self.awaited_slots[lane]
         while slots and <int64_t>slots[0] <= known:
-            for lot in <list>(<dict>self.lots[lane]).pop(heappop(slots)):
-                lot.owner.state = READY
-                self.wake(lot.owner, lot)
+            for wait_list in <list>(<dict>self.wait_lists[lane]).pop(heappop(slots)):
+                wait_list.owner.state = READY
+                self.wake(wait_list.owner, wait_list)
         return 0
 
     # ---------------------------------------------------------------------------------------------------- conflicts
 
     cdef inline bint conflicts(self, uintptr_t who, bint write, const void *me) noexcept nogil:
-        cdef const KeyIndex *row
+        cdef const KeyIndex *key_index
         if not who:
             return False
-        if who & ROW:
-            row = <KeyIndex *>(who & ~<uintptr_t>ROW)
-            return has_conflict(row, write) if me == NULL else row.writers + row.readers > 1
+        if who & INDEXED:
+            key_index = <KeyIndex *>(who & ~<uintptr_t>INDEXED)
+            return has_conflict(key_index, write) if me == NULL else key_index.writers + key_index.readers > 1
         return who & ~<uintptr_t>WRITES != <uintptr_t>me and (write or who & WRITES)
 
     cdef bint meets(self, Node node, const void *me) noexcept:
@@ -394,26 +394,26 @@ cdef class GraphExecutor(Lanes):
         if entry.flags & WHOLE:
             return NULL
         who = find(&self.table, entry.key_hash).who
-        return <KeyIndex *>(who & ~<uintptr_t>ROW) if who & ROW else NULL
+        return <KeyIndex *>(who & ~<uintptr_t>INDEXED) if who & INDEXED else NULL
 
     # ---------------------------------------------------------------------------------------------------------- waiting
 
-    cdef int row_want(self, KeyIndex *row, const int64_t *deps, bint write) except -1:
+    cdef int index_want(self, KeyIndex *key_index, const int64_t *deps, bint write) except -1:
         """`KeyIndex.want`, and mark what is wanted first."""
         cdef int i
         cdef uint32_t at
         cdef int64_t slot
-        cdef SlotList *strip
+        cdef SlotList *slot_list
         cdef Node node
         for i in range(2 * self.n if write else self.n):
-            strip = &row.strips[i]
+            slot_list = &key_index.slot_lists[i]
             slot = deps[i if i < self.n else i - self.n]
-            if slot <= strip.want:
+            if slot <= slot_list.want:
                 continue
-            at = after(strip, strip.want, strip.head, strip.end)
-            strip.want = slot
-            while at < strip.end and strip.items[at].slot <= slot:
-                node = <Node>strip.items[at].node
+            at = after(slot_list, slot_list.want, slot_list.head, slot_list.end)
+            slot_list.want = slot
+            while at < slot_list.end and slot_list.items[at].slot <= slot:
+                node = <Node>slot_list.items[at].node
                 if node.state == UNDECIDED:
                     self.wanted.add(node.id)
                     self.missing_ = None
@@ -433,7 +433,7 @@ cdef class GraphExecutor(Lanes):
     cdef int announce(self, Node node) except -1:
         cdef int lane
         cdef uint32_t at
-        cdef KeyIndex *row
+        cdef KeyIndex *key_index
         cdef bint write = False
         node.announced = True
         for lane in range(self.n):
@@ -441,74 +441,74 @@ cdef class GraphExecutor(Lanes):
                 self.reach[lane] = node.deps[lane]
                 self.missing_ = None
         for at in range(2 + node.count):
-            row = self.target(node, at, &write)
-            if row != NULL:
-                self.row_want(row, node.deps, write)
+            key_index = self.target(node, at, &write)
+            if key_index != NULL:
+                self.index_want(key_index, node.deps, write)
         return 0
 
-    cdef int park(self, WaitList lot) except -1:
+    cdef int park(self, WaitList wait_list) except -1:
         cdef Node node
         for node in self.stack:
             node.state = PARKED
-            node.lot = lot
+            node.wait_list = wait_list
             node.hint = (node.hint + node.step) % (2 + node.count)
             if not node.announced:
                 self.announce(node)
-        lot.members.extend(self.stack)
+        wait_list.members.extend(self.stack)
         return 0
 
-    cdef int wake(self, Node node, WaitList lot) except -1:
-        node.lot = None
-        if lot is not None:
-            lot.woken = True
-        self.ready.append((node, lot))
+    cdef int wake(self, Node node, WaitList wait_list) except -1:
+        node.wait_list = None
+        if wait_list is not None:
+            wait_list.woken = True
+        self.ready.append((node, wait_list))
         return 0
 
-    cdef int drain(self, list groups) except -1:
+    cdef int drain(self, list sccs) except -1:
         cdef Node node, other
-        cdef WaitList lot
+        cdef WaitList wait_list
         for entry in self.ready:
-            node, lot = <Node>(<tuple>entry)[0], <WaitList>(<tuple>entry)[1]
+            node, wait_list = <Node>(<tuple>entry)[0], <WaitList>(<tuple>entry)[1]
             if node.state == READY:
-                self.walk(node, groups)
-            if lot is None:
+                self.walk(node, sccs)
+            if wait_list is None:
                 continue
             if node.state == PARKED:
-                lot.put_into(node.lot.top())
+                wait_list.put_into(node.wait_list.top())
                 continue
-            for other in lot.all_members():
-                if other.state == PARKED and other.lot.top() is lot:
+            for other in wait_list.all_members():
+                if other.state == PARKED and other.wait_list.top() is wait_list:
                     other.state = READY
                     self.wake(other, None)
         self.ready.clear()
         return 0
 
     cdef WaitList barrier(self, Node node):
-        if node.state == UNDECIDED and node.lot is None:
-            node.lot = new_lot(node)
-        if node.lot is None:
+        if node.state == UNDECIDED and node.wait_list is None:
+            node.wait_list = new_wait_list(node)
+        if node.wait_list is None:
             return None
-        lot = node.lot.top()
-        return None if lot.woken else lot
+        wait_list = node.wait_list.top()
+        return None if wait_list.woken else wait_list
 
     # ---------------------------------------------------------------------------------------------------------- walking
 
-    cdef int walk(self, Node root, list groups) except -1:
+    cdef int walk(self, Node root, list sccs) except -1:
         cdef Node node, found
-        cdef WaitList lot
+        cdef WaitList wait_list
         self.stamp += 1
-        lot = self.enter(root)
-        while lot is None and self.path:
+        wait_list = self.enter(root)
+        while wait_list is None and self.path:
             node = <Node>self.path[len(self.path) - 1]
             found = self.next(node)
             if found is None:
-                self.leave(node, groups)
+                self.leave(node, sccs)
             else:
-                lot = self.barrier(found)
-                if lot is None:
-                    lot = self.enter(found)
-        if lot is not None:
-            self.park(lot)
+                wait_list = self.barrier(found)
+                if wait_list is None:
+                    wait_list = self.enter(found)
+        if wait_list is not None:
+            self.park(wait_list)
         for node in self.closed:
             self.forget(node)
             self.mark_executed(node.lane, node.slot)
@@ -521,7 +521,7 @@ cdef class GraphExecutor(Lanes):
     cdef WaitList enter(self, Node node):
         cdef int lane
         node.state = READY
-        node.lot = None
+        node.wait_list = None
         node.stamp = self.stamp
         node.index = node.low = <int32_t>len(self.visited)
         node.step = 0
@@ -533,27 +533,27 @@ cdef class GraphExecutor(Lanes):
         if lane < 0:
             return None
         slot = node.deps[lane]
-        lots = <dict>self.lots[lane]
-        if slot not in lots:
-            lots[slot] = []
-            heappush(<list>self.lot_slots[lane], slot)
-        lot = new_lot(node)
-        (<list>lots[slot]).append(lot)
-        return lot
+        wait_lists = <dict>self.wait_lists[lane]
+        if slot not in wait_lists:
+            wait_lists[slot] = []
+            heappush(<list>self.awaited_slots[lane], slot)
+        wait_list = new_wait_list(node)
+        (<list>wait_lists[slot]).append(wait_list)
+        return wait_list
 
     cdef Node next(self, Node node):
         cdef uint32_t targets = 2 + node.count, at
         cdef bint write = False
         cdef int parts
-        cdef KeyIndex *row
+        cdef KeyIndex *key_index
         cdef void *found
         while node.step < targets:
             at = node.hint + node.step  # both are below `targets`, and a division would cost more than the lookup
-            row = self.target(node, at if at < targets else at - targets, &write)
-            if row != NULL and has_conflict(row, write):
+            key_index = self.target(node, at if at < targets else at - targets, &write)
+            if key_index != NULL and has_conflict(key_index, write):
                 parts = 2 * self.n if write else self.n
                 while node.part < parts:
-                    found = self.go_past(&row.strips[node.part], node)
+                    found = self.go_past(&key_index.slot_lists[node.part], node)
                     if found != NULL:
                         return <Node>found
                     node.part += 1
@@ -561,32 +561,32 @@ cdef class GraphExecutor(Lanes):
             node.part = 0
         return None
 
-    cdef void *go_past(self, SlotList *strip, Node node) noexcept:
+    cdef void *go_past(self, SlotList *slot_list, Node node) noexcept:
         """`PyGraphExecutor._pass`."""
         cdef int64_t bound = node.deps[node.part if node.part < self.n else node.part - self.n]
-        cdef Item *items = strip.items
+        cdef Item *items = slot_list.items
         cdef uint32_t at, last
         cdef int32_t low
         cdef Node found
-        if strip.head == strip.end:
+        if slot_list.head == slot_list.end:
             return NULL
-        if strip.stamp != self.stamp:
-            strip.stamp = self.stamp
-            strip.passed = strip.head
-        at = strip.passed
-        while at < strip.end and items[at].slot <= bound:
+        if slot_list.stamp != self.stamp:
+            slot_list.stamp = self.stamp
+            slot_list.passed = slot_list.head
+        at = slot_list.passed
+        while at < slot_list.end and items[at].slot <= bound:
             found = <Node>items[at].node
             if found.state != EXECUTED and (found.state != READY or found.stamp != self.stamp):
-                strip.passed = at
+                slot_list.passed = at
                 return items[at].node
-            low = self.on_stack(items[at - 1].low) if at > strip.head else NOTHING
+            low = self.on_stack(items[at - 1].low) if at > slot_list.head else NOTHING
             if found.state == READY and (low == NOTHING or found.index < low):
                 low = found.index
             items[at].low = low
             at += 1
-        strip.passed = at
-        last = after(strip, bound, strip.head, at)
-        low = self.on_stack(items[last - 1].low) if last > strip.head else NOTHING
+        slot_list.passed = at
+        last = after(slot_list, bound, slot_list.head, at)
+        low = self.on_stack(items[last - 1].low) if last > slot_list.head else NOTHING
         if low != NOTHING and low < node.low:
             node.low = low
         return NULL
@@ -594,9 +594,9 @@ cdef class GraphExecutor(Lanes):
     cdef inline int32_t on_stack(self, int32_t low) noexcept:
         return low if low != NOTHING and (<Node>self.visited[low]).state == READY else NOTHING
 
-    cdef int leave(self, Node node, list groups) except -1:
+    cdef int leave(self, Node node, list sccs) except -1:
         cdef Node above, member
-        cdef list group = []
+        cdef list scc = []
         self.path.pop()
         if self.path:
             above = <Node>self.path[len(self.path) - 1]
@@ -607,11 +607,11 @@ cdef class GraphExecutor(Lanes):
             member = <Node>self.stack.pop()
             member.state = EXECUTED
             self.closed.append(member)
-            group.append(member.id)
+            scc.append(member.id)
             if member is node:
                 break
-        self.waiting_ -= len(group)
-        if len(group) > 1:
-            group.sort()
-        groups.append(group)
+        self.waiting_ -= len(scc)
+        if len(scc) > 1:
+            scc.sort()
+        sccs.append(scc)
         return 0

@@ -15,7 +15,7 @@ cdef enum:
     CELLS_AHEAD = 16  # entries between asking for a cell and using it
     VALUES_AHEAD = 8
 
-cdef uint64_t NO_END = <uint64_t>-1
+cdef uint64_t NO_EXPIRY = <uint64_t>-1
 
 
 cdef extern from *:
@@ -47,9 +47,9 @@ cdef struct Cell:
     PyObject *value
 
 
-cdef struct End:
+cdef struct Expiry:
     # When the key of a cell ends, and its neighbours in the ring of all cells whose keys end in the same second.
-    uint64_t inverse_ms  # the complement of that time: new memory says `NO_END`
+    uint64_t inverse_ms  # the complement of that time: new memory says `NO_EXPIRY`
     uint32_t before
     uint32_t after
 
@@ -75,8 +75,8 @@ cdef class Table:
     cdef readonly object order  # see `PyKeys`
     cdef unsigned char secret[16]
     cdef PyObject *view  # the newest `View`, while somebody holds it
-    cdef End *ends  # one for each cell, from the first key on that has one
-    cdef uint32_t ending  # the number of keys that have one
+    cdef Expiry *expires  # one for each cell, from the first key on that has one
+    cdef uint32_t expiring  # the number of keys that have one
     cdef dict rings  # second since 1970 -> the first cell of its ring
     cdef list seconds  # those seconds, in order
 
@@ -94,8 +94,8 @@ cdef class Table:
             Py_XDECREF(self.cells[i].value)
         if self.cells != NULL:
             munmap(self.cells, self.room * sizeof(Cell))
-        if self.ends != NULL:
-            munmap(self.ends, self.room * sizeof(End))
+        if self.expires != NULL:
+            munmap(self.expires, self.room * sizeof(Expiry))
         free_index(&self.index)
 
     # -- for compiled code
@@ -170,7 +170,7 @@ cdef class Table:
             return False
         if self.view != NULL:
             self.keep(i)
-        if self.ending:
+        if self.expiring:
             self.leave_ring(i)
         taken = self.cells[i]
         self.order.remove(<object>taken.key)
@@ -187,7 +187,7 @@ cdef class Table:
         """A cell is about to change, and there is a view."""
         cdef View view = <View>self.view
         if view.at <= i < view.end and i not in view.kept:
-            view.kept[i] = (<object>self.cells[i].key, <object>self.cells[i].value, self.end_of(i))
+            view.kept[i] = (<object>self.cells[i].key, <object>self.cells[i].value, self.expiry_of(i))
         return 0
 
     cdef inline void expect(self, uint64_t hash) noexcept nogil:
@@ -214,8 +214,8 @@ cdef class Table:
         cdef uint64_t before = self.room, room = max(2 * before, <uint64_t>CELL_STEP)
         if room > <uint32_t>-1:
             raise MemoryError
-        if self.ends != NULL:
-            self.ends = <End *>more_memory(self.ends, before * sizeof(End), room * sizeof(End))
+        if self.expires != NULL:
+            self.expires = <Expiry *>more_memory(self.expires, before * sizeof(Expiry), room * sizeof(Expiry))
         self.cells = <Cell *>more_memory(self.cells, before * sizeof(Cell), room * sizeof(Cell))
         self.room = room
         return 0
@@ -230,8 +230,8 @@ cdef class Table:
         elif self.emptied >= self.used + <uint64_t>CELL_STEP:
             self.emptied -= CELL_STEP
             madvise(&self.cells[self.emptied], CELL_STEP * sizeof(Cell), MADV_DONTNEED)
-            if self.ends != NULL:
-                madvise(&self.ends[self.emptied], CELL_STEP * sizeof(End), MADV_DONTNEED)
+            if self.expires != NULL:
+                madvise(&self.expires[self.emptied], CELL_STEP * sizeof(Expiry), MADV_DONTNEED)
         return 0
 
     cdef int close_holes(self) except -1:
@@ -262,8 +262,8 @@ cdef class Table:
         cdef uint64_t *place = first_place(&self.index, hash)
         while place[0] != (hash >> 32 << 32 | i + 1):
             place = following(place)
-        if self.end_of(i) != NO_END:
-            self.move_end(i, to)
+        if self.expiry_of(i) != NO_EXPIRY:
+            self.move_expiry(i, to)
         place[0] = hash >> 32 << 32 | to + 1
         self.cells[to] = self.cells[i]
         self.cells[i].key = self.cells[i].value = NULL
@@ -271,70 +271,70 @@ cdef class Table:
 
     # -- the ends of keys
 
-    cdef inline uint64_t end_of(self, uint32_t i) noexcept:
-        """When the key of a cell ends, or `NO_END`."""
-        return ~self.ends[i].inverse_ms if self.ending else NO_END
+    cdef inline uint64_t expiry_of(self, uint32_t i) noexcept:
+        """When the key of a cell ends, or `NO_EXPIRY`."""
+        return ~self.expires[i].inverse_ms if self.expiring else NO_EXPIRY
 
-    cdef int set_end(self, uint32_t i, uint64_t end_ms) except -1:
+    cdef int set_expiry(self, uint32_t i, uint64_t expires_at_ms) except -1:
         """Let the key of a cell end then, or never."""
         cdef uint32_t first
-        cdef uint64_t before_ms = self.end_of(i)
-        if end_ms == before_ms:
+        cdef uint64_t before_ms = self.expiry_of(i)
+        if expires_at_ms == before_ms:
             return 0
         if self.view != NULL:
             self.keep(i)
-        if before_ms != NO_END:
-            if end_ms != NO_END and end_ms // 1000 == before_ms // 1000:
-                self.ends[i].inverse_ms = ~end_ms
+        if before_ms != NO_EXPIRY:
+            if expires_at_ms != NO_EXPIRY and expires_at_ms // 1000 == before_ms // 1000:
+                self.expires[i].inverse_ms = ~expires_at_ms
                 return 0
             self.leave_ring(i)
-        if end_ms == NO_END:
+        if expires_at_ms == NO_EXPIRY:
             return 0
-        if self.ends == NULL:
-            self.ends = <End *>more_memory(NULL, 0, self.room * sizeof(End))
-        second = end_ms // 1000
+        if self.expires == NULL:
+            self.expires = <Expiry *>more_memory(NULL, 0, self.room * sizeof(Expiry))
+        second = expires_at_ms // 1000
         found = self.rings.get(second)
         if found is None:
             insort(self.seconds, second)
             self.rings[second] = i
-            self.ends[i] = End(~end_ms, i, i)
+            self.expires[i] = Expiry(~expires_at_ms, i, i)
         else:
             first = found
-            self.ends[i] = End(~end_ms, self.ends[first].before, first)
-            self.ends[self.ends[first].before].after = i
-            self.ends[first].before = i
-        self.ending += 1
+            self.expires[i] = Expiry(~expires_at_ms, self.expires[first].before, first)
+            self.expires[self.expires[first].before].after = i
+            self.expires[first].before = i
+        self.expiring += 1
         return 0
 
     cdef int leave_ring(self, uint32_t i) except -1:
         """Forget the end of a cell's key, if it has one."""
-        cdef End *end = &self.ends[i]
-        cdef uint64_t end_ms = self.end_of(i)
-        if end_ms == NO_END:
+        cdef Expiry *end = &self.expires[i]
+        cdef uint64_t expires_at_ms = self.expiry_of(i)
+        if expires_at_ms == NO_EXPIRY:
             return 0
-        second = end_ms // 1000
+        second = expires_at_ms // 1000
         if end.after == i:
             del self.rings[second]
             del self.seconds[bisect_left(self.seconds, second)]
         else:
             if <uint32_t>self.rings[second] == i:
                 self.rings[second] = end.after
-            self.ends[end.before].after = end.after
-            self.ends[end.after].before = end.before
-        end.inverse_ms = ~NO_END
-        self.ending -= 1
+            self.expires[end.before].after = end.after
+            self.expires[end.after].before = end.before
+        end.inverse_ms = ~NO_EXPIRY
+        self.expiring -= 1
         return 0
 
-    cdef int move_end(self, uint32_t i, uint32_t to) except -1:
+    cdef int move_expiry(self, uint32_t i, uint32_t to) except -1:
         """Let the cell `to` have the place of this one in its ring."""
-        cdef End end = self.ends[i]
-        second = self.end_of(i) // 1000
+        cdef Expiry end = self.expires[i]
+        second = self.expiry_of(i) // 1000
         if <uint32_t>self.rings[second] == i:
             self.rings[second] = to
-        self.ends[end.before].after = to
-        self.ends[end.after].before = to
-        self.ends[to] = self.ends[i]  # read again: a cell alone is its own neighbour
-        self.ends[i].inverse_ms = ~NO_END
+        self.expires[end.before].after = to
+        self.expires[end.after].before = to
+        self.expires[to] = self.expires[i]  # read again: a cell alone is its own neighbour
+        self.expires[i].inverse_ms = ~NO_EXPIRY
         return 0
 
     # -- as a dictionary
@@ -389,8 +389,8 @@ cdef class Table:
         self.live, old.live = old.live, self.live
         self.room, old.room = old.room, self.room
         self.emptied, self.closing = 0, False
-        self.ends, old.ends = old.ends, self.ends
-        self.ending, old.ending = old.ending, self.ending
+        self.expires, old.expires = old.expires, self.expires
+        self.expiring, old.expiring = old.expiring, self.expiring
         self.rings, old.rings = old.rings, self.rings
         self.seconds, old.seconds = old.seconds, self.seconds
 
@@ -431,11 +431,11 @@ cdef class View:
     cdef uint32_t end
     cdef dict kept  # number of a cell -> key, value and end
     cdef bytes last  # the key whose end comes next, if it has one
-    cdef uint64_t end_ms
+    cdef uint64_t expires_at_ms
     cdef bint over
 
     def __cinit__(self, Table table not None):
-        self.table, self.end, self.kept, self.end_ms = table, table.used, {}, NO_END
+        self.table, self.end, self.kept, self.expires_at_ms = table, table.used, {}, NO_EXPIRY
         if table.view != NULL:
             (<View>table.view).leave()
         table.view = <PyObject *>self
@@ -459,17 +459,17 @@ cdef class View:
         cdef uint32_t i
         if self.over:
             raise RuntimeError("the state was frozen again, and only the last one can be read")
-        if self.end_ms != NO_END:
-            end_ms, self.end_ms = self.end_ms, NO_END
-            return self.last, end_ms
+        if self.expires_at_ms != NO_EXPIRY:
+            expires_at_ms, self.expires_at_ms = self.expires_at_ms, NO_EXPIRY
+            return self.last, expires_at_ms
         while self.at < self.end:
             i = self.at
             self.at += 1
             kept = self.kept.pop(i, None) if self.kept else None
             if kept is not None:
-                self.last, value, self.end_ms = kept
+                self.last, value, self.expires_at_ms = kept
                 return self.last, value
             if self.table.cells[i].key != NULL:
-                self.last, self.end_ms = <bytes>self.table.cells[i].key, self.table.end_of(i)
+                self.last, self.expires_at_ms = <bytes>self.table.cells[i].key, self.table.expiry_of(i)
                 return self.last, <object>self.table.cells[i].value
         raise StopIteration

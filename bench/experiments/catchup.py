@@ -24,7 +24,7 @@ from epaxos.messages import Message
 from epaxos.protocols.epaxos.catchup import STEP_US
 from epaxos.protocols.epaxos.messages import Commit
 from epaxos.terminal.tables import Column, ms, render
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.topology import load as load_matrix
 
 BEFORE_US: Final = 5_000_000
@@ -106,7 +106,7 @@ class _Run:
         """For each lane, the highest slot that the replica missed."""
         lab.watch.sent.append(self._sent)
 
-    def _sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def _sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if self.away in peers and isinstance(message, Commit) and message.id.slot <= self.missed[message.id.lane]:
             self.sent[self.lab.now_us // SECOND_US, message.id.lane] += 1
 

@@ -25,7 +25,7 @@ from epaxos.protocols.interface import Order
 from epaxos.protocols.leader.view import LeaderView, Leads
 from epaxos.protocols.registry import spec_of
 from epaxos.terminal.tables import Column, ms, render
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.topology import Matrix, load as load_matrix
 
 FIRST_WITHIN_US: Final = 60 * SECOND_US
@@ -112,13 +112,13 @@ class _Run:
         self.lab.watch.sent.append(self._sent)
         self.lab.watch.decided.append(self._decided)
 
-    def _sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
-        if self._dead not in (None, life.replica) and isinstance(self._view.note(message), Leads):
-            self._elected.setdefault(life.replica, self.lab.now_us)
+    def _sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
+        if self._dead not in (None, incarnation.replica) and isinstance(self._view.note(message), Leads):
+            self._elected.setdefault(incarnation.replica, self.lab.now_us)
 
-    def _decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
-        if self._commits is None and life.replica in self._elected:
-            self._commits = life.replica, self.lab.now_us
+    def _decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
+        if self._commits is None and incarnation.replica in self._elected:
+            self._commits = incarnation.replica, self.lab.now_us
 
     def outcome(self) -> Election:
         """Run from the first election to the next one."""

@@ -26,7 +26,7 @@ from epaxos.protocols.epaxos.kinds import bitmap, options_of
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Order
 from epaxos.terminal.tables import Column, ms, percent, render
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.topology import load as load_matrix
 
 ROUND_TRIPS: Final = 3
@@ -115,11 +115,11 @@ class _Run:
         self.lab.watch.sent.append(self._sent)
         self.lab.watch.decided.append(self._decided)
 
-    def _sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
-        if isinstance(message, PreAccept) and life.replica == self.victim == message.id.lane:
+    def _sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
+        if isinstance(message, PreAccept) and incarnation.replica == self.victim == message.id.lane:
             self.begun[message.id] = None
 
-    def _decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def _decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         self.decided.setdefault(id_, (self.lab.now_us, payload))
 
     def outcome(self) -> tuple[list[Orphan], int]:

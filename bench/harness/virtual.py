@@ -20,7 +20,7 @@ from epaxos.execution.interface import Executor, SccIds
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import LogView, PeerDown, Protocol, ProtocolConfig, Random
 from epaxos.protocols.registry import build
 from epaxos.testing.checkers.kv_model import KvModel
@@ -161,9 +161,9 @@ class VirtualBench(SimCluster):
         """Submit any command at the site of `asked`, which gets the outcome."""
         node = self.nodes[asked.site]
         self.asked.append(asked)
-        run = encode_run(SECRET, [command])
+        packed = pack_commands(SECRET, [command])
         deadline_us = node.mono_us(self.now_us + self._timeout_us)
-        node.put(Submit(asked, len(self.asked), run, 1, deadline_us))
+        node.put(Submit(asked, len(self.asked), packed, 1, deadline_us))
 
     def open_loop(
         self,
@@ -208,11 +208,11 @@ class VirtualBench(SimCluster):
     def cut_power(self, site: ReplicaId) -> None:
         """Kill the replica of `site`. Its unsynced data is lost, and its peers notice after `detect_us`."""
         node = self.nodes[site]
-        life = node.life
+        incarnation = node.incarnation
         node.crash(forgets=False)
         for peer in self.nodes:
             if site in peer.linked:
-                self.after(self._detect_us, self._notice, peer, life.replica)
+                self.after(self._detect_us, self._notice, peer, incarnation.replica)
 
     def _notice(self, node: Node, gone: ReplicaId) -> None:
         if node.up and not self.nodes[gone].up:

@@ -19,7 +19,7 @@ from epaxos.engine.turn import Input
 from epaxos.engine.views import AppliedView
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import InstanceId, PeerId
-from epaxos.packing import barrier_run
+from epaxos.packing import pack_barrier
 from epaxos.peers.hello import fingerprint
 from epaxos.runtime.clock import now_us, wall_us
 from epaxos.storage.damage import damaged
@@ -38,17 +38,17 @@ def executed_ids(log: AppliedView, after: int, last: int) -> Iterator[tuple[int,
     while after < last:
         _check_retained(log, after + 1)
         first, count = after + 1, min(SCAN_SCCS, last - after)
-        groups = list(islice(log.sccs_from(first), count))
-        if not groups:
+        sccs = list(islice(log.sccs_from(first), count))
+        if not sccs:
             raise damaged(f"the applied record {first} is missing")
-        for after, group in enumerate(groups, first):
-            for id_ in group:
+        for after, scc in enumerate(sccs, first):
+            for id_ in scc:
                 _check_retained(log, after)
                 yield after, id_
 
 
 def _check_retained(log: AppliedView, scc: int) -> None:
-    if scc <= log.compacted.groups:
+    if scc <= log.compacted.sccs:
         raise _overtaken()
 
 
@@ -93,7 +93,7 @@ class Exports:
         handle = secrets.token_hex(8)
         origin = {**self._origin, "created_us": wall_us()}
         export = self._open[handle] = _Export(self._engine, self._put, min(free), origin)
-        self._put(BeginBackup(export, 0, barrier_run(), 1, now_us() + self._timeout_us, export.holder, export.pinned))
+        self._put(BeginBackup(export, 0, pack_barrier(), 1, now_us() + self._timeout_us, export.holder, export.pinned))
         return handle
 
     def _end(self, handle: str) -> None:
@@ -122,7 +122,7 @@ class _Export:
         self._content, self.used_us, head = content, now_us(), content.head
         origin = self._origin | {"complete": not content.is_disputed, "disputed_state": content.is_disputed}
         manifest = Manifest.of(content.configuration, head, cluster_version=content.cluster_version, **origin)
-        batches = self._batches(head.positions[-1].groups if head else 0, content.last_scc)
+        batches = self._batches(head.positions[-1].sccs if head else 0, content.last_scc)
         self._records = encode(manifest, self._parts(head), batches)
 
     def reply(self, first: int, count: int, data: bytes) -> None:

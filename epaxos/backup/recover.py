@@ -210,8 +210,8 @@ class Recovery:
 
 def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:
     """Return the first checkpoint from this one on after which a copy has its whole log, and that checkpoint's SCC."""
-    places = [(0, 0), *((position.number, position.groups) for position in copy.engine.snapshots.positions)]
-    gone = copy.engine.applied.compacted.groups
+    places = [(0, 0), *((position.number, position.sccs) for position in copy.engine.snapshots.positions)]
+    gone = copy.engine.applied.compacted.sccs
     return next((number, scc) for number, scc in places if number >= checkpoint and scc >= gone)
 
 

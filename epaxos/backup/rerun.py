@@ -23,7 +23,7 @@ from epaxos.errors import MachineError, Rejected, Unknown
 from epaxos.ids import PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.machines.interface import Frozen
-from epaxos.packing import barrier_run
+from epaxos.packing import pack_barrier
 from epaxos.protocols.interface import NEVER, Durable, LogView, Now, PeerUp, Receive, Rtt
 from epaxos.protocols.registry import spec_of
 from epaxos.sessions.table import Sessions
@@ -152,7 +152,7 @@ class Rerun:
             for copy in self._running.values():
                 if has_quorum and copy.barrier_us <= self._now_us:
                     copy.barrier_us = self._now_us + QUIET_US
-                    copy.inputs.append(Submit(copy, 0, barrier_run(), 1, copy.barrier_us))
+                    copy.inputs.append(Submit(copy, 0, pack_barrier(), 1, copy.barrier_us))
                 if copy.inputs or copy.wake_us <= self._now_us:
                     self._turn(copy)
             due_us = min((0 if each.inputs else each.wake_us for each in self._running.values()), default=NEVER)
@@ -172,12 +172,12 @@ class Rerun:
         copy.wake_us = NEVER if turn.wake_us is None else turn.wake_us
         if turn.write is not None:
             copy.disk.changes.records |= dict(turn.write.puts) | dict.fromkeys(turn.write.drops)
-            copy.inputs.append(Durable(mark=turn.write.mark))
+            copy.inputs.append(Durable(mark=turn.write.write_seq))
         if turn.ends:
             copy.start()
         if turn.ends or turn.entered is not None:
             self._link(copy)
-        if turn.ends or turn.groups:
+        if turn.ends or turn.scc_sizes:
             self._active_us = self._now_us
             self._progress(f"ordering at {copy.survivor.name}: {copy.engine.applied.commands:,} commands")
         for peers, message in turn.sends:

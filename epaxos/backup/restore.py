@@ -23,7 +23,7 @@ from epaxos.backup.file import Backup, Manifest, Progress, megabytes, open_backu
 from epaxos.backup.skip import Skipping
 from epaxos.command import Batch
 from epaxos.config import Config
-from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration, Member, stop_run
+from epaxos.engine.epochs.configuration import EPOCHS_SINCE, Configuration, Member, pack_stop
 from epaxos.engine.epochs.keys import Records
 from epaxos.engine.epochs.segment import Base, LogSegment, Scc
 from epaxos.engine.learner.staging import staged_records
@@ -31,7 +31,7 @@ from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.snapshot.store import part_key
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, InstanceId
-from epaxos.packing import barrier_run
+from epaxos.packing import pack_barrier
 from epaxos.peers.hello import fingerprint
 from epaxos.sessions.stamps import END_ALL
 from epaxos.storage.directory import RECORDS, raise_version
@@ -87,13 +87,13 @@ def restore(
         )
         size_bytes = Path(backup).stat().st_size
         with DirectoryVolume(draft).open(owner, map_bytes=config.limits.map_bytes) as mounted:
-            room_bytes = min(mounted.store.room[:2])
-            if room_bytes < 2 * size_bytes:
+            free_bytes = min(mounted.store.free_space[:2])
+            if free_bytes < 2 * size_bytes:
                 raise StorageError(
-                    f"{data}: has room for {room_bytes // 10**6} MB, and needs twice the size of the backup. Use a "
+                    f"{data}: has room for {free_bytes // 10**6} MB, and needs twice the size of the backup. Use a "
                     "larger disk, or raise limits.map_bytes"
                 )
-            first = _first(manifest, config, owner, mounted.past.disk, token_base)
+            first = _first(manifest, config, owner, mounted.disk_history.disk, token_base)
             for done_bytes in _write(mounted.store, _records(contents, skipping, first)):
                 progress(megabytes("restoring", done_bytes, size_bytes))
         if mounted.store.failure is not None:
@@ -128,12 +128,12 @@ def _first(manifest: Manifest, config: Config, owner: Owner, disk: str, token_ba
 def _records(backup: Backup, skipping: Skipping, first: Configuration) -> Iterator[Records]:
     head, base = backup.manifest.head, None
     if head is not None:
-        base = Base(head.positions[-1].floor, head.executed, b"")
+        base = Base(head.positions[-1].low_watermark, head.executed, b"")
         for index, part in enumerate(backup.parts()):
             yield {part_key(head.number, index): part}
     yield seed_records(first._replace(epoch=0), head, base)
-    end = Batch.of(BatchNumber(first.voters[0].id, 0, 1), barrier_run(END_ALL), 1, version=EPOCHS_SINCE)
-    stop = Batch.of(BatchNumber(first.voters[0].id, 0, 0), stop_run(first), 1, version=EPOCHS_SINCE)
+    end = Batch.of(BatchNumber(first.voters[0].id, 0, 1), pack_barrier(END_ALL), 1, version=EPOCHS_SINCE)
+    stop = Batch.of(BatchNumber(first.voters[0].id, 0, 0), pack_stop(first), 1, version=EPOCHS_SINCE)
     sccs, size_bytes = [], 0
     for slot, batch in enumerate(chain((skipping.of(batch) for _, batch in backup.batches()), [end, stop]), 1):
         sccs.append(Scc([InstanceId(EPOCH, slot, 0)], [batch]))
@@ -143,14 +143,14 @@ def _records(backup: Backup, skipping: Skipping, first: Configuration) -> Iterat
             sccs, size_bytes = [], 0
 
 
-def _write(store: LiveStore, groups: Iterator[Records]) -> Iterator[int]:
+def _write(store: LiveStore, write_batches: Iterator[Records]) -> Iterator[int]:
     """Write records at the pace of the disk. Yield the bytes so far."""
     assert isinstance(store, Pollable)
     done_bytes, poll = 0, select.poll()
     poll.register(store.fileno(), select.POLLIN)
-    for mark, records in enumerate(groups, 1):
+    for write_seq, records in enumerate(write_batches, 1):
         puts = tuple((key, value) for key, value in records.items() if value is not None)
-        store.write(WriteBatch(puts, (), mark))
+        store.write(WriteBatch(puts, (), write_seq))
         done_bytes += sum(len(value) for _, value in puts)
         while store.backlog_bytes > BACKLOG_BYTES and store.failure is None:
             if not poll.poll(SYNC_WITHIN_S * 1_000):

@@ -12,8 +12,8 @@ from typing import Final
 from epaxos.backup.file import Backup, Standing
 from epaxos.command import HEADER, Batch, Entry
 from epaxos.errors import ConfigError
-from epaxos.packing import count_commands, count_engine_entries, decode_run, encode_run
-from epaxos.sessions.stamps import SessionId, Stamp, marks, stamped
+from epaxos.packing import count_commands, count_engine_entries, pack_commands, unpack_commands
+from epaxos.sessions.stamps import SessionId, Stamp, stamped, stamps_of
 
 _ID: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){2,3}")
 _VOID: Final = stamped((Entry(1, 0, b"", b""),), Stamp(SessionId(0, 0, 0), 1, 0))
@@ -38,7 +38,7 @@ class Skipping:
                         f"a replica has applied {_text((*batch.name, at))}, so clients may have seen its effect. "
                         "Restore on that replica's host without --skip, or add --force"
                     )
-                if isinstance(stamp := marks(batch.data)[at], Stamp):
+                if isinstance(stamp := stamps_of(batch.data)[at], Stamp):
                     self._retried.add(stamp[:2])
         if absent:
             raise ConfigError(
@@ -56,14 +56,14 @@ class Skipping:
         """Return a batch without the skipped commands."""
         skipped = set(self._named(batch))
         if self._retried and batch.engine_entries:
-            stamps = enumerate(marks(batch.data))
+            stamps = enumerate(stamps_of(batch.data))
             skipped |= {at for at, stamp in stamps if isinstance(stamp, Stamp) and stamp[:2] in self._retried}
         if not skipped:
             return batch
         self.count += len(skipped)
-        commands = enumerate(decode_run(batch.data, HEADER.size))
-        run = encode_run(self._secret, [_VOID if at in skipped else command for at, command in commands])
-        return Batch.of(batch.name, run, count_engine_entries(run), batch.time_ms, batch.version)
+        commands = enumerate(unpack_commands(batch.data, HEADER.size))
+        packed = pack_commands(self._secret, [_VOID if at in skipped else command for at, command in commands])
+        return Batch.of(batch.name, packed, count_engine_entries(packed), batch.time_ms, batch.version)
 
 
 def _parse(text: str) -> tuple[int, ...]:

@@ -14,7 +14,7 @@ from epaxos.errors import ConfigError, StorageError
 from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
-from epaxos.storage.incarnations import KEY as LIVES, check_past
+from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.wal_store import StoredRecords
 
 
@@ -133,10 +133,12 @@ def _is_current(path: Path, identity: Identity, log: StoredRecords, others: Sequ
     if not (identity.joined or identity.peers or len(identity.members) == 1):
         return False  # a founder that has met no peer may have lost its disk
     try:
-        past = check_past(path, identity.seen, dict(log.framed(LIVES, LIVES + b"\0")).get(LIVES), log.reached)
+        disk_history = check_disk_history(
+            path, identity.seen, dict(log.framed(INCARNATIONS, INCARNATIONS + b"\0")).get(INCARNATIONS), log.reached
+        )
     except StorageError:
         return False
     sightings = [seen for other in others for seen in other.peers.values() if seen.disk == identity.disk]
-    if past is None or not identity.life:
+    if disk_history is None or not identity.life:
         return all(seen.incarnation <= identity.incarnation for seen in sightings)
-    return all(past.holds(seen, log.reached) for seen in sightings)
+    return all(disk_history.holds(seen, log.reached) for seen in sightings)

@@ -33,7 +33,7 @@ from epaxos.kv.machine import Kv
 from epaxos.kv.parse import items
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.table import TABLE
-from epaxos.packing import SECRET_BYTES, encode_run
+from epaxos.packing import SECRET_BYTES, pack_commands
 from epaxos.storage.identity import MACHINE_KEY_VALUE
 from epaxos.terminal.console import Console, echo
 from epaxos.terminal.tables import Column, render
@@ -204,8 +204,8 @@ def read(path: Path, words: Sequence[str], console: Console) -> Any:
         _warn(path, summary, console)
     elif not summary["complete"]:
         console.warn("this is the state of a minority: it may lack the last writes, or have unacknowledged ones")
-    run = encode_run(bytes(SECRET_BYTES), [writing(command)])  # so that it removes an expired key
-    batch = Batch.of(BatchNumber(0, 0, 0), run, time_ms=max(1, summary["newest_ms"]), version=LAST_VERSION)
+    packed = pack_commands(bytes(SECRET_BYTES), [writing(command)])  # so that it removes an expired key
+    batch = Batch.of(BatchNumber(0, 0, 0), packed, time_ms=max(1, summary["newest_ms"]), version=LAST_VERSION)
     return _decoded(machine.apply_batch(batch, [1])[0])
 
 

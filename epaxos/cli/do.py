@@ -10,13 +10,13 @@ import trio
 
 from epaxos.client import Client
 from epaxos.client.failover import PATIENCE_S, ROLE, serves
-from epaxos.command import MAX_KEY_BYTES, MAX_RUN_BYTES
+from epaxos.command import MAX_KEY_BYTES, MAX_PACKED_BYTES
 from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError, Unknown
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 
-ANY_SIZE: Final = ParseLimits(MAX_KEY_BYTES, MAX_RUN_BYTES, 1, MAX_RUN_BYTES)
+ANY_SIZE: Final = ParseLimits(MAX_KEY_BYTES, MAX_PACKED_BYTES, 1, MAX_PACKED_BYTES)
 """The limits for a command that this process parses itself."""
 
 

@@ -21,7 +21,7 @@ from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
-from epaxos.storage.incarnations import KEY as LIVES, check_past
+from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.prefixes import PREFIXES
 from epaxos.storage.records import END_OF_KEYS, unframe
 from epaxos.storage.wal_store import StoredRecords
@@ -54,8 +54,8 @@ class _Contents:
         if why := unusable(path):
             self.damage.append(why)
         try:
-            stored = dict(store.framed(LIVES, LIVES + b"\0")).get(LIVES)
-            check_past(path / RECORDS, identity.seen, stored, store.reached)
+            stored = dict(store.framed(INCARNATIONS, INCARNATIONS + b"\0")).get(INCARNATIONS)
+            check_disk_history(path / RECORDS, identity.seen, stored, store.reached)
         except StorageError as error:
             self.damage.append(str(error))
 

@@ -56,9 +56,9 @@ class _Session:
         self._room = trio.Semaphore(WINDOW)
 
     @property
-    def floor(self) -> int:
+    def low_watermark(self) -> int:
         """The number up to which every outcome is known."""
-        return self._numbers.floor
+        return self._numbers.low_watermark
 
     @property
     def last(self) -> int:
@@ -72,9 +72,9 @@ class _Session:
 
     def done(self, number: int) -> None:
         """Close a number: its outcome is known or no longer matters."""
-        before = self.floor
+        before = self.low_watermark
         self._numbers.done(number)
-        for _ in range(before, self.floor):
+        for _ in range(before, self.low_watermark):
             self._room.release()
 
 
@@ -270,7 +270,7 @@ class Client(Commands):
 
         A question is sent under that number. Either it takes effect in the command's place, or it counts as a copy.
         """
-        if session.floor == session.last:
+        if session.low_watermark == session.last:
             return
         try:
             await self._call(session, session.last, QUESTION)
@@ -282,7 +282,7 @@ class Client(Commands):
 
     async def _call(self, session: _Session, number: int, words: tuple[Word, ...]) -> Any:
         return await self._insist(
-            lambda: ("EPAXOS", "CALL", session.handle, number, session.floor, *words), harmless=False
+            lambda: ("EPAXOS", "CALL", session.handle, number, session.low_watermark, *words), harmless=False
         )
 
     # -- the session

@@ -69,26 +69,26 @@ class AdminPort:
         user, received = self._users.anonymous, bytearray()
         while True:
             with trio.fail_after(REQUEST_S):
-                while not (words := _take_command(received)):
+                while not (args := _take_command(received)):
                     if not b"*".startswith(received[:1]) or len(received) > REQUEST_BYTES_MAX:
                         await stream.send_all(self._refusal(user) or _UNKNOWN)
                         return
                     if not (data := await stream.receive_some(REQUEST_BYTES_MAX)):
                         return
                     received += data
-                if words[0].upper() == b"AUTH" and len(words) > 1:
-                    found = self._users.log_in(words[1] if len(words) > 2 else None, words[-1], address)
+                if args[0].upper() == b"AUTH" and len(args) > 1:
+                    found = self._users.log_in(args[1] if len(args) > 2 else None, args[-1], address)
                     user, reply = found or user, admin.OK if found else b"-WRONGPASS invalid password\r\n"
-                elif not _is_report(words) and (reply := self._refusal(user)):
-                    if words[0].upper() != b"PING":  # with TLS, released clients begin every connection with PING
+                elif not _is_report(args) and (reply := self._refusal(user)):
+                    if args[0].upper() != b"PING":  # with TLS, released clients begin every connection with PING
                         await stream.send_all(reply * (1 + _count_commands(received)))
                         return
                 elif user is None:
                     reply = b"-NOAUTH Authentication required.\r\n"
-                elif user.role != "admin" and needs_admin(words):
+                elif user.role != "admin" and needs_admin(args):
                     reply = no_permission(user, "admin")
                 else:
-                    reply = self._answer(words)
+                    reply = self._answer(args)
                 await stream.send_all(reply)
 
     def _refusal(self, user: UserConfig | None) -> bytes:
@@ -102,18 +102,18 @@ class AdminPort:
             why = "it serves no clients now, and `epaxos status` says why"
         return f"-REJECTED closed: {self._replica.name}: {' '.join(why.split())}: not applied\r\n".encode()
 
-    def _answer(self, words: list[bytes]) -> bytes:
-        match [word.lower() for word in words[:2]]:
+    def _answer(self, args: list[bytes]) -> bytes:
+        match [arg.lower() for arg in args[:2]]:
             case [b"ping"]:
                 return b"+PONG\r\n"
             case [b"epaxos", subcommand] if subcommand in admin.COMMANDS:
-                return admin.answer(self._replica, words, self._clients)
+                return admin.answer(self._replica, args, self._clients)
         return _UNKNOWN
 
 
-def _is_report(words: list[bytes]) -> bool:
+def _is_report(args: list[bytes]) -> bool:
     """True for the commands that every replica answers. A replica that leaves may be making that change itself."""
-    match [word.lower() for word in words]:
+    match [arg.lower() for arg in args]:
         case [b"epaxos", b"change", _] | [b"epaxos", b"change", _, b"cancel"]:
             return True
         case [b"epaxos", subcommand]:
@@ -131,11 +131,11 @@ def _take_command(received: bytearray) -> list[bytes]:
     head = _ARRAY.match(received)
     if head is None:
         return []
-    words, at = [], head.end()
+    args, at = [], head.end()
     for _ in range(int(head[1])):
         bulk = _BULK.match(received, at)
         if bulk is None or (at := bulk.end() + int(bulk[1]) + 2) > len(received):
             return []
-        words.append(bytes(received[bulk.end() : at - 2]))
+        args.append(bytes(received[bulk.end() : at - 2]))
     del received[:at]
-    return words
+    return args

@@ -19,7 +19,7 @@ from epaxos.embedding.schema import Schema
 from epaxos.embedding.values import VALUES_SINCE
 from epaxos.errors import Rejected, Unknown
 from epaxos.machines.opaque import opaque_query, result_of
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.replica import Replica
 from epaxos.runtime.clock import wall_us
 from epaxos.sessions.session import Session, close_session
@@ -113,7 +113,7 @@ class Caller:
 
     async def _read_stale(self, calls: Sequence[bytes], keys: list[bytes]) -> bytes:
         query = opaque_query(self._command(calls, keys, wall_us() // 1000), reads=keys)
-        return result_of(await self._dispatcher.ask_run(encode_run(self._dispatcher.secret, [query]), stale=True))
+        return result_of(await self._dispatcher.ask_packed(pack_commands(self._dispatcher.secret, [query]), stale=True))
 
     async def _write(self, calls: Sequence[bytes], keys: list[bytes], attempts: _Attempts) -> bytes:
         while True:

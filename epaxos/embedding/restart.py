@@ -69,12 +69,12 @@ class RestartingDispatcher(Dispatcher):
             return [error] * len(commands)
         return await super().ask_many(commands)
 
-    async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
-        """As `Dispatcher.ask_run`. A command that the last incarnation has not proposed goes to the next one."""
+    async def ask_packed(self, packed: bytes, *, stale: bool = False) -> bytes:
+        """As `Dispatcher.ask_packed`. A command that the last incarnation has not proposed goes to the next one."""
         while True:
             await self._serving()
             try:
-                return await super().ask_run(run, stale=stale)
+                return await super().ask_packed(packed, stale=stale)
             except Rejected as error:
                 if error.reason != "closed" or await super().running() is not None:
                     raise

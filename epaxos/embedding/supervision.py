@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import trio
 
 from epaxos.embedding.machine import ObjectMachine
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import Rejected, Unknown
 from epaxos.membership.role import VOTER
 from epaxos.replica import Replica
@@ -51,7 +51,7 @@ class Supervision:
                 with suppress(Rejected, Unknown):  # the replica is loading a snapshot, or has lost its quorum
                     if self._is_due(self._replica.status()):
                         self._checkpoint_s = trio.current_time()
-                        await self._replica.dispatcher.ask_run(CHECKPOINT_RUN)
+                        await self._replica.dispatcher.ask_packed(PACKED_CHECKPOINT)
                 await trio.sleep(LOOK_S)
         finally:
             self._log_warnings()

@@ -29,7 +29,7 @@ from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, EpochLog
 from epaxos.engine.epochs.lease_table import LEASES_SINCE
 from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.gate import Gate
 from epaxos.engine.intake import CLIENTS_WAIT_PERCENT, PEERS_WAIT_PERCENT, Intake
@@ -101,11 +101,42 @@ class Engine:
     """
 
     __slots__ = (
-        "admission", "applied", "applier", "checkpoints", "epoch", "freshness", "history", "incarnation", "limits",
-        "local_reads", "me", "peers", "preflight", "pull_server", "snapshot_transfer", "snapshots",
-        "_active_expiry", "_backups", "_cancelled", "_cleaner", "_clock", "_cluster_version",
-        "_expiry", "_gate", "_intake", "_memory", "_out", "_queue", "_reconfiguration", "_session_numbers", "_since",
-        "_logs_replies", "_stale", "_takes", "_timed", "__weakref__",
+        "__weakref__",
+        "_active_expiry",
+        "_backups",
+        "_cancelled",
+        "_cleaner",
+        "_clock",
+        "_cluster_version",
+        "_expiry",
+        "_gate",
+        "_intake",
+        "_logs_replies",
+        "_memory",
+        "_out",
+        "_queue",
+        "_reconfiguration",
+        "_session_numbers",
+        "_since",
+        "_stale",
+        "_takes",
+        "_timed_ops",
+        "admission",
+        "applied",
+        "applier",
+        "checkpoints",
+        "epoch",
+        "epoch_log",
+        "freshness",
+        "incarnation",
+        "limits",
+        "local_reads",
+        "me",
+        "peers",
+        "preflight",
+        "pull_server",
+        "snapshot_transfer",
+        "snapshots",
     )  # fmt: skip
 
     def __init__(
@@ -155,20 +186,20 @@ class Engine:
         self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
         self._out = Output(self._gate)
         self.peers = Peers(me, peer_of, identify, source, linked)
-        self.history = EpochLog(
+        self.epoch_log = EpochLog(
             log, build, UNKNOWN if founding is None else Epoch(founding, self.peers.lane_in(founding))
         )
-        self.peers.enter(self.history.current.configuration, self.lane)
+        self.peers.enter(self.epoch_log.current.configuration, self.lane)
         self.applier = Applier(
             machine=machine,
             log=log,
-            recall=self.history.payload,
+            recall=self.epoch_log.payload,
             database=database,
             uncommitted_max=limits.uncommitted_commands,
             limits=limits.internal,
         )
         self.checkpoints = Checkpoints(
-            history=self.history,
+            epoch_log=self.epoch_log,
             peers=self.peers,
             limits=limits,
             applier=self.applier,
@@ -193,22 +224,22 @@ class Engine:
             me=NO_MEMBER,
             incarnation=self.incarnation,
             limits=limits,
-            entangled=self.executor.entangled,
+            contended=self.executor.contended,
             reads_apart=self.protocol.reads_apart,
         )
         self._queue = self.admission.queue
-        self.admission.telling = bytes(machine.telling())
+        self.admission.publishing_ops = bytes(machine.publishing_ops())
         self.freshness = Freshness(limits.freshness_ms * 1_000)
         self._stale = StaleReads(self._out, self.admission, self.applier, self.freshness, self._stale_time_ms)
-        self._backups = Backups(self.history, self.applier, self.checkpoints, lambda: self._out.now.mono_us)
+        self._backups = Backups(self.epoch_log, self.applier, self.checkpoints, lambda: self._out.now.mono_us)
         self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self._queue)
         self._active_expiry = ActiveExpiry(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
         self._memory = MemoryPressure(machine, self._queue)
-        self._timed, self._since = machine.timed(), machine.since()
+        self._timed_ops, self._since = machine.timed_ops(), machine.since()
         self._session_numbers = count(1)
         self._intake = Intake(
             self._out,
-            self.history,
+            self.epoch_log,
             self.admission,
             self.applier,
             self.checkpoints,
@@ -221,12 +252,12 @@ class Engine:
 
     def _open_to_peers(self, *, ignore_leases: bool) -> None:
         """Build the parts that deal with other replicas."""
-        out, history, peers, checkpoints = self._out, self.history, self.peers, self.checkpoints
+        out, epoch_log, peers, checkpoints = self._out, self.epoch_log, self.peers, self.checkpoints
         self._cluster_version = FIRST_VERSION
         self._clock = ClusterClock(self.n)
-        self._cleaner = Cleaner(history, self.limits.internal.cleaner_bytes)
+        self._cleaner = Cleaner(epoch_log, self.limits.internal.cleaner_bytes)
         self.snapshot_transfer = SnapshotTransfer(
-            history=history,
+            epoch_log=epoch_log,
             peers=peers,
             checkpoints=checkpoints,
             send=out.send,
@@ -234,11 +265,11 @@ class Engine:
             note=out.note,
             save=out.save,
         )
-        self.pull_server = PullServer(out, history, peers, self.applier, checkpoints, self.freshness, self.limits)
+        self.pull_server = PullServer(out, epoch_log, peers, self.applier, checkpoints, self.freshness, self.limits)
         self._reconfiguration = Reconfiguration(
             out,
             self.incarnation,
-            history,
+            epoch_log,
             peers,
             self.admission,
             self.applier,
@@ -271,17 +302,17 @@ class Engine:
             PeerFitness: self.preflight.on_peer_fitness,
             Change: self._reconfiguration.change,
             GiveUpLeases: self.local_reads.give_up,
-            Rtt: self._take_rtt,
+            Rtt: self._on_rtt,
             Clock: self._on_clock,
             Backlog: self._intake.on_backlog,
             FreeSpace: self._intake.on_free_space,
-            MemoryFull: self._memory.take,
-            Version: self._take_version,
+            MemoryFull: self._memory.on_memory_full,
+            Version: self._on_version,
         }
 
     def _adopt(self) -> None:
         """Tell the parts that outlast an epoch the voters and the lane of the present one."""
-        epoch = self.history.current
+        epoch = self.epoch_log.current
         self.epoch = epoch.number
         self._clock.enter(self.n, self.peers.lanes, votes=epoch.lane is not None)
         self._expiry.enter(self._reconfiguration.member)
@@ -304,7 +335,7 @@ class Engine:
             self._gate.delivered = self.applier.cursor
             yield self.applier.commands
         for ids, commands in self.applier.replay():
-            if self.applier.groups > self.history.current.after:
+            if self.applier.sccs > self.epoch_log.current.after:
                 self.executor.restore(ids)
             if self.applier.checkpoint is not None:
                 self.checkpoints.executed()
@@ -355,7 +386,7 @@ class Engine:
             runner.ask_how_fresh()
         leases_us = NEVER if runner.leases is None else runner.leases.end_turn()
         self._write()
-        out, following = self._out.turn, self.history.following
+        out, following = self._out.turn, self.epoch_log.following
         if self._gate.piggybacked and (out.sends or self._gate.leave_us <= now_us):
             runner.send_piggybacked()
         out.epoch = self.epoch
@@ -400,19 +431,19 @@ class Engine:
         self.preflight.write_times.on_durable(item.mark, self._out.now.mono_us)
         self._reconfiguration.runner.durable(item.mark)
         if self.checkpoints.snapshots.durable(item.mark):
-            self.snapshot_transfer.kept(self._out.now.mono_us)
+            self.snapshot_transfer.on_snapshot_durable(self._out.now.mono_us)
 
     def _on_clock(self, item: Clock) -> None:
         jump_us = self._clock.on_peer_clock(item.peer, item.offset_us, item.age_us_max)
         self.local_reads.on_clock_jump(item.peer, jump_us)
         self._queue.dirty = True
 
-    def _take_rtt(self, item: Rtt) -> None:
+    def _on_rtt(self, item: Rtt) -> None:
         self._clock.measured(item.peer, item.rtt_us)
         self.peers.rtts_us[item.peer] = item.rtt_us
         self._reconfiguration.runner.on_link_event(item)
 
-    def _take_version(self, item: Version) -> None:
+    def _on_version(self, item: Version) -> None:
         self._rise(item.number)
         self.snapshot_transfer.send_announcement(self._out.now.mono_us)
 
@@ -437,15 +468,15 @@ class Engine:
 
     def _rise(self, version: int) -> None:
         """Enable the operations and messages of this cluster version."""
-        if self.epoch or not self.history.current.votes:
+        if self.epoch or not self.epoch_log.current.votes:
             version = max(version, EPOCHS_SINCE)
-        if self.history.current.configuration.leases is not None:  # its proposer knew that all members have agreed
+        if self.epoch_log.current.configuration.leases is not None:  # its proposer knew that all members have agreed
             version = max(version, LEASES_SINCE)
         self._cluster_version = self.admission.version = version
         self.checkpoints.version = version
         self.applier.logs_replies = self._logs_replies and version >= REPLIES_SINCE
         self._out.now = self._out.now._replace(version=version)
-        self.admission.timed = self._timed if version >= TIMED_SINCE else ()
+        self.admission.timed_ops = self._timed_ops if version >= TIMED_SINCE else ()
         self._queue.newer = {op: since for op, since in self._since.items() if since > version}
 
     def _submit_own(self, now_us: int) -> None:
@@ -454,8 +485,8 @@ class Engine:
             self._expiry.follow(now_us)
         if self._expiry.idle.wake_us <= now_us:
             self._expiry.expire(now_us)
-        if (self._out.turn.groups or self.checkpoints.is_wanted) and self.checkpoints.is_due():
-            self._queue.submit(now_us, Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us + CHECKPOINT_US))
+        if (self._out.turn.scc_sizes or self.checkpoints.is_wanted) and self.checkpoints.is_due():
+            self._queue.submit(now_us, Submit(NO_CLIENT, 0, PACKED_CHECKPOINT, 1, now_us + CHECKPOINT_US))
         if self._active_expiry.wake_us <= now_us:
             removal = self._active_expiry.step(now_us, 0 if self._intake.no_room else self._time_ms())
             if removal is not None:
@@ -465,7 +496,7 @@ class Engine:
 
     def new_session(self) -> SessionId:
         """Return a name for a session to open. No replica ever gives it again, and no turn reads the counter."""
-        number = self.history.current.configuration.base + next(self._session_numbers)
+        number = self.epoch_log.current.configuration.base + next(self._session_numbers)
         return SessionId(self._reconfiguration.member, self.incarnation, number)
 
     def _stale_time_ms(self) -> int:
@@ -486,12 +517,12 @@ class Engine:
         The protocol's records, the applied record and the next parts of a snapshot form one atomic write batch.
         """
         out, checkpoints, now_us = self._out.turn, self.checkpoints, self._out.now.mono_us
-        at_once = self.applier.is_full or self.history.following is not None
-        if out.groups:
+        at_once = self.applier.is_full or self.epoch_log.following is not None
+        if out.scc_sizes:
             self._gate.records.update(self.applier.records())
-            if self._cleaner.done < (gone := self.applier.executed.gone.groups):
-                self._gate.records.update(self._cleaner.step(gone, sum(out.groups)))
-            if self.pull_server.anchor_at <= self.applier.groups:
+            if self._cleaner.done < (gone := self.applier.executed.gone.sccs):
+                self._gate.records.update(self._cleaner.step(gone, sum(out.scc_sizes)))
+            if self.pull_server.anchor_at <= self.applier.sccs:
                 self.pull_server.anchor()
             self._active_expiry.follow(now_us)
             if self.snapshot_transfer.tidy_us <= now_us:
@@ -501,7 +532,7 @@ class Engine:
         if self.snapshot_transfer.remind_us <= now_us:
             self.snapshot_transfer.remind(now_us)
         if checkpoints.snapshots.has_work or checkpoints.pace.wake_us != NEVER:
-            is_active = bool(out.groups or out.executions)
+            is_active = bool(out.scc_sizes or out.executions)
             is_backlogged = self._intake.backlog_percent >= CLIENTS_WAIT_PERCENT
             self._gate.records.update(checkpoints.write(now_us, is_active=is_active, is_backlogged=is_backlogged))
             at_once |= checkpoints.pace.is_fast or checkpoints.failure is not None
@@ -510,15 +541,15 @@ class Engine:
         if self._gate.records:
             out.write = self._gate.flush(now_us, self.applier.cursor, at_once=at_once)
             if out.write is not None:
-                checkpoints.snapshots.written(out.write.mark)
-                self.preflight.write_times.on_write(out.write.mark, now_us)
+                checkpoints.snapshots.written(out.write.write_seq)
+                self.preflight.write_times.on_write(out.write.write_seq, now_us)
 
     # -- views, and the end
 
     @property
     def configuration(self) -> Configuration | None:
         """The configuration of the present epoch, or None while a new learner knows none."""
-        return None if self.history.current is UNKNOWN else self.history.current.configuration
+        return None if self.epoch_log.current is UNKNOWN else self.epoch_log.current.configuration
 
     @property
     def n(self) -> int:
@@ -528,17 +559,17 @@ class Engine:
     @property
     def lane(self) -> Lane | None:
         """This replica's lane, or None for a learner."""
-        return self.history.current.lane
+        return self.epoch_log.current.lane
 
     @property
     def protocol(self) -> Protocol:
         """The protocol of the present epoch."""
-        return self.history.running
+        return self.epoch_log.running
 
     @property
     def executor(self) -> Executor:
         """The executor of the present epoch."""
-        return self.history.executor
+        return self.epoch_log.executor
 
     @property
     def has_work(self) -> bool:
@@ -563,7 +594,7 @@ class Engine:
 
     def reload_protocol(self) -> tuple[Protocol, Executor]:
         """Return a second protocol and executor on this voter's records, which the caller may use as it likes."""
-        return self.history.build(self.history.current)
+        return self.epoch_log.build(self.epoch_log.current)
 
     def timers(self) -> list[tuple[int, Timer]]:
         """Return (due time, name) of every timer of the protocol, the next one first."""

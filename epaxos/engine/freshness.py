@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.command import ENTRY, READ, RUN_HEADER, WHOLE, Batch
+from epaxos.command import ENTRY, PACKED_HEADER, READ, WHOLE, Batch
 from epaxos.execution.interface import Executor
 from epaxos.ids import BatchNumber
 from epaxos.protocols.interface import NEVER, Now, Read, Serve
@@ -29,7 +29,7 @@ PAUSE_MAX_US: Final = 8_000_000
 """The longest pause between two probes while none is answered."""
 OPEN_MAX: Final = 16
 """The most probes whose point is not reached yet. Beyond that, the oldest is given up."""
-PROBE_RUN: Final = RUN_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ | WHOLE)
+PROBE_RUN: Final = PACKED_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ | WHOLE)
 """A command that reads everything. It is never executed; its footprint selects the commands that must be."""
 _EVERYTHING: Final = Batch.of(BatchNumber(0, 0, 0), PROBE_RUN)
 

@@ -1,11 +1,12 @@
 """The durability gate, which holds effects back until their records are on disk, and the protocol's timers.
 
-The protocol numbers its `Save` effects with rising write sequence numbers, called `mark`. A `Send` or `Decide` depends
-on one of them: by default that of the newest urgent save before it. It never leaves before that save is durable, so a
-crash cannot take back a vote that a peer has seen. Held effects leave in the order in which they were held.
+The protocol numbers its `Save` effects with rising write sequence numbers, called `write_seq`. A `Send` or `Decide`
+depends on one of them: by default that of the newest urgent save before it. It never leaves before that save is
+durable, so a crash cannot take back a vote that a peer has seen. Held effects leave in the order in which they were
+held.
 
 `ProtocolRunner` passes the effects in, and `Engine._write` flushes the records as one write batch. The gate numbers the
-write batches itself (`group`), since they also carry the engine's records and outlast an epoch. It maps each
+write batches itself (`batch_seq`), since they also carry the engine's records and outlast an epoch. It maps each
 acknowledged write batch back to the protocol's sequence number.
 """
 
@@ -33,7 +34,7 @@ class Gate:
         self._urgent = False
         """True if the records must be written at the end of this turn."""
         self._prefix = b""
-        self._mark = 0
+        self._write_seq = 0
         """The sequence number of the protocol's newest save."""
         self._newest_urgent = 0
         """The sequence number of its newest urgent save."""
@@ -43,9 +44,9 @@ class Gate:
         """The highest sequence number that the disk has acknowledged. It never exceeds `_written`."""
         self._held: deque[tuple[int, Send | Decide]] = deque()
         """The held effects, oldest first, each after the sequence number that it waits for."""
-        self._group = 0
+        self._batch_seq = 0
         """The number of the last write batch."""
-        self._groups: deque[tuple[int, int, int]] = deque()
+        self._batches: deque[tuple[int, int, int]] = deque()
         """For each unacknowledged write batch: its number, its newest sequence number, and its applied log cursor."""
         self.delivered = 0
         """The cursor up to which the applied log is durable. No durable entry has a higher one."""
@@ -60,8 +61,8 @@ class Gate:
         Sequence numbers start over. Those of the last protocol would release votes that are not synced.
         """
         self._prefix = prefix
-        self._mark = self._newest_urgent = self._written = self._durable = 0
-        self._groups = deque((group, 0, cursor) for group, _, cursor in self._groups)
+        self._write_seq = self._newest_urgent = self._written = self._durable = 0
+        self._batches = deque((batch_seq, 0, cursor) for batch_seq, _, cursor in self._batches)
         self._held.clear()
         self.leave()
 
@@ -76,10 +77,10 @@ class Gate:
             records[prefix + key] = value
         for key in effect.drops:
             records[prefix + key] = None
-        self._mark = effect.mark
+        self._write_seq = effect.write_seq
         if effect.urgent:
             self._urgent = True
-            self._newest_urgent = effect.mark
+            self._newest_urgent = effect.write_seq
 
     def passes(self, effect: Send | Decide) -> bool:
         """Return True if the effect may leave at once. Otherwise hold it until `release` yields it."""
@@ -108,20 +109,20 @@ class Gate:
     @property
     def oldest_unsynced(self) -> int | None:
         """The number of the oldest write batch that is not durable yet, if there is one."""
-        return self._groups[0][0] if self._groups else None
+        return self._batches[0][0] if self._batches else None
 
-    def durable(self, group: int) -> int | None:
-        """Record that the write batches up to number `group` are on disk.
+    def durable(self, batch_seq: int) -> int | None:
+        """Record that the write batches up to number `batch_seq` are on disk.
 
         Return the protocol's highest durable sequence number, or None if that has not changed.
         """
-        mark = self._durable
-        while self._groups and self._groups[0][0] <= group:
-            _, mark, self.delivered = self._groups.popleft()
-        if mark == self._durable:
+        write_seq = self._durable
+        while self._batches and self._batches[0][0] <= batch_seq:
+            _, write_seq, self.delivered = self._batches.popleft()
+        if write_seq == self._durable:
             return None
-        self._durable = mark
-        return mark
+        self._durable = write_seq
+        return write_seq
 
     def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteBatch | None:
         """Return the records as one write batch, or None while all are lazy and `wake_us` has not come.
@@ -135,14 +136,16 @@ class Gate:
                 return None
         records, self.records = self.records, {}
         self._urgent = False
-        self._written = self._mark
+        self._written = self._write_seq
         self.wake_us = NEVER
-        self._group += 1
-        self._groups.append((self._group, self._mark, cursor))
+        self._batch_seq += 1
+        self._batches.append((self._batch_seq, self._write_seq, cursor))
         drops = tuple([key for key, value in records.items() if value is None]) if None in records.values() else ()
         for key in drops:
             del records[key]
-        return WriteBatch(puts=tuple(cast("dict[bytes, bytes]", records).items()), drops=drops, mark=self._group)
+        return WriteBatch(
+            puts=tuple(cast("dict[bytes, bytes]", records).items()), drops=drops, write_seq=self._batch_seq
+        )
 
 
 class Timers:

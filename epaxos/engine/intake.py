@@ -22,7 +22,7 @@ from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import no_state
 from epaxos.engine.submission import NO_CLIENT, Backlog, StaleRead, Submit
 from epaxos.errors import Rejected
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.sessions.stamps import SessionId
 from epaxos.storage.interface import FreeSpace
 
@@ -38,7 +38,7 @@ class Intake:
     def __init__(
         self,
         out: Output,
-        history: EpochLog,
+        epoch_log: EpochLog,
         admission: Admission,
         applier: Applier,
         checkpoints: Checkpoints,
@@ -47,7 +47,7 @@ class Intake:
         memory: MemoryPressure,
     ) -> None:
         self._out = out
-        self._history = history
+        self._epoch_log = epoch_log
         self._queue, self._limits = admission.queue, admission.limits
         self._applier = applier
         self._checkpoints = checkpoints
@@ -65,7 +65,7 @@ class Intake:
 
     def on_free_space(self, item: FreeSpace) -> None:
         """Record the free space of the disk, for writes and for snapshots."""
-        self._checkpoints.room = item
+        self._checkpoints.free_space = item
         is_full = pressure(item, self._limits.reserve_bytes) is Pressure.FULL
         self.no_room = refusal(item) if is_full else None
 
@@ -74,8 +74,8 @@ class Intake:
         if not self._checkpoints.has_state:
             request.waiter.fail(0, request.count, no_state())
         elif isinstance(request, StaleRead):
-            self._stale.take(request)
-        elif self._history.current.lane is None:
+            self._stale.on_stale_read(request)
+        elif self._epoch_log.current.lane is None:
             request.waiter.fail(0, request.count, no_voter())
         else:
             self._submit(request)
@@ -97,9 +97,11 @@ class Intake:
             refused = None if submit.waiter is NO_CLIENT else self.no_room
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
-    def _refuse_session(self, run: bytes) -> Rejected | None:
+    def _refuse_session(self, packed: bytes) -> Rejected | None:
         """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds."""
-        if SessionId.of_key(decode_run(run)[0][0].key).origin == NO_MEMBER:  # any learner may have given that name
+        if (
+            SessionId.of_key(unpack_commands(packed)[0][0].key).origin == NO_MEMBER
+        ):  # any learner may have given that name
             return Rejected("busy", "the session was named before this replica's promotion: open it again")
         if len(self._applier.sessions) < self._limits.sessions:
             return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from epaxos.engine.apply.applied_log import GROUP_BITS
+from epaxos.engine.apply.applied_log import SCC_BITS
 from epaxos.engine.gate import Gate
 from epaxos.engine.turn import Turn
 from epaxos.ids import PeerId
@@ -41,4 +41,4 @@ class Output:
     @property
     def durable(self) -> int:
         """The number of the last SCC whose applied record is durable."""
-        return self.gate.delivered >> GROUP_BITS
+        return self.gate.delivered >> SCC_BITS

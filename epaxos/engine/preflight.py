@@ -70,7 +70,7 @@ class Preflight:
     def __init__(
         self,
         out: Output,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         applier: Applier,
         checkpoints: Checkpoints,
@@ -82,7 +82,7 @@ class Preflight:
         self._out = out
         self._applier = applier
         self._checkpoints = checkpoints
-        self._history = history
+        self._epoch_log = epoch_log
         self._peers = peers
         self._pull_client = pull_client
         self._clock = clock
@@ -121,19 +121,19 @@ class Preflight:
         offered_bytes = checkpoints.fetcher.offered_bytes if checkpoints.needs_snapshot and transfer is None else 0
         unsynced, since_us = self._unsynced
         is_waiting = unsynced is not None and unsynced == self._out.gate.oldest_unsynced
-        current_us = self._pull_client.current_us if self._history.current.lane is None else None
+        current_us = self._pull_client.current_us if self._epoch_log.current.lane is None else None
         return Fitness(
             executed=self._applier.commands,
             lacks_state=checkpoints.needs_snapshot,
             fetched_bytes=0 if transfer is None else transfer.size_bytes,
             fetch_bytes=0 if transfer is None else transfer.head.size_bytes,
-            oversized_bytes=offered_bytes if offered_bytes > checkpoints.room.free_bytes else 0,
+            oversized_bytes=offered_bytes if offered_bytes > checkpoints.free_space.free_bytes else 0,
             is_disk_stalled=is_waiting and now_us - since_us > LAG_MAX_US,
-            is_disk_full=pressure(checkpoints.room, self._reserve_bytes) is Pressure.FULL,
+            is_disk_full=pressure(checkpoints.free_space, self._reserve_bytes) is Pressure.FULL,
             write_us=self.write_times.longest_us,
             is_memory_full=self._memory.is_full(self._peers.me),
             lag_us=None if current_us is None else now_us - current_us,
-            behind=self._pull_client.behind if self._history.current.lane is None else 0,
+            behind=self._pull_client.behind if self._epoch_log.current.lane is None else 0,
             links=frozenset(self._peers.linked),
         )
 
@@ -146,7 +146,7 @@ class Preflight:
         """Return the time of a write here if the disk is slow and a majority of the voters has faster ones, or 0."""
         reports = (self._report(peer) for peer in self._peers.linked.intersection(self._peers.lanes))
         others_us = [each.write_us for each in reports if each.write_us is not None and not each.is_disk_stalled]
-        return self.write_times.lag_us(others_us, quorums(self._history.current.configuration.n).majority, now_us)
+        return self.write_times.lag_us(others_us, quorums(self._epoch_log.current.configuration.n).majority, now_us)
 
     def commands_behind(self, now_us: int) -> int:
         """Return by how many commands another voter is ahead, or 0 if this replica counts as caught up."""
@@ -157,7 +157,7 @@ class Preflight:
 
     def own_obstacle(self, name: str) -> Obstacle | None:
         """Return why this replica, which has that name, can propose no Stop at all."""
-        epoch, me = self._history.current, self._peers.me
+        epoch, me = self._epoch_log.current, self._peers.me
         if epoch.lane is None:
             return Obstacle(f"{name} is no voter: ask one that is", "closed", 0)
         if self._out.now.version < EPOCHS_SINCE:
@@ -174,7 +174,7 @@ class Preflight:
 
         A link stays up for seconds after its peer has frozen. With `asked_us`, only peers count that reported since.
         """
-        present = self._history.current.configuration
+        present = self._epoch_log.current.configuration
         before, after = self._peers.names_in(present), self._peers.names_in(following)
         new = {peer: name for peer, name in after.items() if peer not in before}
         has_same_voters = before.keys() == after.keys()
@@ -207,11 +207,11 @@ class Preflight:
 
     def present_obstacle(self) -> Obstacle | None:
         """Return why the present voters can commit no Stop. A leader that is in office needs no election quorum."""
-        present = self._history.current.configuration
+        present = self._epoch_log.current.configuration
         voters = self._peers.names_in(present)
         if found := self.own_obstacle(voters.get(self._peers.me, "this replica")):
             return found
-        size = needed(present) if self._history.running.obstacle() else quorums(present.n).majority
+        size = needed(present) if self._epoch_log.running.obstacle() else quorums(present.n).majority
         down = [name for peer, name in voters.items() if not self._is_linked(peer)]
         if present.n - len(down) < size:
             remedy = f"start {' '.join(down)}. If their disks are lost, see `epaxos recover`"
@@ -226,7 +226,7 @@ class Preflight:
 
     @property
     def _own_name(self) -> str:
-        return self._peers.names_in(self._history.current.configuration)[self._peers.me]
+        return self._peers.names_in(self._epoch_log.current.configuration)[self._peers.me]
 
     def _is_linked(self, peer: PeerId) -> bool:
         return peer == self._peers.me or peer in self._peers.linked
@@ -302,7 +302,7 @@ class Preflight:
         """
         peers = self._peers
         rtt_us = max(peers.rtts_us.values(), default=0)
-        if peer != peers.me and peers.epochs.get(peer, 0) < self._history.current.number:
+        if peer != peers.me and peers.epochs.get(peer, 0) < self._epoch_log.current.number:
             return False
         if peer not in peers.voters and not has_little_lag(report.lag_us, rtt_us):
             return False

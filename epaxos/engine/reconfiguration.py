@@ -19,7 +19,7 @@ from epaxos.engine.apply.replies import Answers
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.clock import ClusterClock
-from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, stop_run
+from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, is_stop, pack_stop
 from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
 from epaxos.engine.epochs.lease_table import LEASES_SINCE
 from epaxos.engine.epochs.peers import Peers
@@ -76,7 +76,7 @@ class Reconfiguration:
         self,
         out: Output,
         incarnation: int,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         admission: Admission,
         applier: Applier,
@@ -94,17 +94,17 @@ class Reconfiguration:
         self._admission = admission
         self._applier = applier
         self._checkpoints = checkpoints
-        self._history = history
+        self._epoch_log = epoch_log
         self._peers = peers
         self._freshness = freshness
         self._entered = entered
-        self.pull_client = PullClient(out, incarnation, history, peers, checkpoints, admission.limits.internal)
+        self.pull_client = PullClient(out, incarnation, epoch_log, peers, checkpoints, admission.limits.internal)
         self.preflight = Preflight(
-            out, history, peers, applier, checkpoints, self.pull_client, clock, memory, admission.limits
+            out, epoch_log, peers, applier, checkpoints, self.pull_client, clock, memory, admission.limits
         )
         around = Surroundings(
             out=out,
-            history=history,
+            epoch_log=epoch_log,
             peers=peers,
             admission=admission,
             answers=Answers(admission.queue, applier),
@@ -119,10 +119,10 @@ class Reconfiguration:
         self._open()
 
     def _open(self) -> None:
-        epoch = self._history.current
+        epoch = self._epoch_log.current
         self._start_runner()
-        self._admission.enter(self.member, self.runner.executor.entangled, reads_apart=self.runner.protocol.reads_apart)
-        self._staged = Staged(self._history.log, epoch.number, max(1, epoch.configuration.n))
+        self._admission.enter(self.member, self.runner.executor.contended, reads_apart=self.runner.protocol.reads_apart)
+        self._staged = Staged(self._epoch_log.log, epoch.number, max(1, epoch.configuration.n))
         self._drains = self._staged.is_complete()
         """True once all segments up to the Stop are staged, so that `catch_up` applies them instead of pulling."""
         self._has_postponed = False
@@ -133,7 +133,7 @@ class Reconfiguration:
     def _start_runner(self) -> None:
         self.runner = ProtocolRunner(
             self._out,
-            self._history,
+            self._epoch_log,
             self._peers,
             self._admission,
             self._applier,
@@ -146,7 +146,7 @@ class Reconfiguration:
     @property
     def member(self) -> int:
         """The member id of this replica."""
-        epoch = self._history.current
+        epoch = self._epoch_log.current
         return NO_MEMBER if epoch.lane is None else epoch.configuration.voters[epoch.lane].id
 
     # -- proposing a Stop
@@ -164,12 +164,12 @@ class Reconfiguration:
             change.waiter.fail(0, 1, refusal)
             return
         keeps_leader = following.is_automatic and following.first is not None
-        run = stop_run(following if keeps_leader else following._replace(first=self._peers.first_in(following)))
-        self._admission.queue.submit(self._out.now.mono_us, Submit(change.waiter, 0, run, 1, change.deadline_us))
+        packed = pack_stop(following if keeps_leader else following._replace(first=self._peers.first_in(following)))
+        self._admission.queue.submit(self._out.now.mono_us, Submit(change.waiter, 0, packed, 1, change.deadline_us))
 
     def _refusal(self, following: Configuration) -> Rejected | None:
         """Return why this replica cannot propose that configuration, whatever the fitness of its voters, or None."""
-        epoch, spec = self._history.current, PROTOCOLS.get(following.protocol)
+        epoch, spec = self._epoch_log.current, PROTOCOLS.get(following.protocol)
         if epoch.lane is None:
             return no_voter()
         if not self._checkpoints.has_state:
@@ -186,14 +186,17 @@ class Reconfiguration:
 
     def _reconfigure(self, effect: Reconfigure) -> None:
         """Propose the Stop with which the protocol changes its own options."""
-        epoch = self._history.current
+        epoch = self._epoch_log.current
         if epoch.number or self._peers.linked.issuperset(self._peers.lanes):  # a late founder would become a learner
             following = epoch.configuration.successor(options=effect.options)
             self.change(Change(NO_CLIENT, following, self._out.now.mono_us + RECONFIGURE_US))
 
     def _propose_return(self) -> None:
         """Propose the Stop after which this holder reads locally again (LS3). The leader stays where it is."""
-        following, leader = self._history.current.configuration.successor(), self.runner.protocol.status().get("leader")
+        following, leader = (
+            self._epoch_log.current.configuration.successor(),
+            self.runner.protocol.status().get("leader"),
+        )
         assert following.leases is not None
         table = following.leases._replace(is_automatic=True)
         following = following._replace(leases=table, first=leader if isinstance(leader, int) else None)
@@ -216,7 +219,7 @@ class Reconfiguration:
         If this replica proposed the Stop, its waiter gets the reply now.
         """
         self.is_due = False
-        following = self._history.following
+        following = self._epoch_log.following
         if following is None:
             self._start()
             return
@@ -224,23 +227,23 @@ class Reconfiguration:
         own = self._admission.in_flight.answered(self._applier.stop[0])
         self.pull_client.enter()
         self._enter(following)
-        for piece in () if own is None else own.pieces:
-            waiter, piece.waiter = piece.waiter, None
+        for slice_ in () if own is None else own.slices:
+            waiter, slice_.waiter = slice_.waiter, None
             if waiter is not None:
                 waiter.reply(0, 1, b"")
 
     def _start(self) -> None:
-        executed, floor = self.runner.executor.executed(), self._checkpoints.floor
+        executed, low_watermark = self.runner.executor.executed(), self._checkpoints.low_watermark
         if self.runner.leases is not None:
             self.runner.leases.start()
-        self.runner.step(Start(incarnation=self._incarnation, executed=executed, floor=floor))
+        self.runner.step(Start(incarnation=self._incarnation, executed=executed, low_watermark=low_watermark))
 
     def _enter(self, epoch: Epoch) -> None:
-        self._history.enter(epoch)
+        self._epoch_log.enter(epoch)
         self._peers.enter(epoch.configuration, epoch.lane)
         self._checkpoints.enter()
         self._open()
-        self._admission.queue.reject(_lost(), lambda run: is_stop(run) or is_revocation(run))
+        self._admission.queue.reject(_lost(), lambda packed: is_stop(packed) or is_revocation(packed))
         self._freshness.enter()
         self._out.turn.entered = epoch.configuration
         self._out.note(Note(event="entered", detail=f"epoch {epoch.number}"))
@@ -252,7 +255,7 @@ class Reconfiguration:
 
     def on_peer_epoch(self, item: PeerEpoch) -> bool:
         """Record a peer's epoch, and return whether it is higher than the one known so far."""
-        peers, own = self._peers, self._history.current.number
+        peers, own = self._peers, self._epoch_log.current.number
         if item.epoch <= peers.epochs.setdefault(item.peer, 0):
             return False
         peers.epochs[item.peer] = item.epoch
@@ -264,13 +267,13 @@ class Reconfiguration:
 
     def catch_up(self) -> int:
         """Apply a staged segment, or pull. Return the latest time for the next call; a sync brings one too."""
-        if self._history.current.lane is None and self._admission.queue.commands:
+        if self._epoch_log.current.lane is None and self._admission.queue.commands:
             self._admission.queue.reject(no_voter())
-        if self._history.following is not None or self._applier.is_full or not self._checkpoints.has_state:
+        if self._epoch_log.following is not None or self._applier.is_full or not self._checkpoints.has_state:
             return NEVER
         if not self._drains:
             return self.pull_client.step(self._staged.ids)
-        if self._out.durable >= self._applier.groups and self._staged.is_complete():
+        if self._out.durable >= self._applier.sccs and self._staged.is_complete():
             segment, deletion = self._staged.take()
             self._out.save(deletion)
             self.runner.follow(segment)
@@ -279,21 +282,23 @@ class Reconfiguration:
 
     def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> None:
         """Handle a part of the answer to a Pull. A learner applies a complete answer, and a voter stages it."""
-        history = self._history
+        epoch_log = self._epoch_log
         arrival = (
-            None if history.is_leaving or not self._checkpoints.has_state else self.pull_client.on_pulled(peer, message)
+            None
+            if epoch_log.is_leaving or not self._checkpoints.has_state
+            else self.pull_client.on_pulled(peer, message)
         )
         if arrival is None:
             return
-        if history.current is UNKNOWN:
+        if epoch_log.current is UNKNOWN:
             self._enter(Epoch(arrival.configuration, None))
-            self._out.save(history.current.record())
-        if history.current.votes:
+            self._out.save(epoch_log.current.record())
+        if epoch_log.current.votes:
             self._stage(arrival.segment)
             return
         self.runner.follow(arrival.segment)
         if arrival.since is not None:
-            self._freshness.reach(arrival.since, self._applier.groups)
+            self._freshness.reach(arrival.since, self._applier.sccs)
 
     def _stage(self, segment: LogSegment) -> None:
         if segment.sccs:
@@ -305,9 +310,9 @@ class Reconfiguration:
 
     def _retire(self) -> None:
         """Stop the protocol for good. This replica's batches stay in flight, since the staged SCCs may have them."""
-        history, executed = self._history, self.runner.executor.executed()
-        history.enter(history.current._replace(retired_after=self._applier.groups))
-        history.executor.resume(executed)
-        self._out.save(history.current.record())
-        self._out.note(Note(event="retired", detail=f"from epoch {history.current.number}"))
+        epoch_log, executed = self._epoch_log, self.runner.executor.executed()
+        epoch_log.enter(epoch_log.current._replace(retired_after=self._applier.sccs))
+        epoch_log.executor.resume(executed)
+        self._out.save(epoch_log.current.record())
+        self._out.note(Note(event="retired", detail=f"from epoch {epoch_log.current.number}"))
         self._start_runner()

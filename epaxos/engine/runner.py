@@ -68,7 +68,7 @@ class ProtocolRunner:
     def __init__(
         self,
         out: Output,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         admission: Admission,
         applier: Applier,
@@ -77,8 +77,8 @@ class ProtocolRunner:
         leases: EpochLeases | None,
         reconfigure: Callable[[Reconfigure], None],
     ) -> None:
-        self._history = history
-        self.protocol, self.executor = history.running, history.executor
+        self._epoch_log = epoch_log
+        self.protocol, self.executor = epoch_log.running, epoch_log.executor
         self.timers = Timers()
         self.leases = leases
         """The read leases of this epoch, or None if this replica is no voter of an epoch with a lease table."""
@@ -96,7 +96,7 @@ class ProtocolRunner:
         self._checkpoints = checkpoints
         self._freshness = freshness
         self._peers = peers
-        self._epoch = history.current.number
+        self._epoch = epoch_log.current.number
         self._translates = peers.voters != tuple(range(len(peers.voters)))
         """True if the lane of some voter differs from its `PeerId`."""
         self._decisions: list[Decide] = []
@@ -157,18 +157,18 @@ class ProtocolRunner:
             elif peers.epochs.get(peer) == self._epoch:
                 self.on_link_event(PeerUp(peer=peer))
 
-    def durable(self, group: int) -> None:
+    def durable(self, batch_seq: int) -> None:
         """Tell the protocol that the write batches up to number `group` are on disk, and release what waited."""
-        mark = self._gate.durable(group)
-        if mark is not None:
-            self.step(Durable(mark=mark))
+        write_seq = self._gate.durable(batch_seq)
+        if write_seq is not None:
+            self.step(Durable(mark=write_seq))
             for released in self._gate.release():
                 self._release(released)
 
     def propose(self, batches: list[ProposedBatch]) -> None:
         """Give the protocol the batches that admission has closed: `Read` for unlogged reads, else `Propose`."""
         for proposed in batches:
-            deadlines_us = [piece.deadline_us for piece in proposed.pieces]
+            deadlines_us = [slice_.deadline_us for slice_ in proposed.slices]
             # A batch is proposed again as a whole. Once one client in it was told that its outcome is unknown, that
             # must not happen, so the earliest deadline counts. Reads have no effect, so the last one does.
             if proposed.read:
@@ -258,8 +258,8 @@ class ProtocolRunner:
         """Fail the commands of a batch that the protocol has given up."""
         proposed = self._in_flight.answered(effect.name)
         if proposed is not None:
-            for piece in proposed.pieces:
-                piece.fail(effect.outcome)
+            for slice_ in proposed.slices:
+                slice_.fail(effect.outcome)
 
     def _measure(self, samples: list[tuple[int, int]], proposed: ProposedBatch) -> None:
         for at_us, count in proposed.submitted.items():
@@ -273,48 +273,48 @@ class ProtocolRunner:
         The protocol is told what executed, and may decide more. A learned payload may unblock other instances. While
         the machine's database has to commit, decisions wait.
         """
-        history = self._history
+        epoch_log = self._epoch_log
         if not self._checkpoints.has_state:
             return
-        while (self._decisions or self._learned) and history.following is None and not self._applier.is_full:
+        while (self._decisions or self._learned) and epoch_log.following is None and not self._applier.is_full:
             decisions, self._decisions = self._decisions, []
             self._learned = False
             self._queue.dirty = True
             for decision in decisions:
                 self._applier.payloads.setdefault(decision.id, decision.payload)
-            groups = self.executor.decide([(d.id, d.payload, d.order) for d in decisions])
-            if groups:
-                self._run(groups)
+            sccs = self.executor.decide([(d.id, d.payload, d.order) for d in decisions])
+            if sccs:
+                self._run(sccs)
         if not self.executor.waiting():
             self.blocked_at_us = NEVER
         elif self.blocked_at_us == NEVER:
             self.blocked_at_us = self._out.now.mono_us + self._limits.blocked_us
-        if self._serving and history.following is None:  # the next epoch may have acknowledged writes already
+        if self._serving and epoch_log.following is None:  # the next epoch may have acknowledged writes already
             self._serve()
         self.is_dirty = bool(self._decisions or self._learned or self._serving)
 
-    def _run(self, groups: list[SccIds], pulled_floor: Order | None = None) -> None:
+    def _run(self, sccs: list[SccIds], pulled_low_watermark: Order | None = None) -> None:
         """Apply SCCs in order. Those after the first Stop are discarded: only that cut is the same everywhere."""
-        applier, checkpoints, turn, floor = self._applier, self._checkpoints, self._out.turn, None
-        for at, group in enumerate(groups, 1):
-            for batch in applier.take(group):
+        applier, checkpoints, turn, low_watermark = self._applier, self._checkpoints, self._out.turn, None
+        for at, scc in enumerate(sccs, 1):
+            for batch in applier.take(scc):
                 self._apply(batch)
             if applier.stop is not None:
                 _, following = applier.stop
-                self._out.save(self._history.leave(Epoch(following, self._peers.lane_in(following), applier.groups)))
-                groups = groups[:at]
+                self._out.save(self._epoch_log.leave(Epoch(following, self._peers.lane_in(following), applier.sccs)))
+                sccs = sccs[:at]
                 break
             if applier.checkpoint is not None:
-                checkpoints.executed(pulled_floor)
-                turn.froze |= checkpoints.freeze(groups[at:])
-                floor = checkpoints.floor
-        turn.groups.extend(map(len, groups))
-        executed = Executed(ids=tuple(chain.from_iterable(groups)))
+                checkpoints.executed(pulled_low_watermark)
+                turn.froze |= checkpoints.freeze(sccs[at:])
+                low_watermark = checkpoints.low_watermark
+        turn.scc_sizes.extend(map(len, sccs))
+        executed = Executed(ids=tuple(chain.from_iterable(sccs)))
         if self.leases is not None:
             self.leases.on_executed(executed.ids)
         self.step(executed)
-        if floor is not None:
-            self.step(Checkpoint(floor=floor))
+        if low_watermark is not None:
+            self.step(Checkpoint(low_watermark=low_watermark))
 
     def follow(self, segment: LogSegment) -> None:
         """Store and apply the pulled SCCs that have not executed here. The protocol must not be running."""
@@ -322,16 +322,16 @@ class ProtocolRunner:
         assert isinstance(position, Position), "a running protocol cannot take ids that it never decided"
         for ids, payloads, base in segment.sccs:
             fresh = {id_: payload for id_, payload in zip(ids, payloads, strict=True) if id_ not in position}
-            if not fresh or self._history.following is not None:
+            if not fresh or self._epoch_log.following is not None:
                 continue
-            number = applier.groups + 1
+            number = applier.sccs + 1
             self._out.save({pulled_key(number, id_): bytes_of(payload) for id_, payload in fresh.items()})
             position.restore(fresh)
             if base is not None:
                 self._out.save({pulled_key(number): base.encode()})
                 position.resume(base.executed)  # sources differ in where they execute NOPs, so some never arrive
             applier.payloads.update(fresh)
-            self._run([list(fresh)], None if base is None else base.floor)
+            self._run([list(fresh)], None if base is None else base.low_watermark)
 
     def _apply(self, batch: Batch) -> None:
         """Apply one batch, and answer its clients if they wait at this replica."""
@@ -352,7 +352,7 @@ class ProtocolRunner:
             proposed = self._in_flight.batches.get(serve.name)
             if proposed is None:
                 renews = self.leases is not None and self.leases.waits(serve)
-                if renews or self._freshness.waits(serve, self.executor, self._applier.groups):
+                if renews or self._freshness.waits(serve, self.executor, self._applier.sccs):
                     waiting.append(serve)
                 continue
             served = None

@@ -82,7 +82,7 @@ class Turn:
     """For this replica's batches decided in this turn: (microseconds since submission, number of commands)."""
     executions: list[tuple[int, int]] = field(default_factory=list)
     """For this replica's batches answered in this turn: (microseconds since submission, number of commands)."""
-    groups: list[int] = field(default_factory=list)
+    scc_sizes: list[int] = field(default_factory=list)
     """The number of instances in each SCC that executed in this turn."""
     delivered: int = 0
     """The highest durable cursor of the log that `Engine.entries` reads."""

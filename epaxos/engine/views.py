@@ -34,7 +34,7 @@ class AppliedView:
     @property
     def last_scc(self) -> int:
         """The number of the SCC that has executed last, or 0."""
-        return self._applier.groups
+        return self._applier.sccs
 
     @property
     def cursor(self) -> int:
@@ -62,7 +62,7 @@ class AppliedView:
 
     def sccs_from(self, first: int) -> Iterator[SccIds]:
         """Yield the ids of each durable SCC from number `first` on. Raises StorageError at a gap."""
-        return (scc for _, sccs, _ in self._applier.executed.groups(first) for scc in sccs)
+        return (scc for _, sccs, _ in self._applier.executed.sccs(first) for scc in sccs)
 
     def payload(self, scc: int, id_: InstanceId) -> Payload:
         """Return the decided payload of an instance in that SCC. Raises StorageError if the log lacks it."""

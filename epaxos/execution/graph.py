@@ -9,12 +9,12 @@ executed set is closed under dependencies, so a component never changes once it 
 ids depends on the decisions alone.
 
 **Waiting.** Nothing polls. A walk that meets a missing id is abandoned. All ids on Tarjan's stack reach it, so they are
-parked in one *lot* (`rows.py`), which one event wakes. A walk that meets a parked id parks in the same lot. A parked
-instance never waits for another parked one, so waits cannot form a cycle.
+parked in one *lot* (`key_index.py`), which one event wakes. A walk that meets a parked id parks in the same lot. A
+parked instance never waits for another parked one, so waits cannot form a cycle.
 
-**Cost.** The edges of an id into one strip (`rows.py`) are the front of that strip. A walk passes each part of a strip
-once, and keeps the lowest index up to each position, which is all that Tarjan needs. So a walk costs the ids it visits
-times their keys and lanes, however many edges there are. An id without conflicts costs one pass over its keys.
+**Cost.** The edges of an id into one strip (`key_index.py`) are the front of that strip. A walk passes each part of a
+strip once, and keeps the lowest index up to each position, which is all that Tarjan needs. So a walk costs the ids it
+visits times their keys and lanes, however many edges there are. An id without conflicts costs one pass over its keys.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from heapq import heappop, heappush
 from epaxos.accel import choose
 from epaxos.command import CONT, READ, WHOLE, Batch, Nop, Payload
 from epaxos.execution.interface import GAPS_MAX, SccIds
-from epaxos.execution.rows import (
+from epaxos.execution.key_index import (
     EXECUTED,
     NOTHING,
     PARKED,
@@ -71,10 +71,10 @@ class PyGraphExecutor:
 
         self._ready: list[tuple[Node, WaitList | None]] = []
         """Ids to walk next, each with the woken lot that it owns."""
-        self._lots: list[dict[int, list[WaitList]]] = [{} for _ in range(n)]
+        self._wait_lists: list[dict[int, list[WaitList]]] = [{} for _ in range(n)]
         """Lane and slot -> the lots whose owners wait until everything up to that slot is known."""
-        self._lot_slots: list[list[int]] = [[] for _ in range(n)]
-        """The slots in `_lots`, as heaps."""
+        self._awaited_slots: list[list[int]] = [[] for _ in range(n)]
+        """The slots in `_wait_lists`, as heaps."""
 
         self._reach = [0] * n
         """For each lane, the highest dependency of any id that was ever parked. Unknown ids up to it are missing."""
@@ -107,18 +107,18 @@ class PyGraphExecutor:
         places = [self._executed.place(id_) for id_, _, _ in decisions]
         vectors = [self._vector(order) for _, _, order in decisions]
         self._begun = True
-        groups: list[SccIds] = []
+        sccs: list[SccIds] = []
         for (id_, payload, _), (lane, slot), deps in zip(decisions, places, vectors, strict=True):
             node = self._nodes[lane].get(slot)
             if self._executed.has(lane, slot) or (node is not None and node.state != UNDECIDED):
                 continue
             if isinstance(payload, Nop):
                 self._execute(id_, node)
-                groups.append([id_])
+                sccs.append([id_])
             elif self._take(id_, payload, deps, node):
-                groups.append([id_])
-        self._drain(groups)
-        return groups
+                sccs.append([id_])
+        self._drain(sccs)
+        return sccs
 
     def resume(self, frontier: Frontier) -> None:
         """See `Executor.resume`. Raises ValueError when it comes too late, and for a frontier of other lanes."""
@@ -170,10 +170,10 @@ class PyGraphExecutor:
                 return False
         return True
 
-    def entangled(self, run: bytes) -> bytes:
-        """See `Executor.entangled`."""
+    def contended(self, packed: bytes) -> bytes:
+        """See `Executor.contended`."""
         flags_of: list[int] = []
-        for hash_, _, _, _, flags in walk(run):
+        for hash_, _, _, _, flags in walk(packed):
             write = not flags & READ
             there = self._all if flags & WHOLE else self._keys.get(hash_)
             hit = self._whole.has_conflict(write) or self._conflicts(there, write, None)
@@ -227,7 +227,7 @@ class PyGraphExecutor:
         if node.id in self._wanted:
             self._wanted.remove(node.id)
             self._missing = None
-        self._wake(node, node.lot)
+        self._wake(node, node.wait_list)
 
     def _add(self, node: Node) -> None:
         """Add a node to the rows of its keys."""
@@ -253,11 +253,11 @@ class PyGraphExecutor:
     def _crowd(self, hash_: int, sole: Sole) -> KeyIndex:
         """Return a new row for a key that a second id touches."""
         node, write = sole
-        row = self._keys[hash_] = KeyIndex(self._n)
-        row.add(node.lane, node.slot, write)
+        key_index = self._keys[hash_] = KeyIndex(self._n)
+        key_index.add(node.lane, node.slot, write)
         if node.announced:
-            row.want(node.deps, write)
-        return row
+            key_index.want(node.deps, write)
+        return key_index
 
     def _forget(self, node: Node) -> None:
         """Remove a node from the rows: it has executed."""
@@ -285,11 +285,11 @@ class PyGraphExecutor:
         while slot in self._nodes[lane] or self._executed.has(lane, slot):
             known, slot = slot, slot + 1
         self._known[lane] = known
-        slots = self._lot_slots[lane]
+        slots = self._awaited_slots[lane]
         while slots and slots[0] <= known:
-            for lot in self._lots[lane].pop(heappop(slots)):
-                lot.owner.state = READY
-                self._wake(lot.owner, lot)
+            for wait_list in self._wait_lists[lane].pop(heappop(slots)):
+                wait_list.owner.state = READY
+                self._wake(wait_list.owner, wait_list)
 
     def _first_unknown(self, vector: Vector) -> Lane | None:
         """Return the first lane with an unknown id under `vector`, or None."""
@@ -362,35 +362,35 @@ class PyGraphExecutor:
                 for lane, slot in there.want(node.deps, write):
                     self._want(lane, slot)
 
-    def _park(self, lot: WaitList) -> None:
-        """Abandon the walk, and park its whole stack in `lot`."""
+    def _park(self, wait_list: WaitList) -> None:
+        """Abandon the walk, and park its whole stack in `wait_list`."""
         for node in self._stack:
             node.state = PARKED
-            node.lot = lot
+            node.wait_list = wait_list
             node.hint = (node.hint + node.step) % node.targets
             if not node.announced:
                 self._announce(node)
-        lot.members += self._stack
+        wait_list.members += self._stack
 
-    def _wake(self, node: Node, lot: WaitList | None) -> None:
-        """Walk a node again. `lot` is the one that it owns."""
-        node.lot = None
-        if lot is not None:
-            lot.woken = True
-        self._ready.append((node, lot))
+    def _wake(self, node: Node, wait_list: WaitList | None) -> None:
+        """Walk a node again. `wait_list` is the one that it owns."""
+        node.wait_list = None
+        if wait_list is not None:
+            wait_list.woken = True
+        self._ready.append((node, wait_list))
 
-    def _drain(self, groups: list[SccIds]) -> None:
+    def _drain(self, sccs: list[SccIds]) -> None:
         """Walk all ready nodes, and those that become ready meanwhile."""
-        for node, lot in self._ready:
+        for node, wait_list in self._ready:
             if node.state == READY:
-                self._walk(node, groups)
-            if lot is None:
+                self._walk(node, sccs)
+            if wait_list is None:
                 continue
-            if node.state == PARKED and node.lot is not None:
-                lot.put_into(node.lot.top())
+            if node.state == PARKED and node.wait_list is not None:
+                wait_list.put_into(node.wait_list.top())
                 continue
-            for other in lot.all_members():
-                if other.state == PARKED and other.lot is not None and other.lot.top() is lot:
+            for other in wait_list.all_members():
+                if other.state == PARKED and other.wait_list is not None and other.wait_list.top() is wait_list:
                     other.state = READY
                     self._wake(other, None)
         self._ready.clear()
@@ -398,26 +398,26 @@ class PyGraphExecutor:
     @staticmethod
     def _barrier(node: Node) -> WaitList | None:
         """Return the lot in which a walk that reaches `node` must park, or None if it can go on."""
-        if node.state == UNDECIDED and node.lot is None:
-            node.lot = WaitList(node)
-        lot = None if node.lot is None else node.lot.top()
-        return None if lot is None or lot.woken else lot
+        if node.state == UNDECIDED and node.wait_list is None:
+            node.wait_list = WaitList(node)
+        wait_list = None if node.wait_list is None else node.wait_list.top()
+        return None if wait_list is None or wait_list.woken else wait_list
 
     # --------------------------------------------------------------------------------------------------------- walking
 
-    def _walk(self, root: Node, groups: list[SccIds]) -> None:
+    def _walk(self, root: Node, sccs: list[SccIds]) -> None:
         """Execute `root` and all that it reaches, dependencies first, or park them."""
         self._stamp += 1
-        lot = self._enter(root)
-        while lot is None and self._path:
+        wait_list = self._enter(root)
+        while wait_list is None and self._path:
             node = self._path[-1]
             found = self._next(node)
             if found is None:
-                self._leave(node, groups)
+                self._leave(node, sccs)
             else:
-                lot = self._barrier(found) or self._enter(found)
-        if lot is not None:
-            self._park(lot)
+                wait_list = self._barrier(found) or self._enter(found)
+        if wait_list is not None:
+            self._park(wait_list)
         for node in self._closed:
             self._forget(node)
             self._executed.add(node.lane, node.slot)
@@ -427,7 +427,7 @@ class PyGraphExecutor:
     def _enter(self, node: Node) -> WaitList | None:
         """Visit `node`. Return the lot to park in if something under it is unknown."""
         node.state = READY
-        node.lot = None
+        node.wait_list = None
         node.stamp = self._stamp
         node.index = node.low = len(self._visited)
         node.step = node.part = 0
@@ -437,12 +437,12 @@ class PyGraphExecutor:
         lane = self._first_unknown(node.deps)
         if lane is None:
             return None
-        slot, lot = node.deps[lane], WaitList(node)
-        if slot not in self._lots[lane]:
-            self._lots[lane][slot] = []
-            heappush(self._lot_slots[lane], slot)
-        self._lots[lane][slot].append(lot)
-        return lot
+        slot, wait_list = node.deps[lane], WaitList(node)
+        if slot not in self._wait_lists[lane]:
+            self._wait_lists[lane][slot] = []
+            heappush(self._awaited_slots[lane], slot)
+        self._wait_lists[lane][slot].append(wait_list)
+        return wait_list
 
     def _next(self, node: Node) -> Node | None:
         """Return the next dependency of `node` to enter, or None if there are no more."""
@@ -450,9 +450,9 @@ class PyGraphExecutor:
         while node.step < targets:
             there, write = self._target(node.touch, (node.hint + node.step) % targets)
             if isinstance(there, KeyIndex) and there.has_conflict(write):
-                strips = there.conflicting(write)
-                while node.part < len(strips):
-                    found = self._pass(strips[node.part], node)
+                slot_lists = there.conflicting(write)
+                while node.part < len(slot_lists):
+                    found = self._pass(slot_lists[node.part], node)
                     if found is not None:
                         return found
                     node.part += 1
@@ -460,16 +460,16 @@ class PyGraphExecutor:
             node.part = 0
         return None
 
-    def _pass(self, strip: SlotList, node: Node) -> Node | None:
-        """Pass the dependencies of `node` in `strip` that were visited. Return the first that was not."""
-        if strip.head == len(strip.slots):
+    def _pass(self, slot_list: SlotList, node: Node) -> Node | None:
+        """Pass the dependencies of `node` in `slot_list` that were visited. Return the first that was not."""
+        if slot_list.head == len(slot_list.slots):
             return None
-        if strip.stamp != self._stamp:
-            strip.stamp, strip.lows = self._stamp, []
-        lows, slots, bound = strip.lows, strip.slots, node.deps[strip.lane]
-        at = strip.head + len(lows)
+        if slot_list.stamp != self._stamp:
+            slot_list.stamp, slot_list.lows = self._stamp, []
+        lows, slots, bound = slot_list.lows, slot_list.slots, node.deps[slot_list.lane]
+        at = slot_list.head + len(lows)
         while at < len(slots) and slots[at] <= bound:
-            found = self._nodes[strip.lane][slots[at]]
+            found = self._nodes[slot_list.lane][slots[at]]
             if found.state != EXECUTED and (found.state != READY or found.stamp != self._stamp):
                 return found
             low = self._on_stack(lows[-1]) if lows else NOTHING
@@ -477,7 +477,7 @@ class PyGraphExecutor:
                 low = found.index
             lows.append(low)
             at += 1
-        last = bisect_right(slots, bound, strip.head, at) - strip.head - 1
+        last = bisect_right(slots, bound, slot_list.head, at) - slot_list.head - 1
         low = self._on_stack(lows[last]) if last >= 0 else NOTHING
         if low != NOTHING and low < node.low:
             node.low = low
@@ -487,7 +487,7 @@ class PyGraphExecutor:
         """Return `low` if that index is still on the stack, else NOTHING. Higher indices leave before lower ones."""
         return low if low != NOTHING and self._visited[low].state == READY else NOTHING
 
-    def _leave(self, node: Node, groups: list[SccIds]) -> None:
+    def _leave(self, node: Node, sccs: list[SccIds]) -> None:
         """Leave `node`: all its dependencies were visited. Close its component if it is the root of one."""
         self._path.pop()
         if self._path and node.low < self._path[-1].low:
@@ -500,7 +500,7 @@ class PyGraphExecutor:
             component[-1].state = EXECUTED
         self._waiting -= len(component)
         self._closed += component
-        groups.append(sorted(member.id for member in component))
+        sccs.append(sorted(member.id for member in component))
 
 
 GraphExecutor = choose("scc", "GraphExecutor", PyGraphExecutor)

@@ -58,6 +58,6 @@ class Executor(Interface):
     def reached(self, order: Order, batch: Batch) -> bool:
         """True if everything up to `order` that conflicts with `batch` is known and has executed."""
 
-    def entangled(self, run: bytes) -> bytes:
-        """Return one byte for each command of `run`: 1 if one of its keys has a known, unexecuted, conflicting
+    def contended(self, packed: bytes) -> bytes:
+        """Return one byte for each command of `packed`: 1 if one of its keys has a known, unexecuted, conflicting
         predecessor."""

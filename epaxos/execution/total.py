@@ -56,13 +56,13 @@ class TotalExecutor:
         self._begun = True
         self._held |= ids
         self._indices |= indices
-        groups: list[SccIds] = []
+        sccs: list[SccIds] = []
         while (next_ := self._held.pop(self._index + 1, None)) is not None:
             del self._indices[next_]
             self._executed.add(next_.lane, next_.slot)
             self._index += 1
-            groups.append([next_])
-        return groups
+            sccs.append([next_])
+        return sccs
 
     def resume(self, frontier: Frontier) -> None:
         """See `Executor.resume`. Raises ValueError when it comes too late, and for a frontier of other lanes."""
@@ -100,6 +100,6 @@ class TotalExecutor:
             raise ValueError(f"{order} is not a log index")
         return order <= self._index
 
-    def entangled(self, run: bytes) -> bytes:
+    def contended(self, packed: bytes) -> bytes:
         """Return a zero for each command: the log orders all commands, so none holds up another one of its batch."""
-        return bytes(count_commands(run))
+        return bytes(count_commands(packed))

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Final
 
 from epaxos.command import Entry, operations
-from epaxos.kv.commands.operations import unpack_words
+from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.commands.within import inner
 from epaxos.kv.keyspace.codes import Op
@@ -20,7 +20,7 @@ from epaxos.kv.lua.run import PROCESS
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.scripting.scripts import WITH_SOURCE
 from epaxos.kv.scripting.stored import CACHED
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 
 _ELEMENT_BYTES: Final = 200
 """About the most that a copy takes for an element. It shares the strings with its source."""
@@ -30,11 +30,13 @@ _COPYING: Final = frozenset(spec.op for name, spec in TABLE.items() if name == b
 _AMPLIFYING: Final = _COPYING.union(_PADDING)
 
 
-def growth(store: Store, run: bytes) -> int:
+def growth(store: Store, packed: bytes) -> int:
     """Estimate the bytes that a run adds to the present state, beyond its own size."""
-    if _AMPLIFYING.isdisjoint(operations(run)):
+    if _AMPLIFYING.isdisjoint(operations(packed)):
         return 0
-    return sum(_added(store, entry) for command in decode_run(run) for entry in command if entry.op in _AMPLIFYING)
+    return sum(
+        _added(store, entry) for command in unpack_commands(packed) for entry in command if entry.op in _AMPLIFYING
+    )
 
 
 def _added(store: Store, entry: Entry) -> int:
@@ -42,8 +44,8 @@ def _added(store: Store, entry: Entry) -> int:
     size = len(value) if isinstance(value, Sized) else 0
     if entry.op in _COPYING:
         return size if isinstance(value, bytes) else size * _ELEMENT_BYTES
-    words = unpack_words(entry.payload) or [b""]
-    return max(0, (parse_i64(words[0]) or 0) // _PADDING[entry.op] - size)
+    args = unpack_args(entry.payload) or [b""]
+    return max(0, (parse_i64(args[0]) or 0) // _PADDING[entry.op] - size)
 
 
 def is_harmless_script(store: Store, entry: Entry) -> bool:
@@ -52,12 +54,12 @@ def is_harmless_script(store: Store, entry: Entry) -> bool:
         return True
     if entry.op not in (Op.EVAL, Op.EVALSHA):
         return False
-    words = unpack_words(entry.payload)
-    if not words:  # a further key: the first entry decides
+    args = unpack_args(entry.payload)
+    if not args:  # a further key: the first entry decides
         return True
     if entry.op == Op.EVAL or entry.flags & WITH_SOURCE:
-        return _is_harmless(words[0])
-    source = store.scripts.get(CACHED + words[0]) or store.scripts.get(words[0])
+        return _is_harmless(args[0])
+    source = store.scripts.get(CACHED + args[0]) or store.scripts.get(args[0])
     return source is None or _is_harmless(source)  # clients need the NOSCRIPT
 
 
@@ -71,7 +73,7 @@ def _is_harmless(source: bytes) -> bool:
     return names_its_keys(body, _unless_growing)
 
 
-def _unless_growing(name: bytes, _words: int) -> Sequence[int] | None:
+def _unless_growing(name: bytes, _args: int) -> Sequence[int] | None:
     """Make the proof of `names_its_keys` accept any keys, and fail at a command that needs memory."""
     spec = TABLE.get(name.lower())
     return None if spec is None or (spec.op in OPERATIONS and OPERATIONS[spec.op].grows) else ()

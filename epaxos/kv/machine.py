@@ -24,14 +24,14 @@ from epaxos.kv.growth import growth, is_harmless_script
 from epaxos.kv.keyspace import events
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.keyspace.ends import Ends
+from epaxos.kv.keyspace.expires import Expires
 from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.keyspace.store import Store, Value
 from epaxos.kv.keyspace.table import PyKeys
 from epaxos.kv.saved import FrozenStore, digest_chunks, load_records, records, save_records
 from epaxos.kv.scripting import scripts, stored
 from epaxos.machines.interface import BatchMachine, Frozen, Unanswered
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.storage.identity import FIRST_VERSION
 
 __all__ = ["OPERATIONS", "Kv", "PyKv"]
@@ -46,8 +46,8 @@ _DECLARING: Final = (legacy, scripts, transactions, within)
 class PyKv(BatchMachine):
     """Values under keys. `apply_batch` answers in RESP2, or in RESP3 for a command that says so."""
 
-    def __init__(self, values: PyKeys[Value] | None = None, ends: Ends | None = None) -> None:
-        self.store = Store(values, ends)
+    def __init__(self, values: PyKeys[Value] | None = None, expires: Expires | None = None) -> None:
+        self.store = Store(values, expires)
         """The store, which the compiled twin shares. That twin has tables of its own."""
         self.unanswered: list[Unanswered] = []
         self._header = b""
@@ -57,12 +57,12 @@ class PyKv(BatchMachine):
 
     def count_ends(self) -> tuple[int, int]:
         """Return the number of keys that have an end, and of those that were removed at theirs in this life."""
-        return len(self.store.ends), self.store.ended
+        return len(self.store.expires), self.store.expired
 
     @property
-    def news(self) -> Notifications:
+    def notifications(self) -> Notifications:
         """Who waits at this replica for a change of a key."""
-        return self.store.news
+        return self.store.notifications
 
     @property
     def channels(self) -> Channels:
@@ -82,13 +82,13 @@ class PyKv(BatchMachine):
         return value if isinstance(value, bytes) else None
 
     def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:
-        commands = decode_run(batch.data, HEADER.size)
+        commands = unpack_commands(batch.data, HEADER.size)
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
         self.unanswered = []
         self.begin(batch)
-        if self.store.ends:
-            self._end_written(commands)
+        if self.store.expires:
+            self._expire_written(commands)
         each = enumerate(commands)
         found = [self._apply_span(number, each, span) for number, span in enumerate(spans)]
         for position, command in each:
@@ -109,26 +109,26 @@ class PyKv(BatchMachine):
         self.store.budget.end(command, reply)
         return reply
 
-    def _end_written(self, commands: Iterable[Command]) -> None:
+    def _expire_written(self, commands: Iterable[Command]) -> None:
         """Remove the keys that have ended and that one of the commands writes."""
         self.store.event = events.ENDED
         for command in commands:
             for _, flags, key, _ in command:
                 if not flags & (READ | WHOLE) and self.store.has_ended(key):
                     self.store.drop(key)
-                    self.store.ended += 1
+                    self.store.expired += 1
 
     def _apply_span(self, number: int, commands: Iterator[tuple[int, Command]], span: int) -> bytes:
         """Run the next `span` commands and return their replies. Reads that find an ended key are `unanswered`."""
         found = bytearray()
         for at, (position, command) in enumerate(islice(commands, span)):
-            if self.store.ends and self._reads_ended(command):
+            if self.store.expires and self._reads_expired(command):
                 self.unanswered.append(Unanswered(number, at, len(found)))
             else:
                 found += self.apply_at(position, command)
         return bytes(found)
 
-    def _reads_ended(self, command: Command) -> bool:
+    def _reads_expired(self, command: Command) -> bool:
         if not all(entry.flags & READ for entry in command):
             return False
         return any(not entry.flags & WHOLE and self.store.has_ended(entry.key) for entry in command)
@@ -138,13 +138,13 @@ class PyKv(BatchMachine):
 
         A transaction may also have reads of the whole state. They run here, where they skip ended keys as always.
         """
-        (command,) = decode_run(batch.data, HEADER.size)
+        (command,) = unpack_commands(batch.data, HEADER.size)
         other = PyKv()
         other.store.scripts = self.store.scripts
         for key in dict.fromkeys(entry.key for entry in command):
-            value, end_ms = self.store.values.get(key), self.store.ends.get(key)
-            if end_ms is None or end_ms >= batch.time_ms:
-                other.store.restore(key, value, end_ms, None)
+            value, expires_at_ms = self.store.values.get(key), self.store.expires.get(key)
+            if expires_at_ms is None or expires_at_ms >= batch.time_ms:
+                other.store.restore(key, value, expires_at_ms, None)
         if command[0].op != Op.EXEC:
             return other.apply_batch(batch, (1,))[0]
         other.store.budget, other.store.dice = self.store.budget, self.store.dice
@@ -158,27 +158,27 @@ class PyKv(BatchMachine):
     def since(self) -> Mapping[int, int]:
         return {op: operation.since for op, operation in OPERATIONS.items() if operation.since > FIRST_VERSION}
 
-    def timed(self) -> Collection[int]:
+    def timed_ops(self) -> Collection[int]:
         return {op for op, operation in OPERATIONS.items() if operation.timed}
 
-    def telling(self) -> Collection[int]:
+    def publishing_ops(self) -> Collection[int]:
         return {op for op, operation in OPERATIONS.items() if operation.tells}
 
-    def freeing(self) -> Collection[int]:
+    def freeing_ops(self) -> Collection[int]:
         """Return the operations that go on at the memory limit."""
         return {op for op, operation in OPERATIONS.items() if not operation.grows}
 
     def is_harmless(self, entry: Entry) -> bool:
         return is_harmless_script(self.store, entry)
 
-    def growth(self, run: bytes) -> int:
-        return growth(self.store, run)
+    def growth(self, packed: bytes) -> int:
+        return growth(self.store, packed)
 
-    def has_ends(self) -> bool:
-        return bool(self.store.ends)
+    def has_expires(self) -> bool:
+        return bool(self.store.expires)
 
     def removal(self, time_ms: int, me: int, n: int, most_bytes: int, under_way: Container[bytes]) -> Command | None:
-        keys = self.store.ends.due(time_ms, me, n, SWEPT_KEYS, under_way)
+        keys = self.store.expires.due(time_ms, me, n, SWEPT_KEYS, under_way)
         sizes = accumulate(map(len, keys))
         fitting = sum(size <= most_bytes for size in sizes)
         return tuple(Entry(Op.SWEEP, 0, key, b"") for key in keys[: max(fitting, 1)]) or None

@@ -14,11 +14,11 @@ from typing import Final
 
 from epaxos.accel import choose
 from epaxos.errors import StorageError
-from epaxos.kv.commands.operations import pack_words, unpack_words
+from epaxos.kv.commands.operations import pack_args, unpack_args
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Container, Hash, List, Mark, Moment, Script, Set, Store, Value
 from epaxos.kv.keyspace.stream import Stream
-from epaxos.kv.saved_stream import load_stream, stream_words
+from epaxos.kv.saved_stream import load_stream, stream_args
 
 _HEAD: Final = struct.Struct("<8sQ")
 _MAGIC: Final = b"epaxkv\x00\x02"
@@ -64,7 +64,7 @@ Part = Value | Mark | int
 def records(store: Store) -> list[Record]:
     """Return the whole state at this moment, in the order of keys and kinds."""
     parts: Iterable[tuple[bytes, Part]] = chain(
-        store.values.items(), store.marks.items(), store.ends.items(), store.scripts.items()
+        store.values.items(), store.marks.items(), store.expires.items(), store.scripts.items()
     )
     return sorted((key, _kind(part), _content(part)) for key, part in parts)
 
@@ -76,16 +76,16 @@ def _kind(part: Part) -> int:
 def _members(value: Container | Mark) -> Iterable[bytes]:
     """Return the content as words: fields before their values, and members of sorted sets before their scores."""
     if isinstance(value, SortedSet):
-        return (word for score, member in value for word in (member, _SCORE.pack(score)))
+        return (arg for score, member in value for arg in (member, _SCORE.pack(score)))
     if isinstance(value, Stream):
-        return stream_words(value)
+        return stream_args(value)
     return chain.from_iterable(value.items()) if isinstance(value, Hash) else value
 
 
 def _content(part: Part) -> bytes:
     if isinstance(part, int):
         return _END_MS.pack(part)
-    return part if isinstance(part, bytes) else pack_words(_members(part))
+    return part if isinstance(part, bytes) else pack_args(_members(part))
 
 
 def save_records(found: list[Record]) -> Iterator[bytes]:
@@ -127,7 +127,7 @@ class FrozenStore:
         return _chunks(self._count, self._records(moment))
 
     def _records(self, moment: Moment) -> Iterator[bytes]:
-        items: Iterator[tuple[bytes, Part]] = chain(moment.values, moment.marks, moment.ends, moment.scripts)
+        items: Iterator[tuple[bytes, Part]] = chain(moment.values, moment.marks, moment.expires, moment.scripts)
         while True:
             packed, total, large = pack_small(items, CHUNK_BYTES, PART_BYTES)
             self._sum += total
@@ -188,12 +188,12 @@ def _parts(value: Value | Mark) -> Iterator[bytes | memoryview]:
         yield from (memoryview(value)[at : at + PART_BYTES] for at in range(0, len(value) or 1, PART_BYTES))
         return
     part = bytearray()
-    for word in _members(value):
+    for arg in _members(value):
         if len(part) >= PART_BYTES:
             yield bytes(part)
             part.clear()
-        part += _LENGTH.pack(len(word))
-        part += word
+        part += _LENGTH.pack(len(arg))
+        part += arg
     yield bytes(part)
 
 
@@ -209,24 +209,24 @@ def load_records(
         raise StorageError("the saved state is not one of the key-value machine, or of another release")
     values: dict[bytes, Value] = {}
     marks: dict[bytes, Mark] = {}
-    ends: dict[bytes, int] = {}
+    expires: dict[bytes, int] = {}
     scripts: dict[bytes, Script] = {}
     for _ in range(count):
         kind, key, content = reader.take_record()
         if kind & _MORE:
             kind, content = _join(reader, kind, content)
         if kind == _MARKS:
-            marks[key] = dict.fromkeys(_words(content))
+            marks[key] = dict.fromkeys(_args(content))
         elif kind == _END:
-            ends[key] = _end(content)
+            expires[key] = _end(content)
         elif kind == _SCRIPT:
             scripts[key] = Script(content)
         else:
             values[key] = _value(kind, content)
-    found = len(values) + len(marks) + len(ends) + len(scripts)
-    if found != count or not reader.at_end() or ends.keys() - values.keys():
+    found = len(values) + len(marks) + len(expires) + len(scripts)
+    if found != count or not reader.at_end() or expires.keys() - values.keys():
         raise StorageError(f"the saved state does not hold the {count} keys that it announces")
-    return values, marks, ends, scripts
+    return values, marks, expires, scripts
 
 
 def _join(reader: _Reader, kind: int, content: bytes) -> tuple[int, bytes]:
@@ -243,17 +243,17 @@ def _join(reader: _Reader, kind: int, content: bytes) -> tuple[int, bytes]:
 def _value(kind: int, content: bytes) -> Value:
     if kind == _STRING:
         return content
-    words = _words(content)
-    if kind == _HASH and len(words) % 2 == 0:
-        return Hash(zip(words[::2], words[1::2], strict=True))
-    if kind == _SORTED_SET and len(words) % 2 == 0:
-        return SortedSet(zip(words[::2], map(_score, words[1::2]), strict=True))
+    args = _args(content)
+    if kind == _HASH and len(args) % 2 == 0:
+        return Hash(zip(args[::2], args[1::2], strict=True))
+    if kind == _SORTED_SET and len(args) % 2 == 0:
+        return SortedSet(zip(args[::2], map(_score, args[1::2]), strict=True))
     if kind == _SET:
-        return Set(dict.fromkeys(words))
+        return Set(dict.fromkeys(args))
     if kind == _LIST:
-        return List(words)
+        return List(args)
     if kind == _STREAM:
-        return load_stream(words)
+        return load_stream(args)
     raise StorageError(f"the saved state holds a value of kind {kind} that this release does not read")
 
 
@@ -269,11 +269,11 @@ def _end(content: bytes) -> int:
     return int.from_bytes(content, "little")
 
 
-def _words(content: bytes) -> list[bytes]:
-    words = unpack_words(content)
-    if not words:
+def _args(content: bytes) -> list[bytes]:
+    args = unpack_args(content)
+    if not args:
         raise StorageError("the saved state holds an unsound value")
-    return words
+    return args
 
 
 class _Reader:

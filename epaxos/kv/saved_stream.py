@@ -21,7 +21,7 @@ _UNKNOWN: Final = -1
 """Instead of the number of entries that a group has read."""
 
 
-def stream_words(stream: Stream) -> Iterator[bytes]:
+def stream_args(stream: Stream) -> Iterator[bytes]:
     """Yield the words of a stream, of which the first is never empty."""
     yield _numbers(stream.last_id, stream.deleted_id, stream.added, len(stream.entries))
     for id_, fields in stream.entries.walk(0, MAX_ID):
@@ -39,13 +39,13 @@ def stream_words(stream: Stream) -> Iterator[bytes]:
             yield _PENDING.pack(_pack(id_), places[pending.consumer], pending.delivered_ms, pending.deliveries)
 
 
-def load_stream(words: Sequence[bytes]) -> Stream:
+def load_stream(args: Sequence[bytes]) -> Stream:
     """Return the stream of these words. Raises StorageError if they are unsound."""
-    stream, rest = Stream(), iter(words)
+    stream, rest = Stream(), iter(args)
     try:
         stream.last_id, stream.deleted_id, stream.added, count = _read(next(rest), 4)
-        for word in islice(rest, count):
-            stream.entries.put(_unpack(word[:_ID_BYTES]), word[_ID_BYTES:])
+        for arg in islice(rest, count):
+            stream.entries.put(_unpack(arg[:_ID_BYTES]), arg[_ID_BYTES:])
         for name in rest:
             last_id, entries_read, consumers, pending = _read(next(rest), 4)
             group = stream.new_group(name, last_id, None if entries_read == _UNKNOWN else entries_read)
@@ -57,13 +57,13 @@ def load_stream(words: Sequence[bytes]) -> Stream:
     return stream
 
 
-def _load_group(group: Group, words: Iterator[bytes], consumers: int, pending: int) -> None:
+def _load_group(group: Group, args: Iterator[bytes], consumers: int, pending: int) -> None:
     names = []
     for _ in range(consumers):
-        names.append(next(words))
-        group.see(names[-1], *_read(next(words), 1))
+        names.append(next(args))
+        group.see(names[-1], *_read(next(args), 1))
     for _ in range(pending):
-        id_, place, delivered_ms, deliveries = _PENDING.unpack(next(words))
+        id_, place, delivered_ms, deliveries = _PENDING.unpack(next(args))
         group.deliver(_unpack(id_), Pending(names[place], delivered_ms, deliveries))
 
 
@@ -71,8 +71,8 @@ def _numbers(*numbers: int) -> bytes:
     return b" ".join(b"%d" % number for number in numbers)
 
 
-def _read(word: bytes, count: int) -> list[int]:
-    numbers = list(map(int, word.split(b" ")))
+def _read(arg: bytes, count: int) -> list[int]:
+    numbers = list(map(int, arg.split(b" ")))
     if len(numbers) != count:
         raise ValueError(f"{len(numbers)} numbers, not {count}")
     return numbers

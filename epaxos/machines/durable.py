@@ -30,10 +30,11 @@ _REPAIR: Final = "Correct that, then restart: nothing is lost"
 class MachineDatabase(Database):
     """The database of a machine that runs on one data directory."""
 
-    def __init__(self, machine: DurableStateMachine, past: DiskHistory, reached: Callable[[], int]) -> None:
-        """`past` is that of the directory, this life included. `reached` counts the commits that it has synced."""
+    def __init__(self, machine: DurableStateMachine, disk_history: DiskHistory, reached: Callable[[], int]) -> None:
+        """`disk_history` is that of the directory, this life included. `reached` counts the commits that it has
+        synced."""
         self._machine = machine
-        self._past = past
+        self._disk_history = disk_history
         self._reached = reached
 
     def committed(self) -> int:
@@ -52,18 +53,18 @@ class MachineDatabase(Database):
             ) from error
         if version != VERSION:
             raise newer("the position in the state machine's database", version, VERSION)
-        groups, *seen = rest
-        if not self._past.holds(PeerRecord(*seen), self._reached()):
+        sccs, *seen = rest
+        if not self._disk_history.holds(PeerRecord(*seen), self._reached()):
             raise StorageError(
                 "the state machine's database was used with another data directory, or with a newer state of this one. "
                 "Restore the one that belongs to it, or start with an empty database: the log fills it"
             )
-        return int(groups)
+        return int(sccs)
 
-    def commit(self, groups: int) -> None:
+    def commit(self, sccs: int) -> None:
         """As `Database.commit`."""
-        seen = self._past.seen(self._reached())
-        position = cbor.dumps([VERSION, groups, seen.disk, seen.incarnation, seen.life, seen.reached])
+        seen = self._disk_history.seen(self._reached())
+        position = cbor.dumps([VERSION, sccs, seen.disk, seen.incarnation, seen.life, seen.reached])
         try:
             self._machine.commit(position)
         except Exception as error:

@@ -115,7 +115,7 @@ class Database(Interface):
     def committed(self) -> int:
         """Return how many groups the database has. Called once, before the machine runs anything."""
 
-    def commit(self, groups: int) -> None:
+    def commit(self, sccs: int) -> None:
         """Keep what the machine has run, which is this many groups of the log."""
 
 
@@ -197,27 +197,27 @@ class BatchMachine(abc.ABC):
         """Return the operations that came with a later cluster version than the first, each with that version."""
         return {}
 
-    def timed(self) -> Collection[int]:
+    def timed_ops(self) -> Collection[int]:
         """Return the operations that need the time of their batch."""
         return ()
 
-    def freeing(self) -> Collection[int]:
+    def freeing_ops(self) -> Collection[int]:
         """Return the operations that go on at the memory limit. Reads always do."""
         return ()
 
     def is_harmless(self, entry: Entry) -> bool:
-        """True if an entry goes on at the memory limit although its operation is not `freeing`."""
+        """True if an entry goes on at the memory limit although its operation is not `freeing_ops`."""
         return False
 
-    def growth(self, run: bytes) -> int:
+    def growth(self, packed: bytes) -> int:
         """Estimate the bytes that a run adds to the state, beyond its own size."""
         return 0
 
-    def telling(self) -> Collection[int]:
+    def publishing_ops(self) -> Collection[int]:
         """Return the operations that clients hear of without asking, since they publish a message."""
         return ()
 
-    def has_ends(self) -> bool:
+    def has_expires(self) -> bool:
         """True if some key has an end."""
         return False
 

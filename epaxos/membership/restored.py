@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import NO_CLIENT, HurrySnapshot, Submit
 from epaxos.engine.turn import Input
 from epaxos.errors import ConfigError, EpaxosError
@@ -56,7 +56,7 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
             progress.at(engine.applied.commands)
         elif snapshots.checkpoint == number and now_us() > asked_us + RETRY_US:
             asked_us = now_us()
-            put(Submit(NO_CLIENT, 0, CHECKPOINT_RUN, 1, now_us() + RETRY_US))
+            put(Submit(NO_CLIENT, 0, PACKED_CHECKPOINT, 1, now_us() + RETRY_US))
         await trio.sleep(STEP_S)
 
 

@@ -41,7 +41,7 @@ class Metrics:
         """From submission to decision, of own commands."""
         self.execute_us = Histogram()
         """From submission to reply, of own commands."""
-        self.groups = Histogram()
+        self.sccs = Histogram()
         """The number of batches in each group that executed here, of all replicas."""
         self.pause_us_max = 0
         """The longest turn in which the state was copied for a snapshot."""
@@ -57,7 +57,7 @@ class Metrics:
         self.resets += 1
         self.commit_us.reset()
         self.execute_us.reset()
-        self.groups.reset()
+        self.sccs.reset()
         self.commands = dict.fromkeys(PATHS.values(), 0)
         """Own committed commands, by path."""
         self.watched = {key: dict.fromkeys(PATHS.values(), 0) for key in self._watched}
@@ -71,12 +71,12 @@ class Metrics:
             self.commit_us.record(us, count)
         for us, count in turn.executions:
             self.execute_us.record(us, count)
-        if turn.groups:
-            alone = turn.groups.count(1)
-            self.groups.record(1, alone)
-            if alone < len(turn.groups):
-                for size in turn.groups:
-                    self.groups.record(size, size > 1)
+        if turn.scc_sizes:
+            alone = turn.scc_sizes.count(1)
+            self.sccs.record(1, alone)
+            if alone < len(turn.scc_sizes):
+                for size in turn.scc_sizes:
+                    self.sccs.record(size, size > 1)
         for note in turn.notes:
             self._note(note)
 
@@ -94,7 +94,7 @@ class Metrics:
         return {
             "commit_us": _summary(self.commit_us),
             "execute_us": _summary(self.execute_us),
-            "groups": {**_summary(self.groups), "max": self.groups.high},
+            "groups": {**_summary(self.sccs), "max": self.sccs.high},
             "commands": dict(self.commands),
             "watched": {key: dict(paths) for key, paths in self.watched.items()},
         }
@@ -125,13 +125,13 @@ class Metrics:
             "epaxos_executed_groups_total",
             "counter",
             "strongly connected components executed",
-            [({}, self.groups.count)],
+            [({}, self.sccs.count)],
         )
         yield _family(
             "epaxos_largest_group_batches",
             "gauge",
             "batches in the largest strongly connected component",
-            [({}, self.groups.high)],
+            [({}, self.sccs.high)],
         )
         yield _family(
             "epaxos_events_total",

@@ -116,7 +116,7 @@ class Inbound(Endpoint):
         self,
         inbox: Inbox,
         peer: Peer,
-        tell: Callable[[Control | Report], None],
+        send_control: Callable[[Control | Report], None],
         *,
         version: ClusterVersion,
         accepted_us: int,
@@ -125,10 +125,10 @@ class Inbound(Endpoint):
         delay_us: int,
         checksums: bool,
     ) -> None:
-        """`tell` is called with the peer's reports and control frames, except for clock readings."""
+        """`send_control` is called with the peer's reports and control frames, except for clock readings."""
         self._inbox = inbox
         self._peer = peer
-        self._tell = tell
+        self._tell = send_control
         self._version = version
         self._next_ping_us = accepted_us
         """The earliest time at which the peer sends its next ping, and reads its clock for that."""
@@ -256,7 +256,7 @@ class Heartbeat:
         while True:
             self._asked = now = now_us()
             for each in (*self._news(), Control(PING, now)):
-                self._peer.tell(each)
+                self._peer.send_control(each)
             self._queued = self._outbox.queued
             self._silent_us = self._quiet_us = 0
             while self._asked is not None:

@@ -226,20 +226,22 @@ def encode_met(met: Iterable[PeerRecord]) -> bytes:
     return b"".join(_MET.pack(bytes.fromhex(each.disk), each.life, each.incarnation, each.reached) for each in met)
 
 
-def _seen_of(theirs: Hello, past: DiskHistory, me: ReplicaId | None) -> PeerRecord | None:
+def _seen_of(theirs: Hello, disk_history: DiskHistory, me: ReplicaId | None) -> PeerRecord | None:
     """Return the peer's record of this replica, whose lane as a founder is `me`, or None if the peer has none.
 
     If the record names another disk than `past.disk`, it holds only the first 4 bytes of that id.
     """
-    for disk, life, incarnation, reached in _MET.iter_unpack(theirs.met):
-        if disk.hex() == past.disk:
-            return PeerRecord(past.disk, incarnation, life, reached)
+    for disk, token, incarnation, reached in _MET.iter_unpack(theirs.met):
+        if disk.hex() == disk_history.disk:
+            return PeerRecord(disk_history.disk, incarnation, token, reached)
     if me is None or len(theirs.seen) < (me + 1) * _SEEN.size:
         return None
-    disk, life, incarnation, reached = _SEEN.unpack_from(theirs.seen, me * _SEEN.size)
+    disk, token, incarnation, reached = _SEEN.unpack_from(theirs.seen, me * _SEEN.size)
     if not incarnation:
         return None
-    return PeerRecord(past.disk if past.disk.startswith(disk.hex()) else disk.hex(), incarnation, life, reached)
+    return PeerRecord(
+        disk_history.disk if disk_history.disk.startswith(disk.hex()) else disk.hex(), incarnation, token, reached
+    )
 
 
 def encode_verdict(why_not: str = "") -> bytes:
@@ -383,15 +385,15 @@ def _with_joined(mine: Hello, theirs: Hello) -> str:
     return ""
 
 
-def is_founded(mine: Hello, theirs: Hello, past: DiskHistory, names: tuple[str, ...]) -> bool:
+def is_founded(mine: Hello, theirs: Hello, disk_history: DiskHistory, names: tuple[str, ...]) -> bool:
     """True if `theirs` shows that the cluster exists, and that the empty directory of `mine` is none of its voters."""
     if foreign(mine, theirs):
         return False
     if theirs.configuration is not None:
         places = [each for each in theirs.configuration.voters if each.name == mine.name]
         return theirs.epoch > 0 or all(each.disk not in ("", mine.disk) for each in places)
-    seen = None if _between_founders(mine, theirs, names) else _seen_of(theirs, past, mine.replica)
-    return seen is not None and seen.disk != past.disk
+    seen = None if _between_founders(mine, theirs, names) else _seen_of(theirs, disk_history, mine.replica)
+    return seen is not None and seen.disk != disk_history.disk
 
 
 def other_disk(peer: str, disk: str) -> str:
@@ -403,17 +405,17 @@ def other_disk(peer: str, disk: str) -> str:
     )
 
 
-def outdated(past: DiskHistory, reached: int, theirs: Hello, me: ReplicaId | None) -> str:
+def outdated(disk_history: DiskHistory, reached: int, theirs: Hello, me: ReplicaId | None) -> str:
     """Return why this replica must stop because the peer's hello proves a rollback, or an empty text.
 
     `past` and `reached` describe this replica's own disk, and `me` is its lane if it is a founder. A peer that has seen
     more of this disk proves that votes were cast which this copy of the data does not hold. So does a peer that knows
     the replica by another disk.
     """
-    seen = _seen_of(theirs, past, me)
-    if seen is None or past.holds(seen, reached):
+    seen = _seen_of(theirs, disk_history, me)
+    if seen is None or disk_history.holds(seen, reached):
         return ""
-    if seen.disk != past.disk:
+    if seen.disk != disk_history.disk:
         return other_disk(theirs.name, seen.disk)
     return (
         f"{theirs.name} has seen this replica at commit {seen.reached} of incarnation {seen.incarnation}, which its "

@@ -117,7 +117,7 @@ class Links:
         self._carry = carry
         self._peers = roster.peers
         self._called: set[Peer] = set()
-        """The peers for which a task runs `_keep_calling`."""
+        """The peers for which a task runs `_keep_dialing`."""
         self._changed = Signal()
         """Set when there may be more peers to dial."""
         self.report: Callable[[], Report] = lambda: roster.me.report
@@ -131,7 +131,7 @@ class Links:
         self._is_memory_full = False
         self._complaints: dict[tuple[str, str], tuple[str, int]] = {}
         """For each event and host: the last logged reason, and its monotonic time in microseconds."""
-        rollback_check.version.changed = self._tell_version
+        rollback_check.version.changed = self._send_version
 
     def send(self, peers: Iterable[ReplicaId], message: Message) -> None:
         """Queue one message for the given peers, without waiting.
@@ -144,12 +144,12 @@ class Links:
             peer = self._peers[id_]
             peer.outbox.put(now, checked if peer.checksums else checked[:-CHECKSUM_BYTES])
 
-    def tell_memory(self, is_full: bool) -> None:
+    def send_memory(self, is_full: bool) -> None:
         """Tell all peers, now and on each new link, whether this replica is at its memory limit."""
         self._is_memory_full = is_full
         for peer in self._peers.values():
             if peer.up and peer.newest >= LATER_SINCE:
-                peer.tell(Control(MEMORY_FULL, is_full))
+                peer.send_control(Control(MEMORY_FULL, is_full))
 
     def enter(self, configuration: Configuration) -> None:
         """Announce an epoch that the engine has entered, before any of its messages is sent. Dial its voters."""
@@ -157,29 +157,29 @@ class Links:
         self._rollback_check.follow()
         self._changed.set()
         for peer in list(self._peers.values()):
-            self._tell_epoch(peer)
+            self._send_epoch(peer)
             self._pass_on_memory(peer)
 
-    def _tell_epoch(self, peer: Peer) -> None:
+    def _send_epoch(self, peer: Peer) -> None:
         if peer.up and self._roster.epoch:
-            peer.tell(Control(EPOCH, self._roster.epoch))
+            peer.send_control(Control(EPOCH, self._roster.epoch))
 
     def _news(self, peer: Peer, theirs: Hello) -> Sequence[Control | Report]:
         """Return the frames to send ahead of a ping: those of the rollback check, and the report if it has changed."""
         news = self._rollback_check.news(theirs)
-        if not news or peer.newest < LATER_SINCE or (report := self.report()) == peer.told:
+        if not news or peer.newest < LATER_SINCE or (report := self.report()) == peer.sent_report:
             return news
-        peer.told = report
+        peer.sent_report = report
         return (*news, report)
 
-    def _tell_version(self) -> None:
+    def _send_version(self) -> None:
         """Announce the version in use before any message that needs it. Disconnect releases that do not know it."""
         for peer in self._peers.values():
             if peer.outbound is not None and self._rollback_check.version.refusal_reason(peer.name, peer.newest):
                 peer.outbox.close()
                 peer.disconnect()
             elif peer.up and peer.newest >= LATER_SINCE:
-                peer.tell(Control(IN_USE, self._rollback_check.version.number))
+                peer.send_control(Control(IN_USE, self._rollback_check.version.number))
 
     def status(self) -> dict[str, PeerStatus]:
         """Return the state of the link to each other voter, by its name."""
@@ -203,12 +203,12 @@ class Links:
                 for peer in self._roster.wanted():
                     if peer not in self._called:
                         self._called.add(peer)
-                        nursery.start_soon(self._keep_calling, peer)
+                        nursery.start_soon(self._keep_dialing, peer)
                 await self._changed.wait()
 
     # -------------------------------------------------------------------------------------------------- going out
 
-    async def _keep_calling(self, peer: Peer) -> None:
+    async def _keep_dialing(self, peer: Peer) -> None:
         """Dial a peer again and again, with backoff, for as long as the roster wants a link to it."""
         pause_us = FIRST_PAUSE_US
         while peer in self._roster.wanted():
@@ -259,15 +259,15 @@ class Links:
         link = Outbound(self._inbox, peer, heartbeat)
         peer.up = True
         peer.newest = greeting.theirs.newest
-        peer.told = None
-        self.tell_memory(self._is_memory_full)
-        self._tell_epoch(peer)
+        peer.sent_report = None
+        self.send_memory(self._is_memory_full)
+        self._send_epoch(peer)
         self._log.event("peer_up", peer.name, version=version(self._rollback_check.me, greeting.theirs))
         self._inbox.put(PeerUp(peer=peer.id))
         why = "its incarnation or its release is outdated"
         try:
             with trio.CancelScope() as peer.outbound:
-                self._tell_version()
+                self._send_version()
                 why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), heartbeat.beat)
         finally:
             peer.outbound = None
@@ -293,9 +293,9 @@ class Links:
             finally:
                 self._strangers -= 1
             if greeting is not None:
-                await self._hear(self._roster.of_hello(greeting.theirs), stream, greeting, accepted_us)
+                await self._receive(self._roster.of_hello(greeting.theirs), stream, greeting, accepted_us)
 
-    async def _hear(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting, accepted_us: int) -> None:
+    async def _receive(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting, accepted_us: int) -> None:
         """Receive on an accepted connection until it ends. It replaces any earlier one from the same peer."""
         await self._rollback_check.introduced()
         if peer.inbound is not None:
@@ -304,7 +304,7 @@ class Links:
         link = Inbound(
             self._inbox,
             peer,
-            partial(self._heard, peer),
+            partial(self._on_control, peer),
             version=self._rollback_check.version,
             accepted_us=accepted_us,
             roster=self._roster,
@@ -321,14 +321,14 @@ class Links:
                 link.close()
                 if peer.inbound is scope:
                     peer.inbound = None
-                    self._heard(peer, Control(MEMORY_FULL, False))  # a replica that is down blocks no write
-                    self._heard(peer, peer.report._replace(draining=(), is_drained=False, lag_us=None))
+                    self._on_control(peer, Control(MEMORY_FULL, False))  # a replica that is down blocks no write
+                    self._on_control(peer, peer.report._replace(draining=(), is_drained=False, lag_us=None))
             if why == CLOSED:
                 why = "closed inside a frame" if link.unfinished else ""
             if why:
                 self._complain("peer_error", peer.name, why)
 
-    def _heard(self, peer: Peer, news: Control | Report) -> None:
+    def _on_control(self, peer: Peer, news: Control | Report) -> None:
         """Handle a report or a control frame from a peer."""
         if isinstance(news, Report):
             peer.report = news
@@ -336,14 +336,14 @@ class Links:
         elif news.kind == PING:
             self.pinged(peer)
         elif news.kind == EPOCH:
-            self._hear_epoch(peer, news.token)
+            self._on_epoch(peer, news.token)
         elif news.kind == MEMORY_FULL:
             peer.is_memory_full = bool(news.token)
             self._pass_on_memory(peer)
         else:
             self._rollback_check.heard(peer.key, news)
 
-    def _hear_epoch(self, peer: Peer, epoch: int) -> None:
+    def _on_epoch(self, peer: Peer, epoch: int) -> None:
         if epoch:
             peer.epoch = max(peer.epoch, epoch)
             self._inbox.put(PeerEpoch(peer.id, peer.epoch))
@@ -372,7 +372,7 @@ class Links:
             return None
         peer = self._roster.of_hello(greeting.theirs)
         peer.meet(greeting.theirs.incarnation)
-        self._hear_epoch(peer, greeting.theirs.epoch)
+        self._on_epoch(peer, greeting.theirs.epoch)
         self._changed.set()
         return greeting
 

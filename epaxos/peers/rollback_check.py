@@ -77,14 +77,14 @@ class RollbackCheck:
         hello: Hello,
         names: Sequence[str],
         roster: Roster,
-        past: DiskHistory,
+        disk_history: DiskHistory,
         reached: Callable[[], int],
         peer_records: PeerRecords,
         has_records: bool = True,
     ) -> None:
         """`names` are the founders' names by lane, or empty if this replica is not a founder.
 
-        `past`, `reached` and `has_records` describe its own disk: the incarnations, the number of durable write
+        `disk_history`, `reached` and `has_records` describe its own disk: the incarnations, the number of durable write
         batches, and whether it holds any record of the engine.
         """
         self.me = hello
@@ -93,7 +93,7 @@ class RollbackCheck:
         self.version = ClusterVersion(roster.voter_keys(), hello.newest, peer_records)
         self._reached = reached
         self._names = tuple(names)
-        self._past = past
+        self._disk_history = disk_history
         self._peer_records = peer_records
         self._judging = trio.Lock()
         """Serializes writes to the peer records, so that a peer is stored before the next hello is judged."""
@@ -102,7 +102,7 @@ class RollbackCheck:
         self._may_found = trio.Event()
         """Set when `await_callers` has ended without a sign of an existing cluster."""
         peers = [peer.id for peer in roster.wanted()]
-        self._heard = _Muster(peers, FOUNDING_US if self._is_empty else INTRODUCE_US)
+        self._on_control = _Muster(peers, FOUNDING_US if self._is_empty else INTRODUCE_US)
         """Step 1 of a start: waits until each dialed peer has sent its hello, or has proved unreachable."""
         self._introduced = _Muster(peers, INTRODUCE_US)
         """Step 2 of a start: waits until each peer has answered this replica's hello, or has proved unreachable."""
@@ -154,8 +154,8 @@ class RollbackCheck:
         """Return when the replica may take part: all peers that are up know of its new incarnation."""
         if self.awaits_callers:
             await self._may_found.wait()
-        await self._heard.complete()
-        for peer in self._heard.missing:
+        await self._on_control.complete()
+        for peer in self._on_control.missing:
             self._introduced.arrive(peer)
         await self._introduced.complete()
         if self._outdated:
@@ -165,7 +165,7 @@ class RollbackCheck:
 
     def hello(self) -> Hello:
         """Return the hello to send now, with the current progress of this disk and of the peers' disks."""
-        own = self._past.seen(self._reached())
+        own = self._disk_history.seen(self._reached())
         hello = dataclasses.replace(
             self.me,
             life=own.life,
@@ -189,15 +189,15 @@ class RollbackCheck:
         Raises Refused if any hello has proved that this incarnation must end.
         """
         if not self._refusal_reason(None, theirs) and self.me.home:
-            self._hear_of(theirs)
-        self._heard.arrive(peer)
-        await self._heard.complete()
+            self._on_hello(theirs)
+        self._on_control.arrive(peer)
+        await self._on_control.complete()
         if self._outdated:
             raise Refused(self._outdated)
 
     async def judge(self, expected: str | None, theirs: Hello) -> str:
         """Return why the peer is refused, or an empty text. An accepted peer is stored durably before the return."""
-        await self._heard.complete()
+        await self._on_control.complete()
         async with self._judging:
             if why_not := self._refusal_reason(expected, theirs) or self.version.refusal_reason(
                 theirs.name, theirs.newest
@@ -210,13 +210,13 @@ class RollbackCheck:
                     f"{theirs.name} cannot be written down among the peers of {self.me.name}: {error}. "
                     f"See to the disk of {self.me.name}; the link is tried again"
                 )
-            self._hear_of(theirs)
+            self._on_hello(theirs)
             self.version.met(theirs.key, theirs.newest)
             return self._outdated
 
     def called(self, peer: ReplicaId) -> None:
         """Record that an attempt to dial the peer has succeeded or failed, so that the start no longer waits for it."""
-        self._heard.arrive(peer)
+        self._on_control.arrive(peer)
         self._introduced.arrive(peer)
 
     def news(self, theirs: Hello) -> tuple[Control, ...]:
@@ -251,12 +251,14 @@ class RollbackCheck:
         End this incarnation if the hello proves it must not vote.
         """
         mine, known = self.hello(), self._peer_records.known(theirs.key)
-        if not self._outdated and self._is_empty and is_founded(mine, theirs, self._past, self._names):
+        if not self._outdated and self._is_empty and is_founded(mine, theirs, self._disk_history, self._names):
             self._joins = theirs.home
             self._outdated = f"the directory of {mine.name} is empty, and the cluster exists: it restarts as a learner"
         why_not = refusal_reason(mine, theirs, names=self._names, expected=expected, known=known)
         if not (why_not or self._outdated):
-            self._outdated = outdated(self._past, self._reached(), theirs, mine.replica if mine.is_founder else None)
+            self._outdated = outdated(
+                self._disk_history, self._reached(), theirs, mine.replica if mine.is_founder else None
+            )
             listed = disks_of(theirs.configuration).get(mine.replica, mine.disk)
             if mine.is_founder and listed != mine.disk and theirs.epoch > mine.epoch:
                 self._outdated = other_disk(theirs.name, listed)
@@ -264,8 +266,8 @@ class RollbackCheck:
             self._ended.set()
         return self._outdated or why_not or self.roster.refusal_reason(theirs)
 
-    def _hear_of(self, theirs: Hello) -> None:
-        self.roster.hear_of(theirs.configuration)
+    def _on_hello(self, theirs: Hello) -> None:
+        self.roster.on_configuration(theirs.configuration)
         self.follow()
 
     async def _write_down(self, theirs: Hello) -> None:

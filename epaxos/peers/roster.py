@@ -54,7 +54,7 @@ class Peer:
         """The highest epoch that the peer has announced."""
         self.report = Report()
         """The last report received from the peer."""
-        self.told: Report | None = None
+        self.sent_report: Report | None = None
         """The last report of this replica that was sent on the current outbound connection."""
         self.up = False
         """True while the outbound connection is up. The peer's answers need the inbound one too: see `is_linked`."""
@@ -87,7 +87,7 @@ class Peer:
         """True if messages flow in both directions. Only such a peer counts for a quorum."""
         return self.up and self.inbound is not None
 
-    def tell(self, news: Control | Report) -> None:
+    def send_control(self, news: Control | Report) -> None:
         """Queue a control frame or a report for the peer. The size limit of the outbox does not apply to it."""
         frame = encode_report(news.encode()) if isinstance(news, Report) else encode_control(*news)
         self.outbox.put(now_us(), with_checksum(frame) if self.checksums else frame, always=True)
@@ -197,9 +197,9 @@ class Roster:
         """Record the configuration that the engine has entered."""
         if configuration is not None:
             self.configuration, self.epoch, self.n = configuration, configuration.epoch, configuration.n
-            self.hear_of(configuration)
+            self.on_configuration(configuration)
 
-    def hear_of(self, configuration: Configuration | None) -> None:
+    def on_configuration(self, configuration: Configuration | None) -> None:
         """Record a configuration that some replica of this cluster has entered, if it is the newest so far."""
         if configuration is not None and (self.newest is None or configuration.epoch > self.newest.epoch):
             self.newest = configuration

@@ -101,8 +101,9 @@ class Start:
 
     incarnation: int
     executed: Frontier
-    floor: Order | None = None
-    """The `Checkpoint.floor` of the newest checkpoint that earlier incarnations executed, or None before the first."""
+    low_watermark: Order | None = None
+    """The `Checkpoint.low_watermark` of the newest checkpoint that earlier incarnations executed, or None before the
+    first."""
 
 
 @value
@@ -191,34 +192,34 @@ class Executed:
 class Checkpoint:
     """A checkpoint has executed here: a command that conflicts with every other one.
 
-    `floor` is its low watermark. Every id up to it is decided, and has executed at every replica that has executed the
-    checkpoint. The checkpoint itself stands above its floor, and floors never fall.
+    `low_watermark` is its low watermark. Every id up to it is decided, and has executed at every replica that has
+    executed the checkpoint. The checkpoint itself stands above its floor, and floors never fall.
     """
 
-    floor: Order
+    low_watermark: Order
 
 
 @value
-class Forget:
-    """The protocol may garbage-collect the instances up to `floor`, that is, drop them from memory.
+class GarbageCollect:
+    """The protocol may garbage-collect the instances up to `low_watermark`, that is, drop them from memory.
 
     A majority, this replica among them, has executed a checkpoint with this floor and holds its snapshot on disk. The
     records of the instances stay: other replicas may ask for the decisions, and consumers of the log read them by
     `recall`.
     """
 
-    floor: Order
+    low_watermark: Order
 
 
 @value
-class Delete:
-    """The protocol may compact its log, since the engine will read nothing up to `floor` again.
+class Compact:
+    """The protocol may compact its log, since the engine will read nothing up to `low_watermark` again.
 
     The protocol deletes those records a few at a time. A replica that still asks for them gets no answer, and fetches a
     snapshot.
     """
 
-    floor: Order
+    low_watermark: Order
 
 
 @value
@@ -235,12 +236,12 @@ class Fetches:
 class Install:
     """This replica was away for too long, and has fetched a snapshot.
 
-    `floor` is the floor of the snapshot's checkpoint, and `memory` the result of `Protocol.memory` at the sender. The
-    protocol saves, urgently, the records that its next incarnation needs. That incarnation begins once they are
-    durable, so this is the last event of the present one.
+    `low_watermark` is the floor of the snapshot's checkpoint, and `memory` the result of `Protocol.memory` at the
+    sender. The protocol saves, urgently, the records that its next incarnation needs. That incarnation begins once they
+    are durable, so this is the last event of the present one.
     """
 
-    floor: Order
+    low_watermark: Order
     memory: bytes
 
 
@@ -267,8 +268,8 @@ Event = (
     | Rtt
     | Executed
     | Checkpoint
-    | Forget
-    | Delete
+    | GarbageCollect
+    | Compact
     | Fetches
     | Install
     | Blocked
@@ -287,7 +288,7 @@ class Save:
     """
 
     puts: tuple[tuple[bytes, bytes], ...]
-    mark: int
+    write_seq: int
     drops: tuple[bytes, ...] = ()
     urgent: bool = True
 
@@ -487,7 +488,7 @@ class Protocol(abc.ABC):
         """Return the decision of `id_` from memory or the log, or None if this replica does not know one."""
 
     @abc.abstractmethod
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         """Return the protocol's part of a snapshot, which the receiver gets as `Install.memory`.
 
         The bytes let another replica begin after the checkpoint with that floor, with a state that has `executed`.

@@ -21,7 +21,7 @@ import trio
 from epaxos.command import Command
 from epaxos.errors import EpaxosError, Refused
 from epaxos.machines.opaque import opaque_command
-from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, check_number, end_run, open_run, stamped
+from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, check_number, pack_end, pack_open, stamped
 
 
 class Submitter(Interface):
@@ -37,7 +37,7 @@ class Submitter(Interface):
     async def ask(self, command: Command) -> bytes:
         """Have a command applied; return its result."""
 
-    async def ask_run(self, run: bytes) -> bytes:
+    async def ask_packed(self, packed: bytes) -> bytes:
         """Have an encoded run of one command applied; return its result."""
 
 
@@ -71,7 +71,7 @@ class Session:
         had no effect then. Raises ValueError for an impossible number.
         """
         number = self.take() if number is None else check_number(number)
-        stamp = Stamp(self._id, number, min(self._numbers.floor, number - 1), self._fifo)
+        stamp = Stamp(self._id, number, min(self._numbers.low_watermark, number - 1), self._fifo)
         try:
             reply = await self._dispatcher.ask(stamped(opaque_command(command, reads=reads, writes=writes), stamp))
         except Refused:
@@ -92,7 +92,7 @@ async def open_session(
     """See `Replica.session`."""
     if resume is None:
         id_, last = dispatcher.new_session(), 0
-        await dispatcher.ask_run(open_run(dispatcher.secret, id_, fifo=fifo))
+        await dispatcher.ask_packed(pack_open(dispatcher.secret, id_, fifo=fifo))
     else:
         id_, last = SessionId.parse(resume[0]), check_number(resume[1], first=0)
     try:
@@ -105,6 +105,6 @@ async def open_session(
 async def close_session(dispatcher: Submitter, id_: SessionId) -> None:
     """End the session. If this is interrupted, the session ends once it has been idle for long."""
     try:
-        await dispatcher.ask_run(end_run([Ended(id_, None)]))
+        await dispatcher.ask_packed(pack_end([Ended(id_, None)]))
     except EpaxosError:
         await trio.lowlevel.checkpoint()

@@ -26,7 +26,7 @@ from epaxos import cbor
 from epaxos.accel import quick
 from epaxos.command import HEADER, READ, SESSION_OP, SESSION_OPEN_OP, Command, Entry
 from epaxos.errors import ProtocolError, Rejected
-from epaxos.packing import barrier_run, encode_run, end_entries
+from epaxos.packing import end_entries, pack_barrier, pack_commands
 
 WINDOW: Final = 1024
 """The most that a number may be above the floor of its command. It bounds what is kept of a session."""
@@ -101,7 +101,7 @@ class Stamp(NamedTuple):
     session: SessionId
     number: int
     """From 1. Every command of the session has its own, and all copies of a command share it."""
-    floor: int
+    low_watermark: int
     """The client has the outcome of every number up to this one, and asks for none of them again."""
     fifo: bool = False
     """True if the session's commands execute in the order of their numbers."""
@@ -117,22 +117,24 @@ class Ended(NamedTuple):
 
 def stamped(command: Command, stamp: Stamp) -> Command:
     """Return the command with a stamp. Raises Rejected("malformed") if it cannot have one."""
-    if not stamp.floor < stamp.number <= stamp.floor + WINDOW:
-        raise Rejected("malformed", f"number {stamp.number} is not within {WINDOW} above the floor {stamp.floor}")
+    if not stamp.low_watermark < stamp.number <= stamp.low_watermark + WINDOW:
+        raise Rejected(
+            "malformed", f"number {stamp.number} is not within {WINDOW} above the floor {stamp.low_watermark}"
+        )
     if not stamp.fifo and command[0].flags & READ and all(entry.flags & READ for entry in command):
         raise Rejected("malformed", "a command that only reads has a place in FIFO sessions only: send it as it is")
     flags = 0 if stamp.fifo else READ
-    return (*command, Entry(SESSION_OP, flags, stamp.session.key, _STAMP.pack(stamp.number, stamp.floor)))
+    return (*command, Entry(SESSION_OP, flags, stamp.session.key, _STAMP.pack(stamp.number, stamp.low_watermark)))
 
 
-def open_run(secret: bytes, session: SessionId, *, fifo: bool = False) -> bytes:
+def pack_open(secret: bytes, session: SessionId, *, fifo: bool = False) -> bytes:
     """Return the run of the command that opens a session."""
-    return encode_run(secret, ((Entry(SESSION_OPEN_OP, 0, session.key, _FIFO if fifo else b""),),))
+    return pack_commands(secret, ((Entry(SESSION_OPEN_OP, 0, session.key, _FIFO if fifo else b""),),))
 
 
-def end_run(ended: Iterable[Ended]) -> bytes:
+def pack_end(ended: Iterable[Ended]) -> bytes:
     """Return the run of the Barrier that ends these sessions."""
-    return barrier_run(cbor.dumps([[*one.session, one.unless_after] for one in ended]))
+    return pack_barrier(cbor.dumps([[*one.session, one.unless_after] for one in ended]))
 
 
 # ---------------------------------------------------------------------------------------------------------- reading
@@ -145,19 +147,19 @@ class Opening(NamedTuple):
     fifo: bool
 
 
-def marks(data: bytes) -> list[Stamp | Opening | None]:
+def stamps_of(data: bytes) -> list[Stamp | Opening | None]:
     """Return for each command of a batch its stamp, the session that it opens, or None."""
-    return [mark_of((last,)) for last in end_entries(data, True, HEADER.size)]
+    return [stamp_of((last,)) for last in end_entries(data, True, HEADER.size)]
 
 
-def mark_of(command: Command) -> Stamp | Opening | None:
+def stamp_of(command: Command) -> Stamp | Opening | None:
     """Return the stamp of a command, the session that it opens, or None."""
     last = command[-1]
     if last.op == SESSION_OPEN_OP:
         return Opening(SessionId.of_key(last.key), last.payload == _FIFO)
     if last.op == SESSION_OP and len(last.payload) == _STAMP.size:
-        number, floor = _STAMP.unpack(last.payload)
-        return Stamp(SessionId.of_key(last.key), number, floor, not last.flags & READ)
+        number, low_watermark = _STAMP.unpack(last.payload)
+        return Stamp(SessionId.of_key(last.key), number, low_watermark, not last.flags & READ)
     return None
 
 
@@ -184,14 +186,14 @@ class Numbers:
         self._open: dict[int, None] = {}
 
     @property
-    def floor(self) -> int:
+    def low_watermark(self) -> int:
         """The number up to which every outcome is known."""
         return next(iter(self._open), self.last + 1) - 1
 
     @property
     def full(self) -> bool:
         """True if an outcome must arrive before there is a new number."""
-        return self.last - self.floor >= WINDOW
+        return self.last - self.low_watermark >= WINDOW
 
     def take(self) -> int:
         """Return a new number, open until `done`. Raises Rejected("busy") if the window is full."""

@@ -74,19 +74,23 @@ class Session:
 
     fifo: bool
     executed: NumberSet = field(default_factory=NumberSet)
-    floor: int = 0
+    low_watermark: int = 0
     """The largest floor that any of its commands carried."""
     results: dict[int, bytes] = field(default_factory=dict)
     """The short results of executed numbers above the floor. The local order of execution does not matter for this
     rule."""
 
-    def raise_floor(self, floor: int) -> None:
-        """Drop the results up to `floor`: the client has them. This does not mark any number as executed."""
-        if floor > self.floor:
-            is_short = floor - self.floor < len(self.results)
-            for number in range(self.floor + 1, floor + 1) if is_short else [n for n in self.results if n <= floor]:
+    def raise_low_watermark(self, low_watermark: int) -> None:
+        """Drop the results up to `low_watermark`: the client has them. This does not mark any number as executed."""
+        if low_watermark > self.low_watermark:
+            is_short = low_watermark - self.low_watermark < len(self.results)
+            for number in (
+                range(self.low_watermark + 1, low_watermark + 1)
+                if is_short
+                else [n for n in self.results if n <= low_watermark]
+            ):
                 self.results.pop(number, None)
-            self.floor = floor
+            self.low_watermark = low_watermark
 
 
 class Sessions:
@@ -131,7 +135,7 @@ class Sessions:
         if stamp.fifo is not session.fifo:
             return Rejected("malformed", f"session {stamp.session} is {'' if session.fifo else 'not '}FIFO")
         self.touched[stamp.session] = None
-        session.raise_floor(stamp.floor)
+        session.raise_low_watermark(stamp.low_watermark)
         if stamp.number in session.executed:
             result = session.results.get(stamp.number)
             return result if result is not None else Unknown(NOT_KEPT)
@@ -143,7 +147,7 @@ class Sessions:
     def keep(self, stamp: Stamp, result: bytes) -> bool:
         """Keep the result of a command that took effect. Return False if no copy of it may need that."""
         session = self._sessions[stamp.session]
-        keeps = stamp.number > session.floor and len(result) <= RESULT_BYTES
+        keeps = stamp.number > session.low_watermark and len(result) <= RESULT_BYTES
         if keeps:
             session.results[stamp.number] = result
         return keeps
@@ -169,7 +173,7 @@ class Sessions:
         rows: list[list[object]] = []
         for id_, session in sorted(self._sessions.items()):
             kept = sorted(session.results.items()) if results else []
-            rows.append([*id_, session.fifo, session.floor, session.executed.intervals(), kept])
+            rows.append([*id_, session.fifo, session.low_watermark, session.executed.intervals(), kept])
         return rows
 
     def load(self, saved: bytes) -> None:
@@ -178,8 +182,10 @@ class Sessions:
         if version != VERSION:
             raise newer("the table of sessions", version, VERSION)
         self._sessions = {
-            SessionId(*id_): Session(fifo, NumberSet((low, high) for low, high in intervals), floor, dict(results))
-            for *id_, fifo, floor, intervals, results in rows
+            SessionId(*id_): Session(
+                fifo, NumberSet((low, high) for low, high in intervals), low_watermark, dict(results)
+            )
+            for *id_, fifo, low_watermark, intervals, results in rows
         }
         self.touched = dict.fromkeys(self._sessions)
         self.tagged = Counter(session.tag for session in self._sessions)

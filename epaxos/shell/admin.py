@@ -86,16 +86,16 @@ def _finish_upgrade(request: Request) -> None:
 
 
 def _change(request: Request) -> str:
-    token, *words = request.args
-    match [word.lower() for word in words[:2]]:
+    token, *args = request.args
+    match [arg.lower() for arg in args[:2]]:
         case ["start" | "check" as verb, seconds] if re.fullmatch(r"\d+(\.\d+)?(e[+-]\d+)?", seconds):
             # A dry run has a verb of its own, which 0.2.0 refuses.
-            request.replica.changes.start(token, Plan.parse(words[2:]), float(seconds), dry_run=verb == "check")
+            request.replica.changes.start(token, Plan.parse(args[2:]), float(seconds), dry_run=verb == "check")
         case [] | ["cancel"]:
             pass
         case _:
             raise Refused("syntax error: `epaxos members` and `epaxos protocol` send this command")
-    return json.dumps(request.replica.changes.poll(token, cancel=len(words) == 1))
+    return json.dumps(request.replica.changes.poll(token, cancel=len(args) == 1))
 
 
 def _members(request: Request) -> str:
@@ -123,13 +123,13 @@ COMMANDS: Final = {
 }
 
 
-def answer(replica: Administered, words: Sequence[bytes], clients: Mapping[str, int]) -> bytes:
+def answer(replica: Administered, args: Sequence[bytes], clients: Mapping[str, int]) -> bytes:
     """Return the RESP reply to `EPAXOS` with a subcommand of `COMMANDS`."""
-    command = COMMANDS[words[1].lower()]
-    if len(words) < -command.arity or 0 < command.arity != len(words):
+    command = COMMANDS[args[1].lower()]
+    if len(args) < -command.arity or 0 < command.arity != len(args):
         return error(f"wrong number of arguments for 'epaxos|{command.name}' command")
     try:
-        text = command.run(Request(replica, [word.decode(errors="replace") for word in words[2:]], clients))
+        text = command.run(Request(replica, [arg.decode(errors="replace") for arg in args[2:]], clients))
     except EpaxosError as failure:
         return error(str(failure))
     data = text.encode() if isinstance(text, str) else text

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import trio
 
 from epaxos.engine.apply.applied_log import LogEntry
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import LogTruncated, Refused, Rejected
 from epaxos.shell.driver import Driver
 
@@ -59,12 +59,12 @@ async def _progress(running: Running) -> _Progress:
     return _Progress(driver.engine.epoch, snapshots.checkpoint, held, snapshots.is_writing, failure)
 
 
-async def take_snapshot(running: Running, ask_run: Callable[[bytes], Awaitable[bytes]]) -> None:
+async def take_snapshot(running: Running, ask_packed: Callable[[bytes], Awaitable[bytes]]) -> None:
     """Propose checkpoints until this replica has written the snapshot of one. Raises Refused if that fails."""
     with trio.move_on_after(WRITING_S):
         while True:
             before = await _progress(running)
-            await ask_run(CHECKPOINT_RUN)
+            await ask_packed(PACKED_CHECKPOINT)
             begun = ended = await _progress(running)
             while ended.is_writing:
                 await trio.sleep(POLL_S)

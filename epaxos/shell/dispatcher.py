@@ -17,11 +17,11 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.machines.interface import StateMachine
 from epaxos.machines.opaque import result_of
 from epaxos.net.endpoint import Endpoint
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.sessions.stamps import SessionId
 from epaxos.sessions.table import Outcome, Sessions
 from epaxos.shell.driver import Driver
-from epaxos.shell.proposals import Proposal, runs_of
+from epaxos.shell.proposals import Proposal, pack_proposals
 
 NOT_OPAQUE: Final = "opaque commands are for a StateMachine, and this replica runs a machine of batches"
 
@@ -38,7 +38,7 @@ class Dispatcher:
         """True if the machine is a `StateMachine`, which takes opaque commands."""
         self._config = driver.config
         self._clock = driver.clock
-        self._streams = itertools.count(1)
+        self._connection_ids = itertools.count(1)
 
     @property
     def driver(self) -> Driver:
@@ -51,9 +51,9 @@ class Dispatcher:
         """See `consumer.Running`."""
         return None if self.attached is None or self.attached.is_closed else self.attached
 
-    def new_stream(self) -> int:
+    def new_connection_id(self) -> int:
         """Return a number for a connection: conflicting commands of one stream take effect in order."""
-        return next(self._streams)
+        return next(self._connection_ids)
 
     def new_session(self) -> SessionId:
         """Return a name for a session to open: no other replica gives it, nor this one again."""
@@ -77,26 +77,26 @@ class Dispatcher:
         """See `PeerCapabilities.differing`."""
         return self.driver.capabilities.differing
 
-    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+    def submit(self, waiter: Waiter, connection_id: int, packed: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
-        self.driver.put(Submit(waiter, stream, run, count, deadline_us))
+        self.driver.put(Submit(waiter, connection_id, packed, count, deadline_us))
 
-    def pool(self, waiter: Waiter, run: bytes) -> int:
+    def pool(self, waiter: Waiter, packed: bytes) -> int:
         """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
         driver = self.driver
-        return driver.pools.add(waiter, run, self._streams) if driver.is_busy else 0
+        return driver.coalescer.add(waiter, packed, self._connection_ids) if driver.is_busy else 0
 
     def read_here(
         self,
         waiter: Waiter,
-        stream: int,
-        run: bytes,
+        connection_id: int,
+        packed: bytes,
         count: int,
         deadline_us: int,
         aged: Callable[[int | None], None] = lambda age_ms: None,
     ) -> None:
         """See `submission.StaleRead`. Otherwise as `submit`."""
-        self.driver.put(StaleRead(waiter, stream, run, count, deadline_us, aged))
+        self.driver.put(StaleRead(waiter, connection_id, packed, count, deadline_us, aged))
 
     def cancel(self, waiter: Waiter) -> None:
         """See `submission.Cancel`."""
@@ -111,20 +111,24 @@ class Dispatcher:
         if not self.is_opaque:
             raise TypeError(NOT_OPAQUE)
         driver = self.attached
-        if driver is not None and not driver.is_closed and (leave := driver.pools.join(command, self._streams)):
+        if (
+            driver is not None
+            and not driver.is_closed
+            and (leave := driver.coalescer.join(command, self._connection_ids))
+        ):
             outcome: Outcome = await trio.lowlevel.wait_task_rescheduled(leave)
             if isinstance(outcome, bytes):
                 return result_of(outcome)
             if isinstance(outcome, Unknown) or outcome.reason != "closed":  # otherwise the next incarnation may take it
                 raise outcome
         driver = leave = None  # they hold the old state, while the next incarnation loads its own
-        return result_of(await self.ask_run(encode_run(self.secret, (command,))))
+        return result_of(await self.ask_packed(pack_commands(self.secret, (command,))))
 
-    async def ask_run(self, run: bytes, *, stale: bool = False) -> bytes:
+    async def ask_packed(self, packed: bytes, *, stale: bool = False) -> bytes:
         """Submit one packed command, and wait for its outcome. With `stale` it reads the state here."""
         await trio.lowlevel.checkpoint_if_cancelled()
         waiter = Proposal(1)
-        (self.read_here if stale else self.submit)(waiter, next(self._streams), run, 1, self._deadline_us())
+        (self.read_here if stale else self.submit)(waiter, next(self._connection_ids), packed, 1, self._deadline_us())
         try:
             await waiter.wait()
         except trio.Cancelled:
@@ -141,13 +145,13 @@ class Dispatcher:
     async def ask_many(self, commands: list[Command]) -> list[Outcome]:
         """Submit opaque commands in one stream, and return the outcome of each."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        stream, deadline_us, waiters = self.new_stream(), self._deadline_us(), []
-        for run, count in runs_of(self.secret, commands, self._config.limits):
+        connection_id, deadline_us, waiters = self.new_connection_id(), self._deadline_us(), []
+        for packed, count in pack_proposals(self.secret, commands, self._config.limits):
             waiters.append(Proposal(count))
-            if isinstance(run, Rejected):
-                waiters[-1].fail(0, count, run)
+            if isinstance(packed, Rejected):
+                waiters[-1].fail(0, count, packed)
             else:
-                self.driver.put(SubmitSingly(waiters[-1], stream, run, count, deadline_us))
+                self.driver.put(SubmitSingly(waiters[-1], connection_id, packed, count, deadline_us))
         try:
             for waiter in waiters:
                 await waiter.wait()

@@ -50,16 +50,16 @@ from epaxos.protocols.interface import Durable, Now
 from epaxos.runtime.clock import WALL
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.tls import Tls
+from epaxos.shell.coalescer import Coalescer
 from epaxos.shell.memory import MemoryLimit
-from epaxos.shell.pools import Coalescer
 from epaxos.shell.readiness import Readiness
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import FIRST_VERSION
-from epaxos.storage.incarnations import KEY as LIVES
+from epaxos.storage.incarnations import KEY as INCARNATIONS
 from epaxos.storage.interface import FreeSpace, Mounted, Pollable, WriteBatch
 from epaxos.storage.records import END_OF_KEYS
 
-ROOM_EVERY_S: Final = 1.0
+FREE_SPACE_EVERY_S: Final = 1.0
 """The interval at which free disk space is measured between commits. Too long: other programs use up the reserve."""
 REPLAY_SLICE_S: Final = 0.01
 """The longest time for which the replay at startup runs before it yields to other tasks."""
@@ -71,11 +71,43 @@ class Driver:
     """Drives the engine of one replica with its sockets, disk and clock."""
 
     __slots__ = (
-        "capabilities", "changes", "clock", "config", "engine", "exports", "incarnation", "is_busy", "is_closed",
-        "links", "log", "loop", "machine", "membership", "memory", "metrics", "name", "pools", "readers", "readiness",
-        "recent", "started_s", "store", "tls", "rollback_check", "_backlog_percent", "_cluster_version", "_delivered",
-        "_durable", "_inbox", "_network", "_pollable", "_rests_until_us", "_room", "_wake_us", "_wall_us",
         "__weakref__",
+        "_backlog_percent",
+        "_cluster_version",
+        "_delivered",
+        "_durable",
+        "_free_space",
+        "_inbox",
+        "_network",
+        "_pollable",
+        "_rests_until_us",
+        "_wake_us",
+        "_wall_us",
+        "capabilities",
+        "changes",
+        "clock",
+        "coalescer",
+        "config",
+        "engine",
+        "exports",
+        "incarnation",
+        "is_busy",
+        "is_closed",
+        "links",
+        "log",
+        "loop",
+        "machine",
+        "membership",
+        "memory",
+        "metrics",
+        "name",
+        "readers",
+        "readiness",
+        "recent",
+        "rollback_check",
+        "started_s",
+        "store",
+        "tls",
     )  # fmt: skip
 
     def __init__(
@@ -95,7 +127,7 @@ class Driver:
         self.name = name
         self.config = config
         self.machine = machine
-        self.incarnation = mounted.past.incarnation
+        self.incarnation = mounted.disk_history.incarnation
         self.store = mounted.store
         self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
         self._network = network
@@ -125,7 +157,7 @@ class Driver:
         """True if commands wait for the next turn, or for the next round."""
         self._backlog_percent = 0
         """The disk's write backlog that the engine was last given, in percent of the store's maximum."""
-        self._room: FreeSpace | None = None
+        self._free_space: FreeSpace | None = None
         """The free disk space that the engine was last given, or None before the first turn."""
         self._cluster_version = FIRST_VERSION
         """The cluster version that the engine was last given."""
@@ -141,9 +173,9 @@ class Driver:
     def _open_to_clients(self) -> None:
         """Build the parts that serve clients: the memory limit, the coalescer of commands, and backups."""
         config, machine = self.config, self.machine
-        can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing())
+        can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing_ops())
         self.memory = MemoryLimit(config.limits.memory_bytes, self.log, has_default=can_delete)
-        self.pools = Coalescer(config, self.cancel, self.loop.wake)
+        self.coalescer = Coalescer(config, self.cancel, self.loop.wake)
         machine_name = getattr(machine, "machine_name", BatchMachine.machine_name)
         self.exports = Exports(self.engine, config, self.name, machine_name, self.post)
         self.readers = trio.lowlevel.ParkingLot()
@@ -220,7 +252,7 @@ class Driver:
                     await self.rollback_check.await_callers()
                     self._turn()
                 nursery.start_soon(self._watch_disk)
-                nursery.start_soon(self._watch_room)
+                nursery.start_soon(self._watch_free_space)
                 nursery.start_soon(self.readiness.run)
                 nursery.start_soon(self.recent.run)
                 nursery.start_soon(self._drive)
@@ -260,16 +292,18 @@ class Driver:
         if (
             not inputs
             and began_us < self._rests_until_us
-            and (not self.pools.waiting or self.pools.awaited_commands > 0)
+            and (not self.coalescer.waiting or self.coalescer.awaited_commands > 0)
         ):
             return self._wake_us
-        if self.pools.waiting:  # pooled commands come first: their clients may have sent later ones
-            inputs[:0] = self.pools.take(began_us)
-        if self.store.room != self._room:  # each LMDB commit changes the free space, which is not worth a turn
-            self._room = self.store.room
-            inputs.insert(0, self._room)
+        if self.coalescer.waiting:  # pooled commands come first: their clients may have sent later ones
+            inputs[:0] = self.coalescer.take(began_us)
+        if (
+            self.store.free_space != self._free_space
+        ):  # each LMDB commit changes the free space, which is not worth a turn
+            self._free_space = self.store.free_space
+            inputs.insert(0, self._free_space)
         turn = self.engine.turn(Now(began_us, self._wall_us()), inputs)
-        self.pools.awaited_commands, self.is_busy = turn.awaited_commands, turn.awaited_commands > 0
+        self.coalescer.awaited_commands, self.is_busy = turn.awaited_commands, turn.awaited_commands > 0
         self._wake_us = wake_us = turn.wake_us
         self._rests_until_us = began_us + REST_US if wake_us is None or wake_us > began_us + REST_US else wake_us
         if turn.froze:
@@ -282,7 +316,7 @@ class Driver:
             self.links.send(peers, message)
         if turn.peers_wait != self._inbox.is_held:
             self._inbox.hold(turn.peers_wait)
-        if turn.groups or turn.executions or turn.commits or turn.notes or turn.delivered > self._delivered:
+        if turn.scc_sizes or turn.executions or turn.commits or turn.notes or turn.delivered > self._delivered:
             self._observe(turn)
         if turn.write is not None:
             self._write(turn.write)
@@ -290,10 +324,10 @@ class Driver:
             raise StateFetched("this replica fetched a snapshot: its peers had compacted the commands that it missed")
         return wake_us
 
-    def _write(self, group: WriteBatch) -> None:
+    def _write(self, batch: WriteBatch) -> None:
         """Queue a write batch in the store, without waiting for the disk."""
         try:
-            self.store.write(group)
+            self.store.write(batch)
         except StorageError:
             if self.store.failure is None:  # otherwise `_watch_disk` raises it
                 raise
@@ -313,13 +347,13 @@ class Driver:
     def _memory_news(self) -> MemoryFull:
         """Tell the peers of a change in memory pressure, and return it for the engine."""
         is_full = self.memory.pressure is Pressure.FULL
-        self.links.tell_memory(is_full)
+        self.links.send_memory(is_full)
         return MemoryFull(self.engine.me, self.memory.advice if is_full else "", self.memory.limit_bytes)
 
     def _observe(self, turn: Turn) -> None:
         """Pass a turn's results to the metrics, the readiness check, the event log and the readers of the log."""
         self.metrics.observe(turn)
-        if turn.groups or turn.executions:
+        if turn.scc_sizes or turn.executions:
             self.readiness.has_executed = True
         for note in turn.notes:
             self.log.note(note)
@@ -331,20 +365,20 @@ class Driver:
     @property
     def pressure(self) -> Pressure:
         """The current disk pressure, from the store's free space and `limits.reserve_bytes`."""
-        return pressure(self.store.room, self.config.limits.reserve_bytes)
+        return pressure(self.store.free_space, self.config.limits.reserve_bytes)
 
-    async def _watch_room(self) -> None:
+    async def _watch_free_space(self) -> None:
         """Measure the free disk space periodically, since other programs use it too. Log each change of pressure."""
         told = Pressure.NONE
         while True:
             if self.pressure is not told:
                 told = self.pressure
                 if told:
-                    self.log.event("disk_full" if told is Pressure.FULL else "disk_low", advice(self.store.room))
+                    self.log.event("disk_full" if told is Pressure.FULL else "disk_low", advice(self.store.free_space))
                 else:
                     self.log.event("disk_has_room")
-            await trio.sleep(ROOM_EVERY_S)
-            self.store.look_for_room()
+            await trio.sleep(FREE_SPACE_EVERY_S)
+            self.store.measure_free_space()
             if self.memory.pressure:
                 self.loop.wake()  # a turn measures the memory
 
@@ -357,13 +391,13 @@ class Driver:
         while True:
             self._moved(await store.moved())
 
-    def _moved(self, mark: int) -> None:
+    def _moved(self, write_seq: int) -> None:
         """Queue `Durable` for the engine if the durable sequence number has advanced. Raises the store's failure."""
         if self.store.failure is not None:
             raise self.store.failure
-        if mark != self._durable:  # an LMDB commit wakes the driver too, without a new sequence number
-            self._durable = mark
-            self._inbox.put(Durable(mark=mark))
+        if write_seq != self._durable:  # an LMDB commit wakes the driver too, without a new sequence number
+            self._durable = write_seq
+            self._inbox.put(Durable(mark=write_seq))
 
     async def _connect(self, listeners: Sequence[trio.abc.Listener[trio.abc.Stream]], nursery: trio.Nursery) -> None:
         """Start the links to peers. A restored replica first applies its backup, and afterwards promotes the others."""
@@ -387,7 +421,7 @@ class Driver:
         """Close the driver, and give every waiting client the outcome of its commands."""
         self.is_closed = True
         self.changes.nursery = None
-        for item in (*self.pools.take(self.now_us()), *self._inbox.take()):
+        for item in (*self.coalescer.take(self.now_us()), *self._inbox.take()):
             if isinstance(item, Submit):
                 item.waiter.fail(0, item.count, Rejected("closed", "the replica is shutting down"))
             elif isinstance(item, Change):
@@ -413,8 +447,8 @@ def _hello(config: Config, mounted: Mounted) -> Hello:
         cluster_id=owner.cluster_id,
         replica=0 if owner.joined else owner.members.index(owner.replica),
         name=owner.replica,
-        disk=mounted.past.disk,
-        incarnation=mounted.past.incarnation,
+        disk=mounted.disk_history.disk,
+        incarnation=mounted.disk_history.incarnation,
         n=len(owner.members),
         protocol=JOINED if owner.joined else owner.protocol,
         secret=fingerprint(config.secret),
@@ -430,10 +464,10 @@ def _rollback_check(hello: Hello, roster: Roster, mounted: Mounted) -> RollbackC
         hello=hello,
         names=mounted.owner.members if hello.is_founder else (),
         roster=roster,
-        past=mounted.past,
+        disk_history=mounted.disk_history,
         reached=lambda: mounted.store.reached,
         peer_records=mounted.peer_records,
-        has_records=any(key != LIVES for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
+        has_records=any(key != INCARNATIONS for key, _ in mounted.store.scan(b"", END_OF_KEYS)),
     )
 
 
@@ -457,10 +491,10 @@ def _engine(
         peer_of=lambda member: roster.of_member(member).id,
         identify=roster.identify,
         founding=None if owner.joined else Configuration.founding(owner.protocol, owner.members),
-        incarnation=mounted.past.incarnation,
+        incarnation=mounted.disk_history.incarnation,
         build=lambda configuration, lane, records: build(configuration, lane, AloudView(records, log)),
         machine=OpaqueMachine(machine) if isinstance(machine, StateMachine) else machine,
-        database=MachineDatabase(machine, mounted.past, lambda: mounted.store.reached)
+        database=MachineDatabase(machine, mounted.disk_history, lambda: mounted.store.reached)
         if isinstance(machine, DurableStateMachine)
         else None,
         log=mounted.store,

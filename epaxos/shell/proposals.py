@@ -1,6 +1,6 @@
 """Packs the commands that a task of the replica's own process proposes, and lets the task wait for their outcomes.
 
-`Replica` uses this module for commands that do not go through a pool (`pools.py`).
+`Replica` uses this module for commands that do not go through a pool (`coalescer.py`).
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import trio
 from epaxos.command import Command
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.sessions.table import Outcome
 
 
 class Proposal:
     """Collects the outcomes of one `SubmitSingly`, as its `Waiter`. One task waits until it has them all."""
 
-    __slots__ = ("outcomes", "left", "task")
+    __slots__ = ("left", "outcomes", "task")
 
     def __init__(self, count: int) -> None:
         self.outcomes: list[Outcome] = [b""] * count
@@ -54,20 +54,22 @@ class Proposal:
         return trio.lowlevel.Abort.SUCCEEDED
 
 
-def runs_of(secret: bytes, commands: Sequence[Command], limits: LimitsConfig) -> Iterator[tuple[bytes | Rejected, int]]:
+def pack_proposals(
+    secret: bytes, commands: Sequence[Command], limits: LimitsConfig
+) -> Iterator[tuple[bytes | Rejected, int]]:
     """Pack commands into pieces that each fit a batch, and yield each piece with its number of commands.
 
     A command that fits no batch is yielded alone. For one that cannot be packed, the error replaces the bytes.
     """
     for at in range(0, len(commands), limits.batch_commands):
         some = commands[at : at + limits.batch_commands]
-        run: bytes | Rejected
+        packed: bytes | Rejected
         try:
-            run = encode_run(secret, some)
+            packed = pack_commands(secret, some)
         except Rejected as error:
-            run = error
-        if len(some) == 1 or (isinstance(run, bytes) and len(run) <= limits.batch_bytes):
-            yield run, len(some)
+            packed = error
+        if len(some) == 1 or (isinstance(packed, bytes) and len(packed) <= limits.batch_bytes):
+            yield packed, len(some)
         else:
-            yield from runs_of(secret, some[: len(some) // 2], limits)
-            yield from runs_of(secret, some[len(some) // 2 :], limits)
+            yield from pack_proposals(secret, some[: len(some) // 2], limits)
+            yield from pack_proposals(secret, some[len(some) // 2 :], limits)

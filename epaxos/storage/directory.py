@@ -46,7 +46,7 @@ from epaxos.storage.identity import (
     PeerRecord,
     is_disk,
 )
-from epaxos.storage.incarnations import begin_life
+from epaxos.storage.incarnations import begin_incarnation
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, sync_directory
 
 SCHEMA_VERSION: Final = NEWEST_VERSION
@@ -107,11 +107,11 @@ class DataDirectory:
     It implements `PeerRecords` on the file `identity`.
     """
 
-    def __init__(self, path: Path, identity: Identity, past: DiskHistory, lock_fd: int) -> None:
+    def __init__(self, path: Path, identity: Identity, disk_history: DiskHistory, lock_fd: int) -> None:
         self.path = path
         self.identity = identity
         """The identity as it was last written while the directory is open."""
-        self.past = past
+        self.disk_history = disk_history
         """The disk's history, including this incarnation."""
         self._peers = dict(identity.peers)
         """The current peer records. They may be ahead of those in `identity`."""
@@ -141,11 +141,11 @@ class DataDirectory:
                     identity = _create(owner, release)
                     _write_durably(path, identity)
                 identity = _corrected(path, identity, owner)
-                past, reached = _begin_life(path, identity)
+                disk_history, reached = _begin_incarnation(path, identity)
                 identity = replace(
                     identity,
-                    incarnation=past.incarnation,
-                    life=past.lives[-1].token,
+                    incarnation=disk_history.incarnation,
+                    life=disk_history.incarnations[-1].token,
                     reached=reached,
                     schema=identity.agreed,
                     machine=owner.machine or identity.machine,
@@ -154,7 +154,7 @@ class DataDirectory:
             except BaseException:
                 os.close(lock_fd)
                 raise
-        return cls(path, identity, past, lock_fd)
+        return cls(path, identity, disk_history, lock_fd)
 
     def known(self, peer: str) -> PeerRecord | None:
         """As `PeerRecords.known`."""
@@ -441,10 +441,10 @@ def _parse(path: Path, text: bytes) -> Identity:
     return identity
 
 
-def _begin_life(path: Path, identity: Identity) -> tuple[DiskHistory, int]:
+def _begin_incarnation(path: Path, identity: Identity) -> tuple[DiskHistory, int]:
     """Begin an incarnation in the records. If the kernel has lost writes to them, mark the directory as unusable."""
     try:
-        return begin_life(path / RECORDS, identity.seen, may_lack=identity.may_lack_records)
+        return begin_incarnation(path / RECORDS, identity.seen, may_lack=identity.may_lack_records)
     except SyncFailed as error:
         mark_unusable(path, LOST_WRITES)
         raise StorageError(f"{error}: {LOST_WRITES}") from error

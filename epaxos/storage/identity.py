@@ -3,7 +3,7 @@
 This module holds types and rules, and does no I/O. `directory.py` and `incarnations.py` store them, and
 `peers/hello.py` sends them to peers.
 
-Each start on a disk is an incarnation (`Life`), with a number and a random token. The disk keeps the list of its
+Each start on a disk is an incarnation (`Incarnation`), with a number and a random token. The disk keeps the list of its
 incarnations (`DiskHistory`), and counts its durable write batches (`reached`; error messages call them commits). The
 file `identity` and every peer keep a `PeerRecord` of the disk as they last saw it. Such a record holds only facts that
 were already durable. So it must be part of the disk's history. If it is not, the disk is an older copy, or another disk
@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol as Interface
 
 DISK_ID_BYTES: Final = 16
-LIVES_KEPT: Final = 64
+INCARNATIONS_MAX: Final = 64
 """The number of incarnations that a disk's history lists. For older ones, only the count of write batches at the
 beginning of the list is known."""
 MACHINE_UNNAMED: Final = "opaque"
@@ -124,7 +124,7 @@ class PeerRecord:
         return replace(self, reached=max(self.reached, reached), agreed=max(self.agreed, agreed))
 
 
-class Life(NamedTuple):
+class Incarnation(NamedTuple):
     """One incarnation in the history of a disk."""
 
     incarnation: int
@@ -139,8 +139,8 @@ class DiskHistory(NamedTuple):
     """The id of a disk and the list of its recent incarnations. `incarnations.py` stores it among the records."""
 
     disk: str
-    lives: tuple[Life, ...]
-    """The last `LIVES_KEPT` incarnations, oldest first."""
+    incarnations: tuple[Incarnation, ...]
+    """The last `INCARNATIONS_MAX` incarnations, oldest first."""
 
     def holds(self, seen: PeerRecord, reached: int) -> bool:
         """True if `seen` is part of this history: this is the same disk, and not an older copy of it.
@@ -149,42 +149,43 @@ class DiskHistory(NamedTuple):
         """
         if seen.disk != self.disk or seen.incarnation > self.incarnation:
             return False
-        for life in reversed(self.lives):
-            if life.incarnation == seen.incarnation and seen.life:
-                return life.token == seen.life and seen.reached <= reached
-            if life.incarnation <= seen.incarnation:
+        for each in reversed(self.incarnations):
+            if each.incarnation == seen.incarnation and seen.life:
+                return each.token == seen.life and seen.reached <= reached
+            if each.incarnation <= seen.incarnation:
                 break
-            reached = life.since
+            reached = each.since
         return seen.reached <= reached
 
     @property
     def incarnation(self) -> int:
         """The number of the newest incarnation, or 0 before the first."""
-        return self.lives[-1].incarnation if self.lives else 0
+        return self.incarnations[-1].incarnation if self.incarnations else 0
 
-    def begin(self, life: Life) -> DiskHistory:
+    def begin(self, incarnation: Incarnation) -> DiskHistory:
         """Return the history with a new incarnation appended."""
-        return DiskHistory(self.disk, (*self.lives, life)[-LIVES_KEPT:])
+        return DiskHistory(self.disk, (*self.incarnations, incarnation)[-INCARNATIONS_MAX:])
 
     def seen(self, reached: int) -> PeerRecord:
         """Return the record of this disk in its newest incarnation, with `reached` durable write batches."""
-        return PeerRecord(self.disk, self.incarnation, self.lives[-1].token if self.lives else 0, reached)
+        return PeerRecord(self.disk, self.incarnation, self.incarnations[-1].token if self.incarnations else 0, reached)
 
 
-def records_refusal_reason(identity: PeerRecord, past: DiskHistory | None, reached: int) -> str:
+def records_refusal_reason(identity: PeerRecord, disk_history: DiskHistory | None, reached: int) -> str:
     """Return why the records do not belong to the file `identity`, or an empty text if they do.
 
-    `past` is the history that the records hold, or None if they hold none. Records that are ahead are accepted, because
-    a start writes to them first. Releases without incarnation tokens leave `identity.life` at 0, and may have run in
-    between.
+    `disk_history` is the history that the records hold, or None if they hold none. Records that are ahead are accepted,
+    because a start writes to them first. Releases without incarnation tokens leave `identity.life` at 0, and may have
+    run in between.
     """
-    if past is None:
+    if disk_history is None:
         return "were recreated: they lack the record of this replica's last start" if identity.life else ""
-    if past.disk != identity.disk:
+    if disk_history.disk != identity.disk:
         return "belong to another data directory"
-    if identity.life and not past.holds(identity, reached):
+    if identity.life and not disk_history.holds(identity, reached):
         return (
-            f"are an older copy: they end at commit {reached} of incarnation {past.incarnation}, and this replica had "
+            f"are an older copy: they end at commit {reached} of incarnation {disk_history.incarnation}, "
+            "and this replica had "
             f"got to commit {identity.reached} of incarnation {identity.incarnation}"
         )
     return ""

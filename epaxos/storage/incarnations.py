@@ -1,8 +1,8 @@
 """The list of a disk's incarnations, stored as a record for the rollback check.
 
-`directory.py` calls `begin_life` at every start. A start writes this record first and the file `identity` after it, so
-the records may be ahead of that file, but never behind it. A disk's progress (`reached`) is the sequence number of its
-newest write batch in the WAL (`wal.py`). These numbers continue through all incarnations.
+`directory.py` calls `begin_incarnation` at every start. A start writes this record first and the file `identity` after
+it, so the records may be ahead of that file, but never behind it. A disk's progress (`reached`) is the sequence number
+of its newest write batch in the WAL (`wal.py`). These numbers continue through all incarnations.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import lmdb
 from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
-from epaxos.storage.identity import LOST, DiskHistory, Life, PeerRecord, records_refusal_reason
+from epaxos.storage.identity import LOST, DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.records import unframe
 from epaxos.storage.recovery import commit_all, recover
 from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
@@ -31,7 +31,7 @@ _ROOM_BYTES: Final = 1 << 20
 """The map space beyond the file's size with which a start opens LMDB, to store the new incarnation."""
 
 
-def begin_life(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[DiskHistory, int]:
+def begin_incarnation(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[DiskHistory, int]:
     """Recover the records in `path`, check them, and durably add an incarnation to their history.
 
     Return the new history and the number of durable write batches. `identity` is the record of this disk in the file
@@ -60,27 +60,27 @@ def begin_life(path: Path, identity: PeerRecord, *, may_lack: bool) -> tuple[Dis
     return began
 
 
-def check_past(path: Path, identity: PeerRecord, stored: bytes | None, reached: int) -> DiskHistory | None:
+def check_disk_history(path: Path, identity: PeerRecord, stored: bytes | None, reached: int) -> DiskHistory | None:
     """Decode and check the disk's history. `stored` is the record `KEY` with its checksum; without one, return None.
 
     Raises StorageError when the records are not those that belong to `identity`.
     """
-    past = None if stored is None else _decode(path, stored)
-    refusal_reason = records_refusal_reason(identity, past, reached)
+    disk_history = None if stored is None else _decode(path, stored)
+    refusal_reason = records_refusal_reason(identity, disk_history, reached)
     if refusal_reason:
         raise _refusal(path, refusal_reason)
-    return past
+    return disk_history
 
 
 def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord) -> tuple[DiskHistory, int]:
     reached = recover(path, env)
     with env.begin() as transaction:
         stored = transaction.get(KEY)
-    past = check_past(path, identity, stored, reached) or DiskHistory(identity.disk, ())
-    incarnation = max(identity.incarnation, past.incarnation) + 1
-    past = past.begin(Life(incarnation, 1 + secrets.randbelow(TOKEN_MAX), reached))
-    commit_all(env, {KEY: _encode(past)})
-    return past, reached
+    disk_history = check_disk_history(path, identity, stored, reached) or DiskHistory(identity.disk, ())
+    incarnation = max(identity.incarnation, disk_history.incarnation) + 1
+    disk_history = disk_history.begin(Incarnation(incarnation, 1 + secrets.randbelow(TOKEN_MAX), reached))
+    commit_all(env, {KEY: _encode(disk_history)})
+    return disk_history, reached
 
 
 def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
@@ -111,13 +111,13 @@ def _refusal(path: Path, refusal_reason: str) -> StorageError:
     )
 
 
-def _encode(past: DiskHistory) -> bytes:
-    return cbor.dumps([past.disk, [list(life) for life in past.lives]])
+def _encode(disk_history: DiskHistory) -> bytes:
+    return cbor.dumps([disk_history.disk, [list(each) for each in disk_history.incarnations]])
 
 
 def _decode(path: Path, stored: bytes) -> DiskHistory:
     try:
-        disk, lives = cbor.loads(unframe(KEY, stored))
-        return DiskHistory(disk, tuple(Life(*life) for life in lives))
+        disk, incarnations = cbor.loads(unframe(KEY, stored))
+        return DiskHistory(disk, tuple(Incarnation(*each) for each in incarnations))
     except (ProtocolError, ValueError, TypeError) as error:
         raise _refusal(path, f"are damaged ({error})") from error

@@ -5,7 +5,7 @@ the driver writes to it. A store promises only the following, and `epaxos.testin
 every store passes.
 
 1. `write` returns at once. The batch becomes durable later, whole or not at all, after every batch before it.
-2. `durable` is the sequence number (`mark`) of the newest batch that would survive a power cut. It only grows.
+2. `durable` is the sequence number (`write_seq`) of the newest batch that would survive a power cut. It only grows.
 3. `get` and `scan` show the records of durable batches. They may show those of later ones too.
 4. A store that cannot write stops for good: `durable` never moves again, and `failure` says why. If only free space is
    missing, it may wait for some instead.
@@ -36,7 +36,7 @@ class WriteBatch:
     """The records to store, as pairs of key and value."""
     drops: tuple[bytes, ...]
     """The keys to delete. Deletions apply after the puts."""
-    mark: int
+    write_seq: int
     """The writer's sequence number for this batch. It is above 0, and grows from batch to batch in one incarnation."""
 
 
@@ -73,8 +73,8 @@ class Store(abc.ABC):
     """An ordered key-value store for one replica's records. It is not thread-safe: one owner calls it."""
 
     @abc.abstractmethod
-    def write(self, group: WriteBatch) -> None:
-        """Queue a write batch, whose `mark` must exceed the last.
+    def write(self, batch: WriteBatch) -> None:
+        """Queue a write batch, whose `write_seq` must exceed the last.
 
         Raises StorageError if the store failed or is closed.
         """
@@ -82,7 +82,7 @@ class Store(abc.ABC):
     @property
     @abc.abstractmethod
     def durable(self) -> int:
-        """The `mark` of the newest durable write batch, or 0 before the first one since the store was opened."""
+        """The `write_seq` of the newest durable write batch, or 0 before the first one since the store was opened."""
 
     @property
     @abc.abstractmethod
@@ -136,12 +136,12 @@ class LiveStore(Store):
         """The most space that the records may take."""
 
     @property
-    def room(self) -> FreeSpace:
-        """The free space, as of the last sync or `look_for_room`."""
+    def free_space(self) -> FreeSpace:
+        """The free space, as of the last sync or `measure_free_space`."""
         left_bytes = max(0, self.max_bytes - self.used_bytes)
         return FreeSpace(left_bytes, left_bytes, self.max_bytes)
 
-    def look_for_room(self) -> None:
+    def measure_free_space(self) -> None:
         """Measure the free space again, and retry the writes that waited for some.
 
         The owner calls this periodically.
@@ -173,7 +173,7 @@ class Mounted(NamedTuple):
     """The parts of an open volume. They may be used only until it is closed."""
 
     store: LiveStore
-    past: DiskHistory
+    disk_history: DiskHistory
     """The disk's history. It includes this incarnation, which is already durable."""
     peer_records: PeerRecords
     """The records of the peers that were met with this volume."""

@@ -92,8 +92,8 @@ class Table:
         self.used_bytes = self._reach()
         """The size of the map up to its last used page. It includes free pages, which LMDB reuses."""
         self._free_bytes = self._free()
-        self.room = self._measure()
-        """The free space as of the last commit or `look_for_room`."""
+        self.free_space = self._measure()
+        """The free space as of the last commit or `measure_free_space`."""
         with contextlib.ExitStack() as held:
             held.callback(env.close)
             self._watch = SyncWatch(Path(self._path) / DATA_FILE)
@@ -192,10 +192,10 @@ class Table:
         """Raise StorageError if damage hides records."""
         _check_count(self._env)
 
-    def look_for_room(self) -> None:
-        """As `LiveStore.look_for_room`."""
+    def measure_free_space(self) -> None:
+        """As `LiveStore.measure_free_space`."""
         with contextlib.suppress(OSError):  # the next write reports the error
-            self.room = self._measure()
+            self.free_space = self._measure()
 
     def _measure(self) -> FreeSpace:
         found = os.statvfs(self._path)
@@ -267,7 +267,7 @@ class Table:
             pass
         self.used_bytes = self._reach()
         self._free_bytes = self._free()
-        self.look_for_room()
+        self.measure_free_space()
         self.durable += 1
         self._wake()
 
@@ -290,9 +290,9 @@ class Table:
         value.
         """
         self._free_bytes = 0
-        self.look_for_room()
+        self.measure_free_space()
         if error.code == errno.EIO:  # LMDB also reports a short write as EIO
-            return self.room.disk_bytes < NEARLY_FULL_BYTES and not self._watch.has_lost()
+            return self.free_space.disk_bytes < NEARLY_FULL_BYTES and not self._watch.has_lost()
         return isinstance(error, lmdb.MapFullError) or error.code in (errno.ENOSPC, errno.EDQUOT)
 
     def _grow(self) -> None:

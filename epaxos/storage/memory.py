@@ -18,7 +18,7 @@ from typing import Final
 
 from epaxos.errors import StorageError
 from epaxos.storage.interface import Store, WriteBatch
-from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_group, check_key, spoiled
+from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, spoiled
 from epaxos.storage.stages import POSITION, Stages
 from epaxos.storage.wal import Placed, Position, Records, Wal, unapplied
 
@@ -40,7 +40,7 @@ class MemoryDisk(Store):
         self._keys: list[bytes] = []
         """The keys of the table, in order."""
         self._log = bytearray(LOG_BYTES)
-        self._life = 0
+        self._incarnation_id = 0
         """The WAL's id for this incarnation (`Wal.life`). Here it is a counter rather than a random number."""
         self._failure: StorageError | None = None
         self._closed = False
@@ -48,30 +48,30 @@ class MemoryDisk(Store):
 
     def _begin(self, applied: int) -> None:
         """Begin an incarnation on a table that has all write batches up to the sequence number `applied`."""
-        self._life += 1
-        self._stages = Stages(Wal(self._life, LOG_BYTES, page_bytes=PAGE_BYTES), applied)
+        self._incarnation_id += 1
+        self._stages = Stages(Wal(self._incarnation_id, LOG_BYTES, page_bytes=PAGE_BYTES), applied)
         self._queue: deque[Placed] = deque()
         """The write batches that have a place in the WAL, and are not written yet."""
         self._committing: Records | None = None
         """The commit of the table that is under way."""
         self._unsynced: deque[int] = deque()
-        """The `mark` of each write batch that is not durable, oldest first."""
+        """The `write_seq` of each write batch that is not durable, oldest first."""
         self.newest = 0
-        """The `mark` of the newest write batch, or 0 before the first of this incarnation."""
+        """The `write_seq` of the newest write batch, or 0 before the first of this incarnation."""
         self._durable = 0
         self._write_log(self._stages.open())
         self._put({POSITION: self._stages.position.encode()})
 
     # -- the store
 
-    def write(self, group: WriteBatch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         self._check_open()
         if self._failure is not None:
             raise StorageError(str(self._failure)) from self._failure
-        check_group(group, self.newest)
-        self.newest = group.mark
-        self._unsynced.append(group.mark)
-        self._stages.write(group)
+        check_write_batch(batch, self.newest)
+        self.newest = batch.write_seq
+        self._unsynced.append(batch.write_seq)
+        self._stages.write(batch)
         self._queue.extend(self._stages.place())
 
     @property
@@ -116,7 +116,7 @@ class MemoryDisk(Store):
 
     @property
     def unsynced(self) -> tuple[int, ...]:
-        """The `mark` of each write batch that a power cut could lose, oldest first."""
+        """The `write_seq` of each write batch that a power cut could lose, oldest first."""
         return tuple(self._unsynced)
 
     def fit_log(self, *, has_room: bool) -> None:
@@ -124,7 +124,7 @@ class MemoryDisk(Store):
         self._stages.log.has_room = has_room
 
     def sync(self, upto: int | None = None) -> int:
-        """Make the write batches up to and including the `mark` `upto` durable, or all of them. Return `durable`.
+        """Make the write batches up to and including the `write_seq` `upto` durable, or all of them. Return `durable`.
 
         Does nothing once the disk has failed. Raises StorageError when it is closed.
         """
@@ -156,15 +156,15 @@ class MemoryDisk(Store):
             self._put(self._committing)  # the commit took effect, and the power failed before it was reported
         for number, placed in enumerate(self._queue):
             self._tear(placed, number)
-        next_life = MemoryDisk.__new__(MemoryDisk)
-        next_life.__dict__.update(self.__dict__)
-        next_life._failure, next_life._closed = None, False
-        next_life._recover()
+        restarted = MemoryDisk.__new__(MemoryDisk)
+        restarted.__dict__.update(self.__dict__)
+        restarted._failure, restarted._closed = None, False
+        restarted._recover()
         empty = MemoryDisk()
         self._table, self._keys, self._log = empty._table, empty._keys, empty._log
         self._unsynced.clear()
         self._closed = True
-        return next_life
+        return restarted
 
     def _recover(self) -> None:
         """Apply the WAL to the table, and begin a new incarnation."""
@@ -188,11 +188,11 @@ class MemoryDisk(Store):
 
     def copy(self) -> MemoryDisk:
         """Return an independent disk in the same state. The two share only their immutable values."""
-        twin = MemoryDisk.__new__(MemoryDisk)
-        twin.__dict__.update(self.__dict__)
-        twin._table, twin._keys, twin._log = self._table.copy(), self._keys.copy(), self._log.copy()
-        twin._queue, twin._unsynced, twin._stages = self._queue.copy(), self._unsynced.copy(), self._stages.copy()
-        return twin
+        clone = MemoryDisk.__new__(MemoryDisk)
+        clone.__dict__.update(self.__dict__)
+        clone._table, clone._keys, clone._log = self._table.copy(), self._keys.copy(), self._log.copy()
+        clone._queue, clone._unsynced, clone._stages = self._queue.copy(), self._unsynced.copy(), self._stages.copy()
+        return clone
 
     def fail(self, why: str) -> None:
         """Make all later writes fail with the reason `why`, as on a full or broken disk."""

@@ -32,33 +32,33 @@ def check_key(key: bytes) -> None:
         raise ValueError(f"a key of {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
 
 
-def check_group(group: WriteBatch, newest_mark: int) -> int:
+def check_write_batch(batch: WriteBatch, newest_seq: int) -> int:
     """Validate a write batch, and return the size of its keys and values in bytes.
 
-    Raises ValueError if its `mark` is not above `newest_mark`, or a key is out of bounds. So the faulty caller gets the
-    error, rather than a background thread that could only stop the replica.
+    Raises ValueError if its `write_seq` is not above `newest_seq`, or a key is out of bounds. So the faulty caller gets
+    the error, rather than a background thread that could only stop the replica.
     """
-    if group.mark <= newest_mark:
-        raise ValueError(f"mark {group.mark} after mark {newest_mark}: marks grow from group to group")
-    return group_bytes(group)
+    if batch.write_seq <= newest_seq:
+        raise ValueError(f"mark {batch.write_seq} after mark {newest_seq}: marks grow from group to group")
+    return write_batch_bytes(batch)
 
 
-def py_group_bytes(group: WriteBatch) -> int:
+def py_write_batch_bytes(batch: WriteBatch) -> int:
     """Return the size in bytes of a write batch's keys and values.
 
     Raises ValueError for a key that is out of bounds.
     """
     size_bytes = 0
-    for key, value in group.puts:
+    for key, value in batch.puts:
         check_key(key)
         size_bytes += len(key) + len(value)
-    for key in group.drops:
+    for key in batch.drops:
         check_key(key)
         size_bytes += len(key)
     return size_bytes
 
 
-group_bytes = choose("records", "group_bytes", py_group_bytes)
+write_batch_bytes = choose("records", "write_batch_bytes", py_write_batch_bytes)
 
 
 def frame(key: bytes, value: bytes) -> bytes:

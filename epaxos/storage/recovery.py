@@ -26,7 +26,7 @@ def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, in
     numbers begin at `counted`, the number of LMDB transactions. Raises StorageError as `unapplied` does.
     """
     position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
-    if not position.life:
+    if not position.incarnation_id:
         return {}, position.applied
     file = path / LOG_FILE
     return unapplied(file, file.read_bytes() if file.exists() else b"", position)

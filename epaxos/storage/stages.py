@@ -118,7 +118,7 @@ class Stages:
     @property
     def position(self) -> Position:
         """The position that the table stores when it has all durable write batches."""
-        return Position(self.log.life, self.durable)
+        return Position(self.log.incarnation_id, self.durable)
 
     @property
     def sealed(self) -> Position:
@@ -126,16 +126,16 @@ class Stages:
         assert self._applied == self.newest, "the log has what the table lacks"
         return Position(0, self._applied)
 
-    def write(self, group: WriteBatch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         """Queue a write batch under the next sequence number."""
         self.newest += 1
-        self._held.append((self.newest, group))
+        self._held.append((self.newest, batch))
 
     def place(self) -> Iterator[Placed]:
         """Yield the queued write batches that fit into the WAL now, in order. The caller must write them."""
         while self._held:
-            sequence, group = self._held[0]
-            placed = self.log.place(group, sequence, self.durable)
+            sequence, batch = self._held[0]
+            placed = self.log.place(batch, sequence, self.durable)
             if placed is None:
                 return
             self._placed.append(self._held.popleft())
@@ -144,10 +144,10 @@ class Stages:
     def logged(self, sequence: int) -> None:
         """Record that the WAL durably holds all write batches up to this sequence number, and show them to reads."""
         while self._placed and self._placed[0][0] <= sequence:
-            self.durable, group = self._placed.popleft()
-            self._recent.records.update(group.puts)
-            if group.drops:
-                self._recent.records.update(dict.fromkeys(group.drops))
+            self.durable, batch = self._placed.popleft()
+            self._recent.records.update(batch.puts)
+            if batch.drops:
+                self._recent.records.update(dict.fromkeys(batch.drops))
 
     def take(self, *, at_once: bool = False) -> Records | None:
         """Return the records for the table's next commit, or None if a commit is in progress or none is needed yet.
@@ -180,11 +180,11 @@ class Stages:
 
     def copy(self) -> Stages:
         """Return an independent copy in the same state."""
-        twin = copy.copy(self)
-        twin.log = self.log.copy()
-        twin._held, twin._placed = self._held.copy(), self._placed.copy()
-        twin._recent = Memtable(self._recent.records.copy())
-        return twin
+        clone = copy.copy(self)
+        clone.log = self.log.copy()
+        clone._held, clone._placed = self._held.copy(), self._placed.copy()
+        clone._recent = Memtable(self._recent.records.copy())
+        return clone
 
     # -- reading
 

@@ -12,9 +12,9 @@ is::
 
 All integers are little-endian. The checksum covers everything after it. No key is empty, so zeros end the records.
 
-**Old batches.** The ring is overwritten, so old batches follow the newest one. `life` identifies the incarnation, and
-is drawn at random at every start. `sequence` grows by one from batch to batch. An old batch has another `life` or a
-lower `sequence`, so it is never mistaken for a new one.
+**Old batches.** The ring is overwritten, so old batches follow the newest one. `incarnation_id` identifies the
+incarnation, and is drawn at random at every start. `sequence` grows by one from batch to batch. An old batch has
+another `incarnation_id` or a lower `sequence`, so it is never mistaken for a new one.
 
 **Torn or damaged.** `synced` is the newest sequence number that was durable when the batch was written. A gap above
 every `synced` is treated as a write that the crash interrupted, and recovery ends there. A gap at or below one is a
@@ -35,19 +35,19 @@ from epaxos.checksum import crc32
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
 from epaxos.storage.interface import WriteBatch
-from epaxos.storage.records import group_bytes
+from epaxos.storage.records import write_batch_bytes
 
 PAGE_BYTES: Final = 4096
 """The unit in which a disk writes. With a smaller page, a write would need a read first."""
 
-GROUPS_MIN: Final = 4
+BATCHES_MIN: Final = 4
 """The ring grows to at least this multiple of the largest write batch that it holds. So the next batch fits, whichever
 one `Wal.free` has kept."""
-GROUPS_USUAL: Final = 16
+BATCHES_USUAL: Final = 16
 """The multiple that applies instead if the disk has enough free space. With less, the table would commit, with two
 syncs, after every other large write batch."""
 GROWTH_MAX: Final = 8
-"""`GROUPS_USUAL` grows the ring to at most this multiple of its initial size."""
+"""`BATCHES_USUAL` grows the ring to at most this multiple of its initial size."""
 
 LARGE_BYTES: Final = 1 << 15
 """From this size on, copying a value costs more than a system call for it."""
@@ -64,8 +64,8 @@ _DELETED: Final = (1 << 32) - 1
 class Position(NamedTuple):
     """The part of the WAL that the table has applied. The table stores it in the same transaction as those records."""
 
-    life: int
-    """The `Wal.life` of the incarnation whose write batches the table may lack, or 0 if it lacks none."""
+    incarnation_id: int
+    """The `Wal.incarnation_id` of the incarnation whose write batches the table may lack, or 0 if it lacks none."""
     applied: int
     """The newest sequence number that the table has. That incarnation's WAL holds this write batch, or a newer one."""
 
@@ -110,8 +110,8 @@ class _Kept(NamedTuple):
 class Wal:
     """Allocates places in the ring for the write batches of one incarnation. A batch keeps its place until `free`."""
 
-    def __init__(self, life: int, size_bytes: int, *, page_bytes: int = PAGE_BYTES) -> None:
-        self.life = life
+    def __init__(self, incarnation_id: int, size_bytes: int, *, page_bytes: int = PAGE_BYTES) -> None:
+        self.incarnation_id = incarnation_id
         """The id of this incarnation in the WAL, never 0. It is independent of the token of the rollback check."""
         self.size_bytes = size_bytes
         """The current size of the ring. It grows for large write batches, and shrinks again in `free`."""
@@ -126,12 +126,12 @@ class Wal:
         self._kept: deque[_Kept] = deque()
         """The write batches that must not be overwritten, oldest first."""
 
-    def place(self, group: WriteBatch, sequence: int, synced: int) -> Placed | None:
+    def place(self, batch: WriteBatch, sequence: int, synced: int) -> Placed | None:
         """Allocate a place for a write batch, and return it encoded. Return None while the ring has no space for it."""
-        used_bytes = _HEAD.size + _ENTRY.size * (len(group.puts) + len(group.drops)) + group_bytes(group)
+        used_bytes = _HEAD.size + _ENTRY.size * (len(batch.puts) + len(batch.drops)) + write_batch_bytes(batch)
         pages = -(-used_bytes // self._page_bytes)
         size_bytes = pages * self._page_bytes
-        if size_bytes * GROUPS_USUAL > self.size_bytes:
+        if size_bytes * BATCHES_USUAL > self.size_bytes:
             self.size_bytes = max(self.size_bytes, self._ring_bytes(size_bytes))
         offset = self._room(size_bytes)
         if offset is None:
@@ -139,7 +139,9 @@ class Wal:
         self._kept.append(_Kept(sequence, offset, size_bytes))
         self.used_bytes += size_bytes
         self._at = offset + size_bytes
-        return Placed(offset, encode_group(group, size_bytes, pages, self.life, sequence, synced), sequence)
+        return Placed(
+            offset, encode_write_batch(batch, size_bytes, pages, self.incarnation_id, sequence, synced), sequence
+        )
 
     def free(self, upto: int) -> None:
         """Allow the write batches up to the sequence number `upto` to be overwritten, except for the newest of them.
@@ -149,18 +151,18 @@ class Wal:
         kept = self._kept
         while len(kept) > 1 and kept[1].sequence <= upto:
             self.used_bytes -= kept.popleft().size_bytes
-        self.size_bytes = self._ring_bytes(max([group.size_bytes for group in kept], default=0))
+        self.size_bytes = self._ring_bytes(max([batch.size_bytes for batch in kept], default=0))
 
     def copy(self) -> Wal:
         """Return an independent copy with the same write batches in the same places."""
-        twin = copy.copy(self)
-        twin._kept = self._kept.copy()
-        return twin
+        clone = copy.copy(self)
+        clone._kept = self._kept.copy()
+        return clone
 
     def _ring_bytes(self, largest_bytes: int) -> int:
         """Return the size that the ring should have if its largest write batch takes `largest_bytes`."""
-        usual_bytes = min(largest_bytes * GROUPS_USUAL, self._least_bytes * GROWTH_MAX) if self.has_room else 0
-        return max(self._least_bytes, usual_bytes, largest_bytes * GROUPS_MIN)
+        usual_bytes = min(largest_bytes * BATCHES_USUAL, self._least_bytes * GROWTH_MAX) if self.has_room else 0
+        return max(self._least_bytes, usual_bytes, largest_bytes * BATCHES_MIN)
 
     def _room(self, size_bytes: int) -> int | None:
         """Return the offset of the next free, contiguous `size_bytes`, or None. A batch never wraps around."""
@@ -172,14 +174,14 @@ class Wal:
         return 0 if size_bytes <= begin else None
 
 
-def py_encode_group(
-    group: WriteBatch, size_bytes: int, pages: int, life: int, sequence: int, synced: int
+def py_encode_write_batch(
+    batch: WriteBatch, size_bytes: int, pages: int, incarnation_id: int, sequence: int, synced: int
 ) -> list[bytes]:
     """Encode a write batch as `Placed.parts`, padded with zeros to `size_bytes`."""
-    parts = [_HEAD.pack(0, pages, life, sequence, synced)[_CRC_BYTES:]]
-    for key, value in group.puts:
+    parts = [_HEAD.pack(0, pages, incarnation_id, sequence, synced)[_CRC_BYTES:]]
+    for key, value in batch.puts:
         parts += (_ENTRY.pack(len(key), len(value)), key, value)
-    for key in group.drops:
+    for key in batch.drops:
         parts += (_ENTRY.pack(len(key), _DELETED), key)
     parts.append(bytes(size_bytes - _CRC_BYTES - sum(map(len, parts))))
     crc = 0
@@ -196,7 +198,7 @@ def py_encode_group(
     return [*joined, b"".join(small)]
 
 
-encode_group = choose("records", "encode_group", py_encode_group)
+encode_write_batch = choose("records", "encode_write_batch", py_encode_write_batch)
 
 
 # ------------------------------------------------------------------------------------------------------ after a crash
@@ -218,7 +220,7 @@ def unapplied(
     Raises StorageError if this WAL does not belong to the table, or lacks a write batch that was durable. `path` only
     names the WAL in that error.
     """
-    found = {group.sequence: group for group in groups(data, position.life, page_bytes)}
+    found = {batch.sequence: batch for batch in write_batches(data, position.incarnation_id, page_bytes)}
     if max(found, default=-1) < position.applied:
         raise StorageError(
             f"{path}: this is not the write-ahead log of the records beside it: it is missing, an older copy, or that "
@@ -229,7 +231,7 @@ def unapplied(
     while newest + 1 in found:
         newest += 1
         records.update(found[newest].records)
-    if newest < max(group.synced for group in found.values()):
+    if newest < max(batch.synced for batch in found.values()):
         raise StorageError(
             f"{path}: group {newest + 1} was on this disk and is damaged, or gone. Acknowledged writes may be lost "
             f"with it, so {LOST}. Do not copy another replica's directory over it"
@@ -237,14 +239,15 @@ def unapplied(
     return records, newest
 
 
-def groups(data: bytes | bytearray, life: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:
-    """Yield the intact write batches of the incarnation `life`, in the order of the file, not of their sequence."""
+def write_batches(data: bytes | bytearray, incarnation_id: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:
+    """Yield the intact write batches of the incarnation `incarnation_id`, in the order of the file, not of their
+    sequence."""
     view = memoryview(data)
     at = 0
     while at + _HEAD.size <= len(view):
-        crc, pages, its_life, sequence, synced = _HEAD.unpack_from(view, at)
+        crc, pages, its_id, sequence, synced = _HEAD.unpack_from(view, at)
         end = at + pages * page_bytes
-        if its_life == life and at < end <= len(view) and crc32(view[at + _CRC_BYTES : end]) == crc:
+        if its_id == incarnation_id and at < end <= len(view) and crc32(view[at + _CRC_BYTES : end]) == crc:
             yield Found(sequence, synced, _decode(view[at + _HEAD.size : end]))
             at = end
         else:

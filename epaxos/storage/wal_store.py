@@ -31,7 +31,7 @@ from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.interface import FreeSpace, LiveStore, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
-from epaxos.storage.records import check_group, check_key, frame, unframe
+from epaxos.storage.records import check_key, check_write_batch, frame, unframe
 from epaxos.storage.recovery import LOG_FILE, missing
 from epaxos.storage.stages import HIDDEN, POSITION, Memtable, Stages
 from epaxos.storage.syncs import sync_directory
@@ -43,14 +43,14 @@ LOG_BYTES: Final = 1 << 21
 delays the WAL and the clients' replies, for 0.1 s."""
 
 ROOMY_BYTES: Final = 1 << 28
-"""With less free space than this, the WAL stays small. `WalStore.room` does not count the records in the WAL, so moving
-many of them to the table could use up the disk's reserve."""
+"""With less free space than this, the WAL stays small. `WalStore.free_space` does not count the records in the WAL, so
+moving many of them to the table could use up the disk's reserve."""
 
 BACKLOG_BYTES_MAX: Final = 1 << 28
 """The most bytes that may wait for the disk. Too small: a pause of the disk stops the replica. Too large: memory runs
 out."""
 
-GROUP_BYTES: Final = 256
+WRITE_BATCH_BYTES: Final = 256
 """The overhead that is counted for each waiting write batch, so that the backlog also bounds empty ones."""
 
 
@@ -59,7 +59,7 @@ class _Waiting(NamedTuple):
     """The accounting entry of a write batch that is not durable yet."""
 
     sequence: int
-    mark: int
+    write_seq: int
     records: int
     size_bytes: int
 
@@ -112,7 +112,7 @@ class WalStore(LiveStore):
         self._waiting: deque[_Waiting] = deque()
         self._backlog_bytes = 0
         self._newest = 0
-        """The `mark` of the newest write batch that was passed to `write`."""
+        """The `write_seq` of the newest write batch that was passed to `write`."""
         self._durable = 0
         self._handed = 0
         """The number of the newest commit that `_pass_on` has handed to the table."""
@@ -169,24 +169,26 @@ class WalStore(LiveStore):
 
     # -- the store
 
-    def write(self, group: WriteBatch) -> None:
-        """As `Store.write`. Raises ValueError if the batch's `mark` does not grow, or a key is out of bounds."""
+    def write(self, batch: WriteBatch) -> None:
+        """As `Store.write`. Raises ValueError if the batch's `write_seq` does not grow, or a key is out of bounds."""
         self._check_open()
         if self._failure is not None:
             raise StorageError(str(self._failure)) from self._failure
-        size_bytes = check_group(group, self._newest) + GROUP_BYTES
+        size_bytes = check_write_batch(batch, self._newest) + WRITE_BATCH_BYTES
         if self._backlog_bytes + size_bytes > self._backlog_bytes_max:
             self._failure = _overrun(self._path, self._backlog_bytes, self._backlog_bytes_max)
             os.eventfd_write(self._wake_fd, 1)
             raise self._failure
-        self._newest = group.mark
+        self._newest = batch.write_seq
         self._backlog_bytes += size_bytes
         try:
-            self._stages.write(group)
+            self._stages.write(batch)
         except BaseException as error:  # no part of a write batch may reach the table
             self._fail_by(error)
             raise
-        self._waiting.append(_Waiting(self._stages.newest, group.mark, len(group.puts) + len(group.drops), size_bytes))
+        self._waiting.append(
+            _Waiting(self._stages.newest, batch.write_seq, len(batch.puts) + len(batch.drops), size_bytes)
+        )
         self._pass_on()
 
     @property
@@ -267,14 +269,14 @@ class WalStore(LiveStore):
         return self._table.max_bytes
 
     @property
-    def room(self) -> FreeSpace:
-        return self._table.room
+    def free_space(self) -> FreeSpace:
+        return self._table.free_space
 
-    def look_for_room(self) -> None:
-        """As `LiveStore.look_for_room`."""
+    def measure_free_space(self) -> None:
+        """As `LiveStore.measure_free_space`."""
         self._check_open()
         self._wal.retry()
-        self._table.look_for_room()
+        self._table.measure_free_space()
         self._fit_ring()
 
     @property
@@ -296,7 +298,7 @@ class WalStore(LiveStore):
     # -- inside
 
     def _fit_ring(self) -> None:
-        self._ring.has_room = self._table.room.free_bytes >= ROOMY_BYTES
+        self._ring.has_room = self._table.free_space.free_bytes >= ROOMY_BYTES
 
     def _note(self) -> None:
         """Clear the eventfd, and process the progress of both stages if it was signalled."""
@@ -316,7 +318,7 @@ class WalStore(LiveStore):
             _, self._durable, records, size_bytes = self._waiting.popleft()
             self._backlog_bytes -= size_bytes
             self._records += records
-            self._stored_bytes += size_bytes - GROUP_BYTES
+            self._stored_bytes += size_bytes - WRITE_BATCH_BYTES
         if self._stages.is_taking and self._table.durable >= self._handed:
             self._fit_ring()
             self._stages.taken()
@@ -349,8 +351,8 @@ class WalStore(LiveStore):
 
     def _commit(self, records: Records) -> None:
         """Commit records to the table, and block until they are durable. Raises StorageError if that fails."""
-        mark = self._table.take(records)
-        while self._table.durable < mark:
+        write_seq = self._table.take(records)
+        while self._table.durable < write_seq:
             self._wait()
 
     def _wait(self) -> None:

@@ -28,7 +28,7 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import PyKv
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import NUMBER, Message, value, wire
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import (
     Durable,
     LogView,
@@ -121,7 +121,7 @@ class Site:
     up: bool = True
     notes: list[Note] = field(default_factory=list)
     """The notes of the protocol in this life."""
-    groups: list[SccIds] = field(default_factory=list)
+    sccs: list[SccIds] = field(default_factory=list)
     """The groups that executed, in order, those of earlier lives first."""
     replayed: int = 0
     """The number of groups from earlier lives."""
@@ -197,12 +197,12 @@ class ByHand:
         rng = random.Random(i) if self._forks is None else self._forks[f"core.{i}"]
         preferred = None if self.preferred is None else LETTERS[self.preferred]
         build = builder(self.limits, self.retry_us, rng, preferred, eager=self.eager)
-        groups: list[SccIds] = []
+        sccs: list[SccIds] = []
 
         def watched(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:
             protocol, executor = build(configuration, lane, log)
             self.configurations[configuration.epoch] = configuration
-            return protocol, self.lend_executor(i, incarnation, self._watch(i, configuration.epoch, executor, groups))
+            return protocol, self.lend_executor(i, incarnation, self._watch(i, configuration.epoch, executor, sccs))
 
         engine = Engine(
             me=i,
@@ -218,9 +218,9 @@ class ByHand:
             source=self.sources.get(i),
             linked=set(range(self.founding.n)) - {i} if i < self.founding.n and incarnation == 1 else (),
         )
-        return Site(engine, disk, machine, incarnation, up=incarnation > 0, groups=groups)
+        return Site(engine, disk, machine, incarnation, up=incarnation > 0, sccs=sccs)
 
-    def _watch(self, i: ReplicaId, epoch: int, executor: Executor, groups: list[SccIds]) -> Executor:
+    def _watch(self, i: ReplicaId, epoch: int, executor: Executor, sccs: list[SccIds]) -> Executor:
         """Record the decisions of an executor, and its groups up to the Stop. The recorded ids have their epoch."""
         stops: set[InstanceId] = set()
 
@@ -230,9 +230,9 @@ class ByHand:
                 stops.add(id_)
 
         def executed(found: Iterable[SccIds]) -> None:
-            for group in found:
-                groups.append([id_._replace(epoch=epoch) for id_ in group])
-                if not stops.isdisjoint(group):
+            for scc in found:
+                sccs.append([id_._replace(epoch=epoch) for id_ in scc])
+                if not stops.isdisjoint(scc):
                     break
 
         return WatchedExecutor(executor, decided=decided, executed=executed)
@@ -295,7 +295,7 @@ class ByHand:
         if self.unread[i] and not site.last.peers_wait:
             unread, self.unread[i] = self.unread[i], []
             self.turn(i, *unread)
-        if site.up and site.engine.history.following is not None and site.last.wake_us == now_us:
+        if site.up and site.engine.epoch_log.following is not None and site.last.wake_us == now_us:
             self.turn(i)
         return out
 
@@ -327,7 +327,7 @@ class ByHand:
 
     def successor(self, i: ReplicaId, sites: Iterable[ReplicaId] | None, protocol: str | None) -> Configuration:
         """Return the configuration that `change` would propose."""
-        present = self.sites[i].engine.history.current.configuration
+        present = self.sites[i].engine.epoch_log.current.configuration
         return present.successor(voters=None if sites is None else voters_of(present, sites), protocol=protocol)
 
     def renew(self, i: ReplicaId) -> None:
@@ -351,33 +351,38 @@ class ByHand:
         self,
         i: ReplicaId,
         *commands: Command,
-        stream: int = 1,
+        connection_id: int = 1,
         timeout_us: int = FOREVER_US,
         waiter: Waiter | None = None,
     ) -> Waiter:
         """Submit commands in one run at site `i`. Returns the waiter, a new one unless it is given."""
         waiter = waiter or Waiter()
-        self.submit_run(
-            i, encode_run(SECRET, commands), waiter, count=len(commands), stream=stream, timeout_us=timeout_us
+        self.submit_packed(
+            i,
+            pack_commands(SECRET, commands),
+            waiter,
+            count=len(commands),
+            connection_id=connection_id,
+            timeout_us=timeout_us,
         )
         return waiter
 
-    def submit_run(
+    def submit_packed(
         self,
         i: ReplicaId,
-        run: bytes,
+        packed: bytes,
         waiter: submission.Waiter,
         *,
         count: int = 1,
-        stream: int = 1,
+        connection_id: int = 1,
         timeout_us: int = FOREVER_US,
     ) -> None:
         """Submit a run that holds `count` commands."""
-        self.turn(i, Submit(waiter, stream, run, count, self.clock_us(i) + timeout_us))
+        self.turn(i, Submit(waiter, connection_id, packed, count, self.clock_us(i) + timeout_us))
 
-    def read_here(self, i: ReplicaId, run: bytes, waiter: Waiter, *, count: int = 1, stream: int = 1) -> None:
+    def read_here(self, i: ReplicaId, packed: bytes, waiter: Waiter, *, count: int = 1, connection_id: int = 1) -> None:
         """Have site `i` alone answer a run that holds `count` commands, all of which only read."""
-        self.turn(i, StaleRead(waiter, stream, run, count, self.clock_us(i) + FOREVER_US, waiter.aged))
+        self.turn(i, StaleRead(waiter, connection_id, packed, count, self.clock_us(i) + FOREVER_US, waiter.aged))
 
     def cancel(self, i: ReplicaId, waiter: submission.Waiter, only: int | None = None) -> None:
         """Cancel the commands of a client that goes away, or only the one at that position."""
@@ -498,7 +503,7 @@ class ByHand:
 
     def damage(self, i: ReplicaId, command: Command) -> None:
         """Apply a command to the machine of site `i` alone, as damaged memory would."""
-        self.sites[i].machine.apply_batch(Batch.of(BatchNumber(i, 0, 0), encode_run(SECRET, [command])), ())
+        self.sites[i].machine.apply_batch(Batch.of(BatchNumber(i, 0, 0), pack_commands(SECRET, [command])), ())
 
     def reset_state(self, i: ReplicaId, *, undo: bool = False) -> None:
         """Do what `epaxos reset-state` does, to a site that is down."""

@@ -81,7 +81,7 @@ class DiskBehind(NamedTuple):
     percent: int
 
 
-class DiskRoom(NamedTuple):
+class DiskSpace(NamedTuple):
     """The disk of `site` has that much free space."""
 
     site: ReplicaId
@@ -180,7 +180,7 @@ Event = (
     | HoldDisk
     | Sync
     | DiskBehind
-    | DiskRoom
+    | DiskSpace
     | Crash
     | Restart
     | LinkUp

@@ -272,21 +272,21 @@ def _compare(
 
 def _check_saves(make: Make, drawn: Sequence[Proposal], expected: tuple[list[bytes], tuple[bytes, ...]]) -> int:
     """At some places save, load elsewhere, and continue with both."""
-    twin = None
+    clone = None
     every = max(1, len(drawn) // _ROUND_TRIPS)
     count = 0
     with new(make) as machine, ExitStack() as twins:
         for at, proposal in enumerate(drawn):
             if at % every == 0:
                 chunks = save(machine)
-                if twin is not None and save(twin) != chunks:
+                if clone is not None and save(clone) != chunks:
                     text = "a loaded machine, given the same commands, comes to another state"
-                    raise MachineFault("save and load", f"{text}\n{_states(chunks, save(twin))}\n{_after(drawn[:at])}")
+                    raise MachineFault("save and load", f"{text}\n{_states(chunks, save(clone))}\n{_after(drawn[:at])}")
                 _check_round_trip(make, chunks, save(machine), expected[1], drawn[:at])
-                twin = twins.enter_context(_loaded(make, chunks))
+                clone = twins.enter_context(_loaded(make, chunks))
                 count += 1
-            assert twin is not None
-            reply, other = apply(machine, proposal.command), apply(twin, proposal.command)
+            assert clone is not None
+            reply, other = apply(machine, proposal.command), apply(clone, proposal.command)
             if reply != expected[0][at]:
                 text = f"loading a snapshot changed the saved machine: {_short(proposal.command)} is now answered"
                 raise MachineFault("save and load", f"{text} {_short(reply)}, not {_short(expected[0][at])}")

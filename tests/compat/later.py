@@ -21,5 +21,5 @@ def shout(call: Call) -> bytes:
 
 if __name__ == "__main__":
     operation(SHOUT, since=NEWEST_VERSION)(shout)
-    TABLE[b"shout"] = Spec("shout", 2, ("write",), (1, 1, 1), "string", "2", "Shout", Shape.WORDS, SHOUT)
+    TABLE[b"shout"] = Spec("shout", 2, ("write",), (1, 1, 1), "string", "2", "Shout", Shape.ARGS, SHOUT)
     main()

@@ -16,7 +16,7 @@ import hiredis
 
 from tests.e2e.redis_clock import SharedClock
 from tests.e2e.redis_corpus import DIFFERENCES, conversations
-from tests.e2e.redis_lifetimes import Lifetimes
+from tests.e2e.redis_expiry import Lifetimes
 from tests.e2e.redis_pair import Talk, packed
 from tests.e2e.redis_stream import CHANNELS, Stream, Words
 

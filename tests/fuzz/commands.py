@@ -28,7 +28,7 @@ from epaxos.kv.machine import Kv, PyKv
 from epaxos.kv.parse.commands import packed_bytes, plan
 from epaxos.kv.parse.items import Blocking, ParseLimits
 from epaxos.kv.parse.table import TABLE
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.e2e.redis_corpus import conversations
 
 SCALED = {"STEPS": 20_000, "REPLY_BYTES": 1 << 16, "BATCH_BYTES": 1 << 17}
@@ -36,7 +36,7 @@ OVER = b"-ERR over budget"
 COMMAND_S = 1.0
 """The CPU time of a command under the scaled budget, with instrumentation."""
 LINES = 24
-_LIMITS = ParseLimits(key_bytes=65_535, value_bytes=1 << 16, run_commands=1, run_bytes=1 << 16)
+_LIMITS = ParseLimits(key_bytes=65_535, value_bytes=1 << 16, packed_commands=1, packed_bytes=1 << 16)
 _MANY = re.compile(rb"(.{0,8})([\^#%])(\d{1,5})", re.DOTALL)
 _EXTREME = b"9^4301 0^5000 a^30000 *a^500 ?^500 %300 -20000 33554431 1e4932 1e-4940 18446744073709551615 -0 nan"
 
@@ -100,7 +100,9 @@ def _commands(data: bytes) -> Iterator[Command]:
 
 
 def _batch(number: int, command: Command) -> Batch:
-    return Batch.of(BatchNumber(0, 1, number), encode_run(bytes(16), [command]), 0, 10**12 + 300 * number, LAST_VERSION)
+    return Batch.of(
+        BatchNumber(0, 1, number), pack_commands(bytes(16), [command]), 0, 10**12 + 300 * number, LAST_VERSION
+    )
 
 
 def check(data: bytes, command_s: float = float("inf")) -> list[bytes]:

@@ -18,11 +18,11 @@ from unittest.mock import patch
 
 from epaxos.command import WHOLE, Batch, Entry
 from epaxos.ids import BatchNumber
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.lua import run
 from epaxos.kv.machine import PyKv
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.fuzz.lua_programs import wild_program
 
 CORPUS: Final = Path(__file__).parents[1] / "e2e" / "lua_corpus.lua"
@@ -52,7 +52,7 @@ def words_of(data: bytes) -> tuple[bytes, ...]:
 
 def batch_of(words: tuple[bytes, ...], version: int = 3, number: int = 1) -> Batch:
     """Return a batch with one EVAL on the whole state."""
-    packed = encode_run(bytes(16), [(Entry(Op.EVAL, WHOLE, b"", pack_words(words)),)])
+    packed = pack_commands(bytes(16), [(Entry(Op.EVAL, WHOLE, b"", pack_args(words)),)])
     return Batch.of(BatchNumber(0, 1, number), packed, time_ms=1_700_000_000_000, version=version)
 
 

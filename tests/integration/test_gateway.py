@@ -22,7 +22,7 @@ from epaxos.kv.server.gateway import Gateway, serve_clients
 from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.shares import Shares
 from epaxos.observe.log import Log
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.security.users import Users
 from tests.support.fake_replica import FakeReplica, request
 from tests.support.gateway import LIMITS, connected, receive, receive_rest, settled
@@ -396,4 +396,4 @@ async def test_a_call_of_a_session_writes_what_it_reads(kind: list[bytes]) -> No
     call = Local([b"epaxos", b"call", handle, b"1", b"0", b"mget", b"a", b"b"])
     (asked,) = sessions.ask([call], replica, limits, scripts, shares, user)
     assert isinstance(asked, sessions.Asked)
-    assert [entry.flags & READ for entry in decode_run(asked.run)[0][:2]] == [0, 0]
+    assert [entry.flags & READ for entry in unpack_commands(asked.packed)[0][:2]] == [0, 0]

@@ -268,5 +268,5 @@ async def test_ten_thousand_clients_wait_for_nothing(autojump_clock: MockClock, 
     for client in clients:
         await client.aclose()
     await settled()
-    assert len(site.gateway.blocked_clients) == 0 and site.replica.news.waiting == {}
+    assert len(site.gateway.blocked_clients) == 0 and site.replica.notifications.waiting == {}
     assert trio.lowlevel.current_statistics().tasks_living == before

@@ -20,7 +20,7 @@ from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.transaction import MAX_WATCHED
-from epaxos.packing import decode_run, footprint, key_hash
+from epaxos.packing import footprint, key_hash, unpack_commands
 from tests.support.fake_replica import SECRET, FakeReplica, request
 from tests.support.gateway import connected, expect, receive, receive_rest, settled, words
 
@@ -211,7 +211,7 @@ async def test_a_transaction_that_writes_writes_all_of_its_keys() -> None:
         await expect(
             client, "multi; get a; set b 1; dbsize; exec", replies=OK + QUEUED * 3 + b"*3\r\n$-1\r\n+OK\r\n:1\r\n"
         )
-    reads, writes = (decode_run(each.run)[0] for each in replica.submitted)
+    reads, writes = (unpack_commands(each.run)[0] for each in replica.submitted)
     assert [entry.flags for entry in reads] == [READ] * 3
     assert [entry.flags for entry in writes] == [READ, 0, 0, READ | WHOLE]
 
@@ -221,7 +221,7 @@ async def test_a_watched_key_takes_a_place_in_the_footprint() -> None:
     async with connected(replica) as client:
         await expect(client, "watch w; multi; ping; exec", replies=OK * 2 + QUEUED + b"*1\r\n+PONG\r\n")
         await expect(client, "multi; ping; dbsize; exec", replies=OK + QUEUED * 2 + b"*2\r\n+PONG\r\n:0\r\n")
-    _, watched, whole = (decode_run(each.run)[0] for each in replica.submitted)
+    _, watched, whole = (unpack_commands(each.run)[0] for each in replica.submitted)
     assert [(entry.op, entry.flags, entry.key) for entry in watched] == [
         *((Op.EXEC, READ, b"w"), (Op.WATCH, 0, b"w"), (Op.SAY, 0, b"w")),
     ]

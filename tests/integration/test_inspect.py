@@ -16,7 +16,7 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.command import Entry
 from epaxos.config import Config
 from epaxos.kv.machine import Kv
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.storage.records import frame
 from tests.conftest import ClusterText
 from tests.support.cluster import History
@@ -33,7 +33,9 @@ def written(request: pytest.FixtureRequest, cluster_text: ClusterText, tmp_path:
     async def live(keys: list[bytes]) -> None:
         async with epaxos.open_replica(config, "CA", Kv(), data=tmp_path / "ca") as replica:
             for key in keys:
-                await replica.dispatcher.ask_run(encode_run(replica.config.secret, [(Entry(1, 0, key, b"value"),)]))
+                await replica.dispatcher.ask_packed(
+                    pack_commands(replica.config.secret, [(Entry(1, 0, key, b"value"),)])
+                )
 
     trio.run(live, [b"a", b"b"])
     trio.run(live, [b"c"])

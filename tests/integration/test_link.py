@@ -36,7 +36,7 @@ from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
-from epaxos.storage.identity import DiskHistory, Life, PeerRecord
+from epaxos.storage.identity import DiskHistory, Incarnation, PeerRecord
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.integration.network import LinkNetwork
 
@@ -109,7 +109,7 @@ class Node:
             hello=mine,
             roster=roster,
             names=NAMES,
-            past=DiskHistory(mine.disk, (Life(mine.incarnation, 1 + me, 0),)),
+            disk_history=DiskHistory(mine.disk, (Incarnation(mine.incarnation, 1 + me, 0),)),
             reached=lambda: 0,
             peer_records=disk,
         )

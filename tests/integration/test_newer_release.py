@@ -13,7 +13,7 @@ from epaxos.command import Command, Entry
 from epaxos.config import Config
 from epaxos.kv import replies
 from epaxos.kv.machine import PyKv
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.conftest import WITHIN_S, ClusterText
 from tests.support.cluster import running
 
@@ -39,8 +39,8 @@ async def test_older_replicas_stop_and_go_on_when_they_are_upgraded(
     started = iter(["CA", "VA", "IR", "VA", "VA", "IR"])
     config = Config.parse(cluster_text(3))
     async with trio.open_nursery() as nursery, running(config, lambda: installed[next(started)]()) as cluster:
-        run = encode_run(cluster.replicas["CA"].config.secret, [(Entry(NEW_OP, 0, b"k", b"v"),)])
-        nursery.start_soon(partial(cluster.replicas["CA"].dispatcher.ask_run, run))
+        run = pack_commands(cluster.replicas["CA"].config.secret, [(Entry(NEW_OP, 0, b"k", b"v"),)])
+        nursery.start_soon(partial(cluster.replicas["CA"].dispatcher.ask_packed, run))
         for name in ("VA", "IR"):
             with trio.fail_after(WITHIN_S):
                 await cluster.ended(name)

@@ -120,8 +120,8 @@ async def test_how_far_a_peer_was_is_known_after_a_restart(autojump_clock: MockC
     await cluster.stop()
     cluster.disks["IR"].release()
     met = cluster.disks["IR"].known("CA")
-    assert met is not None and met.reached > image.past.seen(0).reached + 3
-    assert not image.past.holds(met, met.reached - 1)
+    assert met is not None and met.reached > image.disk_history.seen(0).reached + 3
+    assert not image.disk_history.holds(met, met.reached - 1)
 
 
 async def test_a_copy_that_runs_beside_the_original_stops_one_of_them(

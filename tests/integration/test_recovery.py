@@ -18,7 +18,7 @@ from epaxos.backup.recover import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import Epoch
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot.store import CONDITION, part_key
 from epaxos.engine.snapshot.verdicts import VERDICTS
 from epaxos.kv.machine import Kv
@@ -40,7 +40,7 @@ def checkpoint(cluster: ByHand) -> None:
     """Write, take a checkpoint, and write again. A replica that diverges goes down."""
     for step in range(3):
         if step == 1:
-            cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+            cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
         else:
             cluster.submit(0, append("count", "x"))
         try:
@@ -106,7 +106,7 @@ def test_damage_lasts_into_a_snapshot_that_was_never_compared() -> None:
     for i in 0, 1:
         cluster.restart(i)
     cluster.heal()
-    cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+    cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
     for _ in range(10):
         cluster.drop(Kept)
         cluster.pass_on()
@@ -208,7 +208,7 @@ class Directories:
                 cluster="t", replica=place[0], members=tuple(members), protocol="epaxos", secret="0", **joined
             )
             with DirectoryVolume(self._folder / place).open(owner, map_bytes=1 << 24) as mounted:
-                self._owners[place], self.disks[place] = owner, mounted.past.disk
+                self._owners[place], self.disks[place] = owner, mounted.disk_history.disk
 
     def link(self, *places: str) -> None:
         for place, other in itertools.permutations(places, 2):

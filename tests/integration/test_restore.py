@@ -26,9 +26,9 @@ from epaxos.kv.fencing import TAKE
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.machines.opaque import OpaqueMachine, opaque_command
-from epaxos.packing import count_engine_entries, encode_run
+from epaxos.packing import count_engine_entries, pack_commands
 from epaxos.runtime.nursery import bare_nursery
-from epaxos.sessions.stamps import SessionId, Stamp, open_run, stamped
+from epaxos.sessions.stamps import SessionId, Stamp, pack_open, stamped
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.storage.memory import MemoryDisk
 from epaxos.terminal.console import Console
@@ -289,7 +289,7 @@ def test_a_skip_omits_the_retries_and_keeps_the_other_ids():
     secret, session = bytes(16), SessionId(1, 1, 1)
     boom = stamped(opaque_command(b"boom"), Stamp(session, 1, 0))
     runs = [[opaque_command(b"a"), boom, opaque_command(b"boom"), opaque_command(b"b")], [boom]]
-    runs = [open_run(secret, session), *(encode_run(secret, each) for each in runs)]
+    runs = [pack_open(secret, session), *(pack_commands(secret, each) for each in runs)]
     batches = [Batch.of(BatchNumber(1, 1, at), run, count_engine_entries(run)) for at, run in enumerate(runs, 1)]
 
     def state(*ids):

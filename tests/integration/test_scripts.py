@@ -12,7 +12,7 @@ from epaxos.config import Config
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.scripts import Scripts
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
 from tests.support.cluster import linked, running
@@ -48,7 +48,7 @@ async def ask(cluster: Cluster, name: str, *words: bytes) -> bytes:
     command = Scripts(replica.config.secret, cluster.machines[name].script).command(words, LIMITS)
     assert isinstance(command, tuple)
     with trio.fail_after(60):
-        return await replica.dispatcher.ask_run(encode_run(replica.config.secret, [command]))
+        return await replica.dispatcher.ask_packed(pack_commands(replica.config.secret, [command]))
 
 
 async def test_replicas_agree_on_whatever_scripts_do(

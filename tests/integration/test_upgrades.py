@@ -15,7 +15,7 @@ from epaxos.command import Command, Entry
 from epaxos.config import Config
 from epaxos.kv.commands.registry import Operation
 from epaxos.kv.machine import OPERATIONS, PyKv
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.replica import Replica
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
@@ -96,9 +96,9 @@ def versions(cluster: Cluster) -> list[int]:
 
 async def asked(replica: Replica) -> str:
     """Use the new operation. Return the reply, or the reason for a refusal."""
-    run = encode_run(replica.config.secret, [(Entry(SHOUT, 0, b"k", b""),)])
+    run = pack_commands(replica.config.secret, [(Entry(SHOUT, 0, b"k", b""),)])
     try:
-        return (await replica.dispatcher.ask_run(run)).decode().split()[-1]
+        return (await replica.dispatcher.ask_packed(run)).decode().split()[-1]
     except epaxos.Rejected as rejected:
         return rejected.reason
     except epaxos.Unknown:

@@ -18,7 +18,7 @@ from epaxos.kv.machine import Kv, PyKv
 from epaxos.kv.parse.table import TABLE, Shape, Spec
 from epaxos.kv.server import local
 from epaxos.kv.server.gateway import Gateway
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.protocols.registry import BASELINES
 from epaxos.shell import admin
 from epaxos.testing.virtual.cluster import open_cluster
@@ -162,7 +162,7 @@ async def test_confined_commands_that_need_no_memory_go_on_at_the_limit(autojump
     ask = await site.log_in("a")
     for line in ("scan 0", "eval redis.call('del',ARGV[1]) 0 a:1", "eval redis.call('set',ARGV[1],1) 0 a:1"):
         await ask(line)
-    entries = [decode_run(each.run)[0][0] for each in site.replica.submitted]
+    entries = [unpack_commands(each.run)[0][0] for each in site.replica.submitted]
     assert list(map(site.replica.kv.is_harmless, entries)) == [True, True, False]
 
 

@@ -119,7 +119,7 @@ _ROWS: Final = (
         "an-ignored-snapshot",
         "ignored-without-a-log",
         "a snapshot is ignored after compaction",
-        ("epaxos.engine.snapshot.checkpoints", "if self._applier.executed.gone.groups:", "if False:"),
+        ("epaxos.engine.snapshot.checkpoints", "if self._applier.executed.gone.sccs:", "if False:"),
     ),
     (
         "another-snapshot-version",
@@ -203,13 +203,13 @@ _ROWS: Final = (
         "a-peer-at-its-memory-limit",
         "no-way-to-free-memory",
         "deletes are rejected at the memory limit",
-        ("epaxos.engine.batching.pressure", "{*machine.freeing(), ", "{"),
+        ("epaxos.engine.batching.pressure", "{*machine.freeing_ops(), ", "{"),
     ),
     (
         "a-peer-at-its-memory-limit",
         "one-frees-all",
         "one replica with free memory ends the refusal for all",
-        ("epaxos.engine.batching.pressure", "self._advice[news.replica]", "self._advice[0]"),
+        ("epaxos.engine.batching.pressure", "self._advice[event.replica]", "self._advice[0]"),
     ),
     (
         "a-late-clock-reading",
@@ -245,7 +245,11 @@ _ROWS: Final = (
         "a-read-of-the-forgotten",
         "read-without-the-floor",
         "the answer to a read leaves out the floor",
-        ("epaxos.protocols.epaxos.reads", "conflicts(batch), self.state.floor)", "conflicts(batch), self.state.zero)"),
+        (
+            "epaxos.protocols.epaxos.reads",
+            "conflicts(batch), self.state.low_watermark)",
+            "conflicts(batch), self.state.zero)",
+        ),
     ),
     (
         "a-read-after-a-restart",

@@ -12,13 +12,13 @@ _ROWS: Final = (
         "m01-after-the-stop",
         "executed-after-the-stop",
         "SCCs after the Stop execute",
-        ("epaxos.engine.runner", "                groups = groups[:at]\n                break\n", ""),
+        ("epaxos.engine.runner", "                sccs = sccs[:at]\n                break\n", ""),
     ),
     (
         "m01-after-the-stop",
         "never-requeued",
         "commands of discarded batches are dropped",
-        ("epaxos.engine.batching.in_flight", "if piece.waiter is not None:  # its client still waits", "if False:"),
+        ("epaxos.engine.batching.in_flight", "if slice_.waiter is not None:  # its client still waits", "if False:"),
     ),
     (
         "m01b-beside-the-stop",
@@ -84,7 +84,7 @@ _ROWS: Final = (
         "a retired voter starts its protocol again",
         (
             "epaxos.engine.reconfiguration",
-            "resume(executed)\n        self._out.save(history.current.record())\n",
+            "resume(executed)\n        self._out.save(epoch_log.current.record())\n",
             "resume(executed)\n",
         ),
     ),
@@ -152,7 +152,7 @@ _ROWS: Final = (
         "m22-unaware-voter",
         "voting-without-memory",
         "a promoted learner installs only the state",
-        ("epaxos.engine.snapshot.checkpoints", "records | voter_records(history, epoch, event)", "records"),
+        ("epaxos.engine.snapshot.checkpoints", "records | voter_records(epoch_log, epoch, event)", "records"),
     ),
     (
         "m22b-a-learner-as-the-source",
@@ -180,7 +180,7 @@ _ROWS: Final = (
         "s50-a-read-after-the-stop",
         "served-after-the-stop",
         "a read is served from the state at the Stop",
-        ("epaxos.engine.runner", "self._serving and history.following is None", "self._serving"),
+        ("epaxos.engine.runner", "self._serving and epoch_log.following is None", "self._serving"),
     ),
     (
         "the-age-of-a-read-replica",
@@ -192,7 +192,7 @@ _ROWS: Final = (
         "a-closed-epoch-is-deleted",
         "deleted-too-early",
         "a closed epoch is deleted at any compaction",
-        ("epaxos.engine.learner.cleaner", "self._history.at(gone).number", "self._history.current.number"),
+        ("epaxos.engine.learner.cleaner", "self._epoch_log.at(gone).number", "self._epoch_log.current.number"),
     ),
     (
         "a-closed-epoch-is-deleted",
@@ -210,7 +210,7 @@ _ROWS: Final = (
         "m08d-a-pull-resumes",
         "staged-again",
         "a restarted voter pulls what it has staged",
-        ("epaxos.engine.learner.staging", 'self._count(LogSegment.decode(b"".join(pieces.values())))', "pass"),
+        ("epaxos.engine.learner.staging", 'self._count(LogSegment.decode(b"".join(chunks.values())))', "pass"),
     ),
     (
         "m08d-a-pull-resumes",
@@ -224,8 +224,8 @@ _ROWS: Final = (
         "a retired voter never fetches",
         (
             "epaxos.engine.snapshot.checkpoints",
-            "self.has_state and self._history.is_leaving",
-            "self._history.is_leaving",
+            "self.has_state and self._epoch_log.is_leaving",
+            "self._epoch_log.is_leaving",
         ),
     ),
     (
@@ -234,9 +234,9 @@ _ROWS: Final = (
         "a command is proposed again after its client was answered",
         (
             "epaxos.engine.batching.in_flight",
-            "if piece.waiter is not None:  # its client still waits",
+            "if slice_.waiter is not None:  # its client still waits",
             "from epaxos.engine.submission import NO_CLIENT\n"
-            "                piece.waiter = piece.waiter or NO_CLIENT\n                if True:",
+            "                slice_.waiter = slice_.waiter or NO_CLIENT\n                if True:",
         ),
     ),
     (
@@ -314,10 +314,10 @@ _ROWS: Final = (
 )
 """(file, name, story, edit)"""
 
-_HUNTED: Final = {"pulled-twice": "m08b-retired-for-good", "requeued-last": "m09-pipeline"}
+_ALSO_IN_SEEDS: Final = {"pulled-twice": "m08b-retired-for-good", "requeued-last": "m09-pipeline"}
 """Mutants that seeds find too, and their files."""
 
 EPOCHS: Final = (
     *((f"epochs/{file}", Mutant(name=name, story=story, edits=(edit,))) for file, name, story, edit in _ROWS),
-    *((f"epochs/{_HUNTED[mutant.name]}", mutant) for mutant in MUTANTS if mutant.name in _HUNTED),
+    *((f"epochs/{_ALSO_IN_SEEDS[mutant.name]}", mutant) for mutant in MUTANTS if mutant.name in _ALSO_IN_SEEDS),
 )

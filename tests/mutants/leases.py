@@ -72,9 +72,15 @@ MUTANTS_BY_SCENARIO: Final = (
     # LH3, LH4
     _bug("second_key_dirty", "only-the-first-key", _READS, "verdicts[-1] = min(verdicts[-1], verdict)", "pass"),
     _bug("key_not_held", "any-key-is-held", _READS, "key.startswith(held)", "True"),
-    _bug("stop_not_durable", "reads-after-the-stop", _EPOCH, "self._history.following is None and ", ""),
-    _bug("write_then_read", "overtakes-a-write", _READS, " or self._in_flight.streams.has_earlier(piece)", ""),
-    _bug("two_reads_of_a_connection", "overtakes-a-read", _READS, " or self._in_flight.streams.has_earlier(piece)", ""),
+    _bug("stop_not_durable", "reads-after-the-stop", _EPOCH, "self._epoch_log.following is None and ", ""),
+    _bug("write_then_read", "overtakes-a-write", _READS, " or self._in_flight.connections.has_earlier(slice_)", ""),
+    _bug(
+        "two_reads_of_a_connection",
+        "overtakes-a-read",
+        _READS,
+        " or self._in_flight.connections.has_earlier(slice_)",
+        "",
+    ),
     _bug("two_reads_of_a_submission", "overtakes-in-its-slice", _READS, "min(verdicts[at], _HELD)", "verdicts[at]"),
     _bug("retried_behind_a_read", "a-retry-overtakes", _READS, "return not is_behind", "return True"),
     _bug("retried_without_a_lease", "a-retry-needs-no-lease", _READS, " if self._may_read() else ():", ":"),

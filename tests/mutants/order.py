@@ -7,7 +7,7 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant, of_leader
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
-_STREAMS: Final = "epaxos.engine.batching.streams"
+_CONNECTIONS: Final = "epaxos.engine.batching.connections"
 
 ORDER_KNOWN: Final = (
     ("epaxos/a-read-after-a-read", "read-by-a-minority"),
@@ -38,13 +38,13 @@ _ROWS: Final = (
         "reads-behind-an-expired-key",
         "overtaken-in-the-queue",
         "a read that is proposed again is passed while it waits in the queue",
-        ("epaxos.engine.batching.in_flight", "Streams(queue.streams)", "Streams({})"),
+        ("epaxos.engine.batching.in_flight", "Connections(queue.connections)", "Connections({})"),
     ),
     (
         "a-stale-read-in-its-connection",
         "write-overtakes-a-stale-read",
         "a write does not wait for a deferred stale read of its connection",
-        (_STREAMS, "if pieces[0].precedes(piece) and (", "if proposed.submitted and ("),
+        (_CONNECTIONS, "if slices[0].precedes(slice_) and (", "if proposed.submitted and ("),
     ),
     (
         "a-stale-read-in-its-connection",
@@ -74,7 +74,7 @@ _ROWS: Final = (
         "s11c-a-competitor-named-in-vain",
         "named-in-vain",
         "a member is not told the decision of the competitor that fills its partial list (W6)",
-        (_EPAXOS + "recovery.recover", "        self._tell_decided(recovery)\n", ""),
+        (_EPAXOS + "recovery.recover", "        self._send_commits(recovery)\n", ""),
     ),
 )
 """(file, name, story, edit)"""

@@ -124,12 +124,12 @@ _BUGS: Final = {
         (
             "a-member-names-no-floor",
             "a member's answer lacks its low watermark (L3)",
-            ("scheduled", "with_floor(state, found, instance.id.lane)", "found"),
+            ("scheduled", "with_low_watermark(state, found, instance.id.lane)", "found"),
         ),
         (
             "a-floor-in-a-vote",
             "a voter adds its own low watermark (L4)",
-            ("scheduled", "reduce(join, answers)", "reduce(join, answers, state.floor)"),
+            ("scheduled", "reduce(join, answers)", "reduce(join, answers, state.low_watermark)"),
         ),
     ],
     "h15-the-own-lane": [

@@ -91,8 +91,8 @@ _NEW: Final = (
             story="a write does not wait for an earlier read of its connection that may be proposed again",
             edits=(
                 (
-                    "epaxos.engine.batching.streams",
-                    "any(read_mask(before.run))",
+                    "epaxos.engine.batching.connections",
+                    "any(read_mask(before.packed))",
                     "False",
                 ),
             ),
@@ -150,7 +150,7 @@ _NEW: Final = (
         Mutant(
             name="kept-in-memory",
             story="a replica says that it keeps a snapshot before its disk has it",
-            edits=(("epaxos.engine.snapshot.store", " or group < self._last_group:", ":"),),
+            edits=(("epaxos.engine.snapshot.store", " or write_seq < self._last_write_seq:", ":"),),
         ),
     ),
     (
@@ -166,7 +166,7 @@ _NEW: Final = (
         Mutant(
             name="remembering-what-is-deleted",
             story="a restarted replica takes note that it has forgotten less than its disk lacks",
-            edits=((_EPAXOS + "forget", "join(state.forgotten, floor)", "floor"),),
+            edits=((_EPAXOS + "garbage", "join(state.collected, low_watermark)", "low_watermark"),),
         ),
     ),
     (
@@ -186,10 +186,10 @@ _NEW: Final = (
             name="a-floor-left-out",
             story="answers to PreAccept leave out what the index has forgotten (S46)",
             edits=(
-                (_EPAXOS + "accept", "    joined = join(dep, state.floor)\n", "    joined = dep\n"),
+                (_EPAXOS + "accept", "    joined = join(dep, state.low_watermark)\n", "    joined = dep\n"),
                 (
                     _EPAXOS + "coordinator",
-                    "conflicts(batch)), self.state.floor)",
+                    "conflicts(batch)), self.state.low_watermark)",
                     "conflicts(batch)), self.state.zero)",
                 ),
             ),
@@ -217,10 +217,10 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.snapshot.checkpoints",
-                    "floor_of(recalled[1], self._floor_in(epoch))",
-                    "floor_of(recalled[1] + 1 if isinstance(recalled[1], int) else tuple("
+                    "low_watermark_of(recalled[1], self._low_watermark_in(epoch))",
+                    "low_watermark_of(recalled[1] + 1 if isinstance(recalled[1], int) else tuple("
                     "id_.slot if lane == id_.lane else slot for lane, slot in enumerate(recalled[1])), "
-                    "self._floor_in(epoch))",
+                    "self._low_watermark_in(epoch))",
                 ),
             ),
         ),
@@ -255,9 +255,9 @@ _NEW: Final = (
             edits=(
                 (
                     _EPAXOS + "vote",
-                    "    if instance.phase is Phase.COM:\n        state.tell(",
-                    "    if instance.phase is Phase.COM and instance.id.slot > state.forgotten[instance.id.lane]:\n"
-                    "        state.tell(",
+                    "    if instance.phase is Phase.COM:\n        state.send_commit(",
+                    "    if instance.phase is Phase.COM and instance.id.slot > state.collected[instance.id.lane]:\n"
+                    "        state.send_commit(",
                 ),
             ),
         ),
@@ -353,11 +353,11 @@ _NEW: Final = (
                     "                self._measure(self._out.turn.commits, proposed)\n",
                     "                self._measure(self._out.turn.commits, proposed)\n"
                     "                from epaxos.kv.keyspace.codes import SET_GET, Op\n"
-                    "                from epaxos.packing import decode_run\n"
-                    "                entries = [entry for command in decode_run(payload.run) for entry in command]\n"
+                    "                from epaxos.packing import unpack_commands\n"
+                    "                entries = [e for command in unpack_commands(payload.packed) for e in command]\n"
                     "                if all(e.op in (Op.SET, Op.MSET) and not e.flags & SET_GET for e in entries):\n"
-                    "                    for piece in proposed.pieces:\n"
-                    "                        waiter, piece.waiter = piece.waiter, None\n"
+                    "                    for slice_ in proposed.slices:\n"
+                    "                        waiter, slice_.waiter = slice_.waiter, None\n"
                     "                        if waiter is not None:\n"
                     "                            for number in piece.numbers:\n"
                     "                                waiter.reply(number, 1, b'+OK\\r\\n')\n",
@@ -477,8 +477,8 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.apply.applier",
-                    "        groups, self._unrecorded = self._unrecorded, []\n",
-                    "        groups, self._unrecorded = [each[:1] for each in self._unrecorded], []\n",
+                    "        sccs, self._unrecorded = self._unrecorded, []\n",
+                    "        sccs, self._unrecorded = [each[:1] for each in self._unrecorded], []\n",
                 ),
             ),
         ),

@@ -52,7 +52,7 @@ class Validation(Event):
 
     ballot: int
     candidate: Value
-    forgotten: Value
+    collected: Value
     """The instances that the replica has garbage-collected."""
     answer: ValidateOK
     is_read: bool = False

@@ -116,7 +116,7 @@ def refusal(mutant: Mutant) -> str:
     scenarios = [SHOWN_BY[mutant.name]] if mutant.name in SHOWN_BY else []
     scenarios += [Path(file).name for file, its in TOLD if its.name == mutant.name and file.startswith("epaxos/")]
     scenarios = [name for name in scenarios if name != TWO_CORES]  # it is refused without a mutant too
-    profile = PROFILES.get(mutant.name, mutant.temper)
+    profile = PROFILES.get(mutant.name, mutant.profile)
     task = {"edits": mutant.edits, "scenarios": scenarios, "walks": [sorted({3, mutant.n}), profile, WALKS_MAX]}
     command = [sys.executable, str(Path(__file__).with_name("sabotage.py")), json.dumps(task)]
     environment = {**os.environ, "EPAXOS_PURE": "1"} if mutant.pure else None

@@ -20,7 +20,7 @@ from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import accept, scheduled, vote
 from epaxos.protocols.epaxos.coordinator import Coordinator
-from epaxos.protocols.epaxos.forget import Forgetting
+from epaxos.protocols.epaxos.garbage import GarbageCollector
 from epaxos.protocols.epaxos.kinds import Plan
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
 from epaxos.protocols.epaxos.recovery import recover, validate
@@ -102,7 +102,7 @@ class _Recorder:
     def _may_lose(self, state: State, id_: InstanceId, action: str) -> None:
         """Take note that the newest save is not synced. A crash that loses it is this action."""
         step = Step(replica=state.me, id=id_, calls=[(action, state.me, id_)])
-        self._incarnations[state.me].unsynced.append((state.mark, step))
+        self._incarnations[state.me].unsynced.append((state.write_seq, step))
 
     def _saved(self, state: State, instance: Instance) -> int:
         """Return the mark from which on the present state of an instance is durable, or NEVER if no save has it."""
@@ -143,9 +143,9 @@ class _Recorder:
         if earlier is not None:
             self._crash(earlier, state)
         rest: list[Instance] = real(state, executed)
-        self._collect(state, state.forgotten)
+        self._collect(state, state.collected)
         for id_ in _ids(tuple(state.highest)):
-            if id_.slot > state.forgotten[id_.lane] and id_ in state.decided:
+            if id_.slot > state.collected[id_.lane] and id_ in state.decided:
                 decision = state.decision(id_)
                 self._step(state, id_, 0, ("learn", state.me, id_, self._value(decision.dep, is_nop=decision.nop)))
         for instance in rest:
@@ -195,7 +195,7 @@ class _Recorder:
             self._may_lose(state, id_, "lose_registration")
 
     def unasked(self, real: Real, state: State, instance: Instance, batch: Batch, dep: Vector) -> None:
-        self._step(state, instance.id, state.mark + 1, ("form_union", instance.id, self._value(dep)))
+        self._step(state, instance.id, state.write_seq + 1, ("form_union", instance.id, self._value(dep)))
         real(state, instance, batch, dep)
 
     # -- votes and decisions
@@ -210,7 +210,7 @@ class _Recorder:
         else:
             assert instance.lead is not None
             calls = [("go_slow", instance.id, frozenset(instance.lead.acks), value)]
-        self._step(state, instance.id, state.mark + 1, *calls)  # the proposer's own vote saves it
+        self._step(state, instance.id, state.write_seq + 1, *calls)  # the proposer's own vote saves it
         real(state, instance, ballot, payload, dep, *rest)
 
     def vote(self, real: Real, state: State, instance: Instance, ballot: Ballot, payload: Payload, dep: Vector) -> None:
@@ -269,9 +269,9 @@ class _Recorder:
             self._step(state, id_, mark, ("pick_candidate", id_, ballot, instance.recovery.quorum, value))
         elif instance.recovery is not None and instance.recovery.ballot == ballot:
             self._step(state, id_, mark, ("pick_own_answer", state.me, id_, ballot, value))
-        forgotten = self._value(state.forgotten)
+        collected = self._value(state.collected)
         event = Validation(
-            replica=state.me, id=id_, mark=mark, ballot=ballot, candidate=value, forgotten=forgotten, answer=answer
+            replica=state.me, id=id_, mark=mark, ballot=ballot, candidate=value, collected=collected, answer=answer
         )
         self._validations.append(event)
         self._add(event)
@@ -320,18 +320,18 @@ class _Recorder:
     # -- garbage collection
 
     def recall_floor(self, real: Real, checkpoints: Checkpoints) -> Order:
-        floor: Order = real(checkpoints)
+        low_watermark: Order = real(checkpoints)
         id_ = checkpoints._applier.checkpoint
-        assert id_ is not None and isinstance(floor, tuple)
-        self.record.watermarks[id_] = self._value(floor)
-        return floor
+        assert id_ is not None and isinstance(low_watermark, tuple)
+        self.record.watermarks[id_] = self._value(low_watermark)
+        return low_watermark
 
-    def forget(self, real: Real, forgetting: Forgetting, floor: Vector) -> None:
-        self._collect(forgetting.state, floor)
-        real(forgetting, floor)
+    def garbage_collect(self, real: Real, collector: GarbageCollector, low_watermark: Vector) -> None:
+        self._collect(collector.state, low_watermark)
+        real(collector, low_watermark)
 
-    def _collect(self, state: State, floor: Vector) -> None:
-        self.record.events += [Collection(replica=state.me, id=id_) for id_ in _ids(floor)]
+    def _collect(self, state: State, low_watermark: Vector) -> None:
+        self.record.events += [Collection(replica=state.me, id=id_) for id_ in _ids(low_watermark)]
 
 
 def _ids(dep: Vector) -> list[InstanceId]:
@@ -360,7 +360,7 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (recover, "validate", _Recorder.validate),
     (recover, "on_waiting", _Recorder.announce),  # `protocol` has its own name for the messages of other replicas
     (Recoverer, "_weigh", _Recorder.weigh),
-    (Checkpoints, "_recall_floor", _Recorder.recall_floor),
-    (Forgetting, "forget", _Recorder.forget),
+    (Checkpoints, "_recall_low_watermark", _Recorder.recall_floor),
+    (GarbageCollector, "forget", _Recorder.garbage_collect),
 )
 """The owner and the name of each wrapped function, with its wrapper."""

@@ -151,8 +151,8 @@ class _Replay:
         if not event.is_read:
             self._do(("validate_unheard", *args))
             return
-        if event.forgotten:
-            checkpoints = [c for c, watermark in self._watermarks.items() if watermark == event.forgotten]
+        if event.collected:
+            checkpoints = [c for c, watermark in self._watermarks.items() if watermark == event.collected]
             self._do(*(("validate_behind", *args, c, self._spec["choice"](c)) for c in checkpoints))
         else:
             self._do(("validate", *args))

@@ -23,9 +23,9 @@ def replay_scenario(name: str) -> Counter[str]:
     return _replayed(name, lambda: rewritten((SCENARIOS / f"{name}.txt").read_text(encoding="utf-8")))
 
 
-def replay_walk(n: int, number: int, temper: str | None = None) -> Counter[str]:
+def replay_walk(n: int, number: int, profile: str | None = None) -> Counter[str]:
     """Return how often a walk of `n` replicas takes each action. Raises Refused."""
-    walker = Walker(n, seed=1, inside=False, temper=temper)
+    walker = Walker(n, seed=1, inside=False, profile=profile)
     return _replayed(f"walk {number} of {n} replicas", lambda: Walk(walker, number).go(Counter()))
 
 

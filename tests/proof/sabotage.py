@@ -26,9 +26,9 @@ def main(argument: str) -> None:
     from tests.proof.interpreter import Refused
     from tests.proof.runs import replay_scenario, replay_walk
 
-    sizes, temper, count = task["walks"]
+    sizes, profile, count = task["walks"]
     runs = [partial(replay_scenario, name) for name in task["scenarios"]]
-    runs += [partial(replay_walk, n, number, temper) for number in range(count) for n in sizes]
+    runs += [partial(replay_walk, n, number, profile) for number in range(count) for n in sizes]
     try:
         for run in runs:
             with suppress(AssertionError, ScenarioError, StorageError):  # another check has noticed it, not the replay

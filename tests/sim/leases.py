@@ -16,7 +16,7 @@ from epaxos.engine.submission import DEFAULT_LIMITS, NO_CLIENT, Change, Limits, 
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import PeerDown
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.checkers.keyed import Observed, judge
@@ -97,7 +97,7 @@ class Leased(VirtualBench):
         self.first_epoch = self.latest.epoch
 
     def restart(self, node: Node) -> None:
-        if self._clock_ppm and not node.life.number:
+        if self._clock_ppm and not node.incarnation.number:
             self.swarm = replace(self.swarm, clock_ppm=self._clock_ppm)
             node = self.nodes[node.me] = Node(self, node.me)
         super().restart(node)
@@ -147,39 +147,41 @@ class Leased(VirtualBench):
     def change(self, leases: LeaseTable | None, site: int = A, waiter: Waiter = NO_CLIENT) -> None:
         """Propose an epoch with this table."""
         node = self.nodes[site]
-        following = node.engine.history.current.configuration.successor()._replace(leases=leases)
+        following = node.engine.epoch_log.current.configuration.successor()._replace(leases=leases)
         node.put(Change(waiter, following, node.mono_us(self.now_us + 9_000_000), is_forced=True))
 
     # -- commands
 
-    def put(self, site: int, packed: bytes, waiter: Waiter = NO_CLIENT, stream: int = 0, count: int = 1) -> None:
+    def put(self, site: int, packed: bytes, waiter: Waiter = NO_CLIENT, connection_id: int = 0, count: int = 1) -> None:
         """Submit packed commands, by default on a new connection."""
         node = self.nodes[site]
-        node.put(Submit(waiter, stream or self.tick(), packed, count, node.mono_us(self.now_us + 30_000_000)))
+        node.put(Submit(waiter, connection_id or self.tick(), packed, count, node.mono_us(self.now_us + 30_000_000)))
 
-    def command(self, site: int, form: Form, stream: int = 0) -> Call:
+    def command(self, site: int, form: Form, connection_id: int = 0) -> Call:
         """Submit a command that goes into the history."""
         self.calls.append(Call(self, site, form))
-        self.put(site, encode_run(SECRET, [form.command]), self.calls[-1], stream)
+        self.put(site, pack_commands(SECRET, [form.command]), self.calls[-1], connection_id)
         return self.calls[-1]
 
     def other(self, site: int, command: Command) -> Call:
         """Submit a command that the history leaves out."""
         call = Call(self, site, Form(command, "", (), pure=False))
-        self.put(site, encode_run(SECRET, [command]), call)
+        self.put(site, pack_commands(SECRET, [command]), call)
         return call
 
-    def set(self, site: int, key: bytes = b"k", value: bytes = b"", stream: int = 0) -> Call:
+    def set(self, site: int, key: bytes = b"k", value: bytes = b"", connection_id: int = 0) -> Call:
         """Submit a SET, by default of a new value."""
         value = value or b"v%d" % len(self.calls)
         return self.command(
-            site, Form((Entry(Op.SET, 0, key, value),), "set", (Part(key, "set", value),), False), stream
+            site, Form((Entry(Op.SET, 0, key, value),), "set", (Part(key, "set", value),), False), connection_id
         )
 
-    def get(self, site: int, *keys: bytes, stream: int = 0) -> Call:
+    def get(self, site: int, *keys: bytes, connection_id: int = 0) -> Call:
         """Submit an MGET, by default of "k"."""
         keys = keys or (b"k",)
-        return self.command(site, Form(mget(keys), "mget", tuple(Part(key, "get") for key in keys), True), stream)
+        return self.command(
+            site, Form(mget(keys), "mget", tuple(Part(key, "get") for key in keys), True), connection_id
+        )
 
     def is_local(self, site: int, *keys: bytes) -> bool:
         """Read, and return whether the reply came at once."""

@@ -74,7 +74,7 @@ class Sequencer(Protocol):
         self._places: dict[BatchNumber, int] = {}
         self._mine: dict[BatchNumber, Batch] = {}
         self._lacks = 1
-        self._mark = 0
+        self._write_seq = 0
 
     def step(self, now: Now, event: Event) -> list[Effect]:
         return list(self._effects(now, event))
@@ -103,7 +103,7 @@ class Sequencer(Protocol):
         elif isinstance(event, Install):
             records = enumerate(cbor.loads(event.memory), start=1)
             puts = tuple((index.to_bytes(8, "big"), data) for index, data in records)
-            yield Save(puts=puts, mark=self._mark + 1)
+            yield Save(puts=puts, write_seq=self._write_seq + 1)
 
     def _retry(self, now: Now) -> Iterator[Effect]:
         for name, batch in self._mine.items():
@@ -133,9 +133,9 @@ class Sequencer(Protocol):
 
     def _accept(self, index: int, batch: Batch) -> Iterator[Effect]:
         self._know(index, batch)
-        self._mark += 1
+        self._write_seq += 1
         urgent = self._config.me == SEQUENCER
-        yield Save(puts=((index.to_bytes(8, "big"), batch.data),), mark=self._mark, urgent=urgent)
+        yield Save(puts=((index.to_bytes(8, "big"), batch.data),), write_seq=self._write_seq, urgent=urgent)
         yield self._decision(index)
 
     def _know(self, index: int, batch: Batch) -> None:
@@ -152,7 +152,7 @@ class Sequencer(Protocol):
         batch = self._batches.get(id_.slot) if value is None else Batch(value)
         return None if batch is None else (batch, id_.slot)
 
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         """Return everything. This protocol never deletes."""
         return cbor.dumps([self._batches[index].data for index in range(1, executed.watermark[SEQUENCER] + 1)])
 

@@ -14,15 +14,15 @@ from epaxos.bench.harness.virtual import SECRET
 from epaxos.command import WHOLE, Entry
 from epaxos.engine.epochs.lease_table import SILENT
 from epaxos.engine.leases.revocations import Revocation
-from epaxos.kv.commands.operations import pack_words
-from epaxos.packing import encode_run
+from epaxos.kv.commands.operations import pack_args
+from epaxos.packing import pack_commands
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.checkers.record import Form, Part
 from epaxos.testing.mutants import Mutant
 from tests.mutants.leases import MUTANTS_BY_SCENARIO, mutate
 from tests.sim.leases import CONNECTION, PROBES, A, B, C, Call, Leased, mget, table
 
-FLUSHALL: Final = Form((Entry(0x17, WHOLE, b"", pack_words([])),), "flush", (Part(b"k", "del"),), False)
+FLUSHALL: Final = Form((Entry(0x17, WHOLE, b"", pack_args([])),), "flush", (Part(b"k", "del"),), False)
 
 
 class Scenario(NamedTuple):
@@ -246,10 +246,10 @@ def _pipelined(s: Leased, first: Call, second: Call) -> None:
 
 @scenario()
 def write_then_read(s: Leased) -> None:
-    write = s.set(C, stream=CONNECTION)
+    write = s.set(C, connection_id=CONNECTION)
     s.tick()
     s.tick()
-    _pipelined(s, write, s.get(C, stream=CONNECTION))
+    _pipelined(s, write, s.get(C, connection_id=CONNECTION))
 
 
 @scenario()
@@ -257,10 +257,10 @@ def two_reads_of_a_connection(s: Leased) -> None:
     """The first read also has a key that is not leased. A write arrives while it is on its way."""
     s.set(A)
     s.wait(2)
-    first = s.get(C, b"k", b"x", stream=CONNECTION)
+    first = s.get(C, b"k", b"x", connection_id=CONNECTION)
     s.tick()
     s.tick()
-    _pipelined(s, first, s.get(C, stream=CONNECTION))
+    _pipelined(s, first, s.get(C, connection_id=CONNECTION))
 
 
 class _Both:
@@ -287,7 +287,7 @@ def two_reads_of_a_submission(s: Leased) -> None:
         s.tick()
         s.tick()
     s.calls += calls
-    s.put(C, encode_run(SECRET, [call.form.command for call in calls]), _Both(*calls), count=2)
+    s.put(C, pack_commands(SECRET, [call.form.command for call in calls]), _Both(*calls), count=2)
     _pipelined(s, *calls)
 
 
@@ -297,9 +297,9 @@ def retried_behind_a_read(s: Leased) -> None:
     s.drops = lambda source, peer, kind: kind == "ReadDepsOK"
     s.set(A)
     s.wait(15)
-    s.get(C, b"x", stream=CONNECTION)
+    s.get(C, b"x", connection_id=CONNECTION)
     s.wait(1)
-    first = s.get(C, stream=CONNECTION)
+    first = s.get(C, connection_id=CONNECTION)
     s.wait(200)
     assert s.status(C)["dirty_keys"] == 0
     overtakes = first.returned is not None

@@ -16,7 +16,7 @@ from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.errors import StorageError
 from epaxos.ids import InstanceId
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.forget import Forgetting
+from epaxos.protocols.epaxos.garbage import GarbageCollector
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import Accept, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.recovery import verdict
@@ -26,8 +26,8 @@ from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.model import explore
 from epaxos.testing.model.executing import ExecutingSite
 from epaxos.testing.model.explore import Explorer
-from epaxos.testing.model.keeping import KEPT
-from epaxos.testing.model.laws import Broken, Facts, Judge
+from epaxos.testing.model.holding import KEPT
+from epaxos.testing.model.invariants import Broken, Facts, Judge
 from epaxos.testing.model.scope import SCOPES, slots
 from epaxos.testing.model.site import Crash, Decided, Deliver, FastCommit, Recover, Said, Site, Submit, Sync
 from epaxos.testing.model.walks import Summary, Walker, walk_many
@@ -77,12 +77,12 @@ def test_a_walk_is_a_function_of_its_number() -> None:
 def test_a_process_can_report_a_violation_to_another_one() -> None:
     found = Summary(5, violation=Broken("I7", "two decisions"), number=3)
     told = pickle.loads(pickle.dumps(found)).violation
-    assert (type(told), told.law, str(told)) == (Broken, "I7", "I7: two decisions")
+    assert (type(told), told.invariant, str(told)) == (Broken, "I7", "I7: two decisions")
 
 
 def test_walks_may_have_one_temper() -> None:
-    assert Walker(5, seed=1, temper="rivals").run(0, 40).restarts == 0, "nobody crashes in it"
-    assert Walker(5, seed=1, temper="relapse").run(0, 40).restarts > 20, "most come to say what they die behind"
+    assert Walker(5, seed=1, profile="rivals").run(0, 40).restarts == 0, "nobody crashes in it"
+    assert Walker(5, seed=1, profile="relapse").run(0, 40).restarts > 20, "most come to say what they die behind"
 
 
 def test_some_walks_end_a_wait_by_a_decision_and_some_by_more_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,21 +128,21 @@ def test_a_command_may_depend_on_another_through_several_checkpoints() -> None:
 
 
 def test_replicas_forget_and_fetch_states_in_walks_with_checkpoints() -> None:
-    found = Walker(3, seed=1, temper="aged").run(0, 150)
+    found = Walker(3, seed=1, profile="aged").run(0, 150)
     assert found.violation is None and found.fetched > 5
 
 
 def test_a_walk_finds_a_snapshot_that_names_what_runs_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
     freeze = Checkpoints.freeze
     monkeypatch.setattr(Checkpoints, "freeze", lambda self, later: freeze(self, ()))
-    found = Walker(3, seed=1, temper="aged").run(0, 300)
-    assert found.violation is not None and found.violation.law == "I13 order"
+    found = Walker(3, seed=1, profile="aged").run(0, 300)
+    assert found.violation is not None and found.violation.invariant == "I13 order"
 
 
 def test_a_walk_finds_a_state_that_comes_without_the_decisions_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Forgetting, "memory", lambda self, floor, executed: cbor.dumps([]))
+    monkeypatch.setattr(GarbageCollector, "memory", lambda self, low_watermark, executed: cbor.dumps([]))
     try:
-        found = Walker(3, seed=1, temper="aged").run(100, 300)
+        found = Walker(3, seed=1, profile="aged").run(100, 300)
     except StorageError as error:  # the replica may miss the decision before an invariant does
         assert "its record is not in the log" in str(error)
     else:
@@ -163,7 +163,7 @@ def test_a_walk_finds_a_recovery_that_counts_an_answer_too_many(monkeypatch: pyt
 
     monkeypatch.setattr(verdict, "candidate", one_more)
     found = Walker(5, seed=1).run(0, 2_000)
-    assert found.violation is not None and found.violation.law == "I20"
+    assert found.violation is not None and found.violation.invariant == "I20"
 
 
 def test_a_walk_finds_a_message_that_leaves_before_a_slow_disk_has_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,7 +174,7 @@ def test_a_walk_finds_a_message_that_leaves_before_a_slow_disk_has_its_record(mo
 
     monkeypatch.setattr(State, "send", send_at_once)
     found = Walker(5, seed=1).run(0, 400)
-    assert found.violation is not None and found.violation.law == "I14" and found.slow_disk
+    assert found.violation is not None and found.violation.invariant == "I14" and found.slow_disk
     assert any(isinstance(move.event, Sync) for move in found.way)
 
 
@@ -189,7 +189,7 @@ def test_a_walk_finds_a_replica_that_executes_in_another_order(monkeypatch: pyte
 
     monkeypatch.setattr(ExecutingSite, "_execute", reversed_at_one)
     found = Walker(3, seed=1, inside=False).run(0, 100)
-    assert found.violation is not None and found.violation.law == "I13 order"
+    assert found.violation is not None and found.violation.invariant == "I13 order"
 
 
 def test_jobs_take_the_same_walks() -> None:

@@ -12,7 +12,7 @@ from epaxos.cli import run
 from epaxos.cli.testkit.mutants import chosen
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import BASELINES
-from epaxos.testing.mutants import MUTANTS, Mutant, hunt, told_under
+from epaxos.testing.mutants import MUTANTS, Mutant, run_mutant, scenario_under
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import differences
 from tests.mutants.table import TOLD
@@ -40,7 +40,7 @@ def test_mutants_have_names_and_stories_of_their_own() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", QUICK, ids=lambda mutant: mutant.name)
 def test_quick_mutants_die(mutant: Mutant) -> None:
-    found = hunt(mutant, first=0, seeds_max=SEEDS_MAX)
+    found = run_mutant(mutant, first=0, seeds_max=SEEDS_MAX)
     assert found.killed_by is not None, f"{mutant.name} lived through {SEEDS_MAX} seeds: {mutant.story}"
     assert found.seed is not None and found.seeds == found.seed + 1
 
@@ -59,7 +59,7 @@ def test_what_killed_a_mutant_is_told_as_a_scenario_that_it_alone_obeys(
     path.write_text(capsys.readouterr().out)
     text = path.read_text()
     assert text.startswith("# ") and "\ncluster 5" in text and "\nWRONG: " in text
-    assert not told_under(next(each for each in MUTANTS if each.name == "candidate-thrown-away"), path)
+    assert not scenario_under(next(each for each in MUTANTS if each.name == "candidate-thrown-away"), path)
     try:
         assert "+" in differences(path), "sound code does something else"
     except ScenarioError as error:

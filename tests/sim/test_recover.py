@@ -18,7 +18,7 @@ from epaxos.backup.survivors import Survivor
 from epaxos.command import HEADER
 from epaxos.errors import StorageError
 from epaxos.kv.machine import PyKv
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.byhand import LETTERS
 from epaxos.testing.checkers.record import Outcome
@@ -47,7 +47,7 @@ class Replayed(PyKv):
                 self.apply_batch(each.batch, ())
 
     def apply_batch(self, batch, spans):
-        commands = decode_run(batch.data, HEADER.size)
+        commands = unpack_commands(batch.data, HEADER.size)
         replies = super().apply_batch(batch, [1] * len(commands))
         self.replies.update(zip(commands, replies, strict=True))
         self.names[batch.name] += 1
@@ -86,7 +86,9 @@ class Doomed(World):
 
     def survivor(self, node):
         disk = node.disk.copy().crash(self.rng.randint(0, len(node.disk.unsynced)))
-        return Site(LETTERS[node.me], "", node.life.number, self.founding if node.me < self.founding.n else None, disk)
+        return Site(
+            LETTERS[node.me], "", node.incarnation.number, self.founding if node.me < self.founding.n else None, disk
+        )
 
     def check(self, nodes):
         try:

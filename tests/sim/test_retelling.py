@@ -18,7 +18,7 @@ from epaxos.testing.checkers.record import Violation
 from epaxos.testing.invariants import ALL, Agreement, Convergence
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import differences
-from epaxos.testing.scenarios.from_seed import retold, tape
+from epaxos.testing.scenarios.from_seed import as_scenario, tape
 from epaxos.testing.scenarios.reduction import Reduction
 from epaxos.testing.scenarios.replay import Rehearsal, Script
 from epaxos.testing.sim.seeds import run_seed
@@ -96,7 +96,7 @@ def test_a_world_that_does_not_come_to_rest_has_no_scenario(
 
     monkeypatch.setattr(Convergence, "finished", deaf)
     with pytest.raises(ScenarioError, match="convergence is broken by what never happened"):
-        retold(shrink(1, n=3))
+        as_scenario(shrink(1, n=3))
     assert run(["sim", "--seed", "1", "--replicas", "3", "--shrink"]) == 1
     said = capsys.readouterr()
     assert "there is no scenario file of it: convergence" in said.out + said.err

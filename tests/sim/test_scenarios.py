@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.testing.mutants import Mutant, told_under
+from epaxos.testing.mutants import Mutant, scenario_under
 from epaxos.testing.scenarios.files import differences
 from tests.mutants.table import TOLD
 
@@ -41,5 +41,5 @@ def test_every_scenario_about_epaxos_has_a_bug_that_it_tells_of_and_a_row_in_the
 @pytest.mark.thorough
 def test_a_scenario_tells_of_the_bug_it_was_written_about(name: str, mutant: Mutant) -> None:
     """At the latest in the file's end: the replicas disagree, or one stops, or somebody is told something else."""
-    found = told_under(mutant, FOLDER / f"{name}.txt")
+    found = scenario_under(mutant, FOLDER / f"{name}.txt")
     assert found, f"{name} does not notice: {mutant.story}"

@@ -14,7 +14,7 @@ import trio
 import epaxos
 from epaxos.config import Address, Config
 from epaxos.replica import Replica
-from epaxos.shell.pools import RunPool, TaskPool
+from epaxos.shell.coalescer import CoalescedRequests, CoalescedTasks
 from epaxos.shell.proposals import Proposal
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 
@@ -163,7 +163,7 @@ async def quiet(cluster: VirtualCluster[Any]) -> None:
         status = replica.status()
         assert (status["in_flight"], status["pending"], status["behind"]) == (0, 0, 0), name
     gc.collect()
-    assert not [each for each in gc.get_objects() if isinstance(each, (RunPool, TaskPool, Proposal))], (
+    assert not [each for each in gc.get_objects() if isinstance(each, (CoalescedRequests, CoalescedTasks, Proposal))], (
         "somebody keeps a waiter"
     )
 

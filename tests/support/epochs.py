@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import Rejected
 from epaxos.testing.byhand import ByHand, Waiter, append
 
@@ -34,6 +34,6 @@ def write(cluster: ByHand, site: int, text: str = "x") -> None:
 
 
 def checkpoint(cluster: ByHand, site: int) -> None:
-    cluster.submit_run(site, CHECKPOINT_RUN, waiter := Waiter())
+    cluster.submit_packed(site, PACKED_CHECKPOINT, waiter := Waiter())
     assert outcome(cluster, waiter) == b""
     cluster.heal(3 * SECOND_US)

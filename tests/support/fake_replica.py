@@ -17,7 +17,7 @@ from epaxos.ids import BatchNumber
 from epaxos.kv.machine import Kv
 from epaxos.net.endpoint import carry
 from epaxos.observe.log import Log
-from epaxos.packing import count_engine_entries, cut_run
+from epaxos.packing import count_engine_entries, cut_packed
 from epaxos.security.tls import Tls
 from epaxos.sessions.stamps import SessionId
 from epaxos.storage.memory import MemoryDisk
@@ -51,7 +51,7 @@ class FakeReplica:
         self.kv = Kv()
         self.machine = self.kv
         self.channels = self.kv.channels
-        self.news = self.kv.news
+        self.notifications = self.kv.notifications
         self._applier = Applier(machine=self.kv, log=MemoryDisk(), recall=lambda *_: None)
         self.session_table = self._applier.sessions
         self.holding = holding
@@ -63,14 +63,14 @@ class FakeReplica:
         """The age of its state."""
         self.read_alone = 0
         """The number of commands that were answered from it."""
-        self._streams = 0
+        self._connection_ids = 0
 
-    def new_stream(self) -> int:
-        self._streams += 1
-        return self._streams
+    def new_connection_id(self) -> int:
+        self._connection_ids += 1
+        return self._connection_ids
 
     def new_session(self) -> SessionId:
-        return SessionId(0, 1, self.new_stream())
+        return SessionId(0, 1, self.new_connection_id())
 
     def pool(self, waiter: Waiter, run: bytes) -> int:
         return 0
@@ -128,7 +128,7 @@ class FakeReplica:
         """Apply these commands of the run `at` and reply to them: all of them, unless `count` is given."""
         waiter, _, run, commands, _ = self.submitted[at]
         count = commands - first if count is None else count
-        run = cut_run(run, first, count)
+        run = cut_packed(run, first, count)
         batch = Batch.of(BatchNumber(0, 1, at), run, count_engine_entries(run), version=self.cluster_version)
         if not batch.engine_entries:
             waiter.reply(first, count, *self._applier.apply(batch, [count]))

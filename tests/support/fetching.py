@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import MachineError
 from epaxos.messages import Part
 from epaxos.testing.byhand import ByHand, Flight, Waiter, get, set_
@@ -42,7 +42,7 @@ def run(cluster: ByHand, seconds: int, arrives: Callable[[Flight], bool] = lambd
 
 def checkpoint(cluster: ByHand, times: int = 1, at: int = 0) -> None:
     for _ in range(times):
-        cluster.submit_run(at, CHECKPOINT_RUN, Waiter())
+        cluster.submit_packed(at, PACKED_CHECKPOINT, Waiter())
         run(cluster, 3)
         cluster.submit(at, set_("after", "it"))
         run(cluster, 1)

@@ -17,7 +17,7 @@ from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.observe.log import Log
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair
 from tests.support.cluster import Cluster, quiet, running
 from tests.support.fake_replica import FakeReplica, request
@@ -91,7 +91,7 @@ class Site:
         return [
             " ".join((OPERATIONS[entry.op].name, *(each.key.decode() for each in command)))
             for each in self.replica.submitted
-            for command in decode_run(each.run)
+            for command in unpack_commands(each.run)
             for entry in command[:1]
         ]
 

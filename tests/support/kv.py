@@ -19,7 +19,7 @@ from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.machine import PyKv
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Local, ParseLimits, Refused
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 
 SECRET = bytes(16)
 LIMITS = ParseLimits.of(LimitsConfig())
@@ -31,7 +31,7 @@ both = pytest.mark.parametrize("machine", TWINS)
 
 
 def batch(*commands: Command) -> Batch:
-    return Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands))
+    return Batch.of(BatchNumber(0, 1, 1), pack_commands(SECRET, commands))
 
 
 def command(text: str) -> Command:

@@ -9,13 +9,13 @@ import hiredis
 from epaxos.command import Batch
 from epaxos.ids import BatchNumber
 from epaxos.kv.parse.commands import plan
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.fuzz.commands import words_of
 from tests.support.kv import LIMITS, SECRET
 
 
 def batch(*lines: str, version: int = 3, time_ms: int = 1) -> Batch:
-    run = encode_run(SECRET, [plan(words_of(line.encode()), LIMITS) for line in lines])
+    run = pack_commands(SECRET, [plan(words_of(line.encode()), LIMITS) for line in lines])
     return Batch.of(BatchNumber(0, 1, 1), run, 0, time_ms, version)
 
 

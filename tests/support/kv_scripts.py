@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from epaxos.command import READ, Command, Entry
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 
 
 def evaluated(source: str, *keys: bytes, args: tuple[bytes, ...] = (), op: int = Op.EVAL) -> Command:
-    payload = pack_words((source.encode(), b"%d" % len(keys), *keys, *args))
+    payload = pack_args((source.encode(), b"%d" % len(keys), *keys, *args))
     flags = READ if op == Op.EVAL_RO or not keys else 0
     return tuple(Entry(op, flags, key, b"" if i else payload) for i, key in enumerate(keys or (b"",)))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.kv.keyspace.ends import Ends
+from epaxos.kv.keyspace.expires import Expires
 from epaxos.kv.keyspace.table import PyTable
 
 Tables = tuple[Any, Any]
@@ -16,13 +16,13 @@ Tables = tuple[Any, Any]
 
 
 def pure() -> Tables:
-    return PyTable(), Ends()
+    return PyTable(), Expires()
 
 
 def compiled() -> Tables:
     module = importlib.import_module("epaxos._ext.kv")
     values = module.Table()
-    return values, module.Ends(values)
+    return values, module.Expires(values)
 
 
 TWINS = [pytest.param(pure, id="pure")]

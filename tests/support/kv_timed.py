@@ -6,7 +6,7 @@ from typing import Any
 
 from epaxos.command import READ, Batch, Command
 from epaxos.ids import BatchNumber
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.support.kv import SECRET, command
 
 T = 1_800_000_000_000
@@ -18,7 +18,7 @@ def as_write(read: Command) -> Command:
 
 
 def batch(time_ms: int, *commands: Command) -> Batch:
-    return Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands), time_ms=time_ms)
+    return Batch.of(BatchNumber(0, 1, 1), pack_commands(SECRET, commands), time_ms=time_ms)
 
 
 def ask(kv: Any, time_ms: int, *asked: str | Command) -> list[bytes]:

@@ -77,8 +77,8 @@ def scripted(*replies: bytes | None) -> Answer:
     )
 
 
-def call(number: int, floor: int, *words: bytes) -> list[bytes]:
-    return [b"EPAXOS", b"CALL", HANDLE, b"%d" % number, b"%d" % floor, *words]
+def call(number: int, low_watermark: int, *words: bytes) -> list[bytes]:
+    return [b"EPAXOS", b"CALL", HANDLE, b"%d" % number, b"%d" % low_watermark, *words]
 
 
 CLOSED = b"-REJECTED session_closed: session 0.1.1 is closed: not applied\r\n"

@@ -12,7 +12,7 @@ from epaxos.engine.turn import Turn
 from epaxos.execution.total import TotalExecutor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Database
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import (
     Credit,
     Durable,
@@ -57,7 +57,7 @@ class Puppet(Protocol):
     def recall(self, id_: InstanceId) -> tuple[Payload, Order] | None:
         return self.decisions.get(id_)
 
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         return b""
 
     def status(self) -> Mapping[str, object]:
@@ -134,7 +134,7 @@ def id_(slot: int) -> InstanceId:
 
 
 def run(key: bytes = b"k", payload: bytes = b"p", flags: int = 0) -> bytes:
-    return encode_run(SECRET, [(Entry(0, flags, key, payload),)])
+    return pack_commands(SECRET, [(Entry(0, flags, key, payload),)])
 
 
 def batch(number: int, payload: bytes = b"p") -> Batch:

@@ -10,10 +10,10 @@ from hypothesis import given, strategies as st
 from epaxos.command import HEADER, OPTION_1, READ, TIMED_HEADER, WHOLE, Batch, Entry, Footprint, writing
 from epaxos.errors import ProtocolError
 from epaxos.ids import BatchNumber
-from epaxos.packing import barrier_run, encode_run, footprint
+from epaxos.packing import footprint, pack_barrier, pack_commands
 
 NAME = BatchNumber(3, 1 << 40, (1 << 64) - 1)
-RUN = encode_run(bytes(16), [(Entry(1, 0, b"key", b"value"),)])
+RUN = pack_commands(bytes(16), [(Entry(1, 0, b"key", b"value"),)])
 
 Touch = tuple[int, int]
 """(key hash, flags) of one entry."""
@@ -31,7 +31,7 @@ def of_touches(touches: list[Touch]) -> Footprint:
 def test_the_name_is_read_back_from_the_header() -> None:
     batch = Batch.of(NAME, RUN)
     again = Batch(batch.data)
-    assert (again.name, again.run, again.data) == (NAME, RUN, batch.data)
+    assert (again.name, again.packed, again.data) == (NAME, RUN, batch.data)
     assert batch.data[: HEADER.size] == HEADER.pack(1, 0, 3, 0, 1 << 40, (1 << 64) - 1)
 
 
@@ -40,7 +40,7 @@ def test_the_name_is_read_back_from_the_header() -> None:
 def test_a_batch_carries_a_time(name: BatchNumber, time_ms: int) -> None:
     batch = Batch.of(name, RUN, 7, time_ms)
     again = Batch(batch.data)
-    assert (again.name, again.run, again.engine_entries, again.time_ms) == (name, RUN, 7, time_ms)
+    assert (again.name, again.packed, again.engine_entries, again.time_ms) == (name, RUN, 7, time_ms)
     assert TIMED_HEADER.size == HEADER.size
     words = b"\2\0", name.origin, 7, name.incarnation, name.number, time_ms
     sizes = (2, 4, 4, 6, 6)
@@ -77,7 +77,7 @@ def test_bytes_too_short_for_a_header_are_refused(size: int) -> None:
 
 
 def test_a_barrier_is_told_from_commands() -> None:
-    assert Batch.of(NAME, barrier_run()).is_barrier
+    assert Batch.of(NAME, pack_barrier()).is_barrier
     assert not Batch.of(NAME, RUN).is_barrier
 
 
@@ -98,7 +98,7 @@ def test_runs_conflict_when_two_entries_meet_and_not_both_read(a: list[Touch], b
 @given(a=TOUCHES)
 def test_a_footprint_is_what_the_packed_entries_touch(a: list[Touch]) -> None:
     entries = [Entry(1, flags, b"" if flags & WHOLE else b"k" * key, b"") for key, flags in a]
-    found = footprint(encode_run(bytes(16), [tuple(entries)]))
+    found = footprint(pack_commands(bytes(16), [tuple(entries)]))
     named = of_touches(a)
     assert (len(found.reads), len(found.writes)) == (len(named.reads), len(named.writes))
     assert (found.whole_read, found.whole_write) == (named.whole_read, named.whole_write)

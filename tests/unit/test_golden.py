@@ -37,7 +37,7 @@ from epaxos.messages import (
     kinds,
 )
 from epaxos.net.frames import CLOCK, PING, PONG, FrameReader, control, encode_control, encode_frame
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.peers.hello import PREFIX, Hello, decode_hello, encode_hello, encode_verdict, fingerprint
 from epaxos.protocols.epaxos.messages import (
     Accept,
@@ -70,7 +70,7 @@ ID = InstanceId(0, 118, 1)
 DEP, MORE = (7, 117, 300), (7, 117, 70_000)
 BATCH = Batch.of(
     BatchNumber(1, 5, 1000),
-    encode_run(
+    pack_commands(
         SECRET,
         [
             (Entry(1, 0, b"colour", b"blue"),),
@@ -124,7 +124,7 @@ MESSAGES: tuple[Message, ...] = (
     UnseenOK(writes=b"ids", executed=b"id", revoked=b"\0\1\0", linked=5, age_us=70_000),
 )
 MORE_FORMS: dict[str, Message] = {
-    "Forward with a time": Forward(payload=Batch.of(BATCH.name, BATCH.run, 0, 1_800_000_000_123)),
+    "Forward with a time": Forward(payload=Batch.of(BATCH.name, BATCH.packed, 0, 1_800_000_000_123)),
     "PreAccept scheduled": PreAccept(id=ID, payload=BATCH, init_dep=DEP, kind=2, oq=0b101, process_at=1 << 50),
     "PreAcceptOK scheduled": PreAcceptOK(id=ID, dep=MORE, late_by=-700),
     "Accept with NOP": Accept(id=ID, ballot=5, payload=NOP, dep=(0, 0, 0)),

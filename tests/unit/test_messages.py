@@ -28,7 +28,7 @@ from epaxos.messages import (
     kinds,
 )
 from epaxos.net.frames import encode_frame
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import Commit, Nack, PreAccept, Recover, ValidateOK
 from epaxos.protocols.registry import BASELINES, all_messages, spec_of
 
@@ -44,7 +44,7 @@ commands = st.builds(lambda key, payload: (Entry(1, 0, key, payload),), st.binar
 
 
 def make_batch(name: BatchNumber, run: list[Command]) -> Batch:
-    return Batch.of(name, encode_run(bytes(16), run))
+    return Batch.of(name, pack_commands(bytes(16), run))
 
 
 batches = st.builds(

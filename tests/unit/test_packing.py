@@ -19,12 +19,12 @@ from epaxos.command import (
     HEADER,
     MAX_ENTRIES,
     MAX_KEY_BYTES,
-    MAX_RUN_BYTES,
+    MAX_PACKED_BYTES,
     OPTION_1,
     OPTION_4,
+    PACKED_HEADER,
     READ,
     RESERVED,
-    RUN_HEADER,
     SESSION_OP,
     WHOLE,
     Batch,
@@ -58,7 +58,7 @@ def entries(flags: st.SearchStrategy[int]) -> st.SearchStrategy[Entry]:
 FLAGS = st.sampled_from([0, 0, READ, READ, WHOLE, WHOLE | READ, OPTION_1, READ | OPTION_4])
 COMMANDS = st.lists(st.lists(entries(FLAGS), min_size=1, max_size=3).map(tuple), min_size=1, max_size=8)
 READS = st.lists(st.lists(entries(st.just(READ)), min_size=1, max_size=3).map(tuple), min_size=1, max_size=4)
-RUNS = (COMMANDS | READS).map(lambda commands: PURE.encode_run(SECRET, commands))
+RUNS = (COMMANDS | READS).map(lambda commands: PURE.pack_commands(SECRET, commands))
 
 
 @st.composite
@@ -66,7 +66,7 @@ def hostile(draw: st.DrawFn) -> bytes:
     """Sound runs with a few bytes changed, most often in the header or the entries; cut, extended, or noise."""
     run = bytearray(draw(RUNS))
     for _ in range(draw(st.integers(0, 3))):
-        last = min(len(run), RUN_HEADER.size + 3 * ENTRY.size) if draw(st.booleans()) else len(run)
+        last = min(len(run), PACKED_HEADER.size + 3 * ENTRY.size) if draw(st.booleans()) else len(run)
         run[draw(st.integers(0, last - 1))] = draw(st.sampled_from([0, 1, 2, 4, 8, 16, 127, 255]) | st.integers(0, 255))
     kind = draw(st.integers(0, 9))
     if kind == 0:
@@ -87,7 +87,7 @@ def outcome(function: Any, *arguments: object) -> object:
 def packed(*rows: tuple[int, int, int, int], body: bytes = b"", n: int | None = None, more: bytes = b"") -> bytes:
     """A run by hand: rows of (offset, key bytes, operation, flags)."""
     table = b"".join(ENTRY.pack(1, *row) for row in rows)
-    return RUN_HEADER.pack(len(rows) if n is None else n, len(body)) + table + body + more
+    return PACKED_HEADER.pack(len(rows) if n is None else n, len(body)) + table + body + more
 
 
 # ------------------------------------------------------------------------------------------------------ the key hash
@@ -116,7 +116,7 @@ def test_a_secret_of_another_length_is_refused(twin: Any, size: int) -> None:
     with pytest.raises(ValueError, match=f"{size} bytes, not 16"):
         twin.key_hash(bytes(size), b"key")
     with pytest.raises(ValueError, match=f"{size} bytes, not 16"):
-        twin.encode_run(bytes(size), [(Entry(1, 0, b"key", b""),)])
+        twin.pack_commands(bytes(size), [(Entry(1, 0, b"key", b""),)])
 
 
 # ------------------------------------------------------------------------------------------------------ the format
@@ -125,8 +125,8 @@ def test_a_secret_of_another_length_is_refused(twin: Any, size: int) -> None:
 @both
 def test_the_packed_form_byte_for_byte(twin: Any) -> None:
     commands = [(Entry(1, 0, b"ab", b"xyz"),), (Entry(2, READ, b"c", b""), Entry(3, WHOLE, b"", b"!"))]
-    assert twin.encode_run(SECRET, commands) == (
-        RUN_HEADER.pack(3, 7)
+    assert twin.pack_commands(SECRET, commands) == (
+        PACKED_HEADER.pack(3, 7)
         + ENTRY.pack(PURE.key_hash(SECRET, b"ab"), 0, 2, 1, 0)
         + ENTRY.pack(PURE.key_hash(SECRET, b"c"), 5, 1, 2, READ)
         + ENTRY.pack(0, 6, 0, 3, WHOLE | CONT)
@@ -137,11 +137,11 @@ def test_the_packed_form_byte_for_byte(twin: Any) -> None:
 @both
 @given(commands=COMMANDS)
 def test_decoding_undoes_encoding(twin: Any, commands: list[Command]) -> None:
-    run = twin.encode_run(SECRET, iter(commands))
-    assert run == PURE.encode_run(SECRET, commands)
-    assert twin.decode_run(run) == commands
-    assert twin.check_run(run) == twin.count_commands(run) == len(commands)
-    assert all(isinstance(entry, Entry) for command in twin.decode_run(run) for entry in command)
+    run = twin.pack_commands(SECRET, iter(commands))
+    assert run == PURE.pack_commands(SECRET, commands)
+    assert twin.unpack_commands(run) == commands
+    assert twin.check_packed(run) == twin.count_commands(run) == len(commands)
+    assert all(isinstance(entry, Entry) for command in twin.unpack_commands(run) for entry in command)
 
 
 @both
@@ -150,24 +150,24 @@ def test_a_batch_is_read_in_place(twin: Any, run: bytes) -> None:
     data, at = Batch.of(NAME, run, twin.count_engine_entries(run)).data, HEADER.size
     assert twin.count_engine_entries(data, at) == PURE.count_engine_entries(run)
     assert twin.check_batch(data) == Batch(data)
-    assert twin.check_run(data, at) == twin.check_run(run)
-    assert twin.decode_run(data, at) == twin.decode_run(run)
+    assert twin.check_packed(data, at) == twin.check_packed(run)
+    assert twin.unpack_commands(data, at) == twin.unpack_commands(run)
     assert twin.count_commands(data, at) == twin.count_commands(run)
     assert twin.read_mask(data, at) == twin.read_mask(run)
     assert twin.count_touching(data, 0, at) == twin.count_touching(run, 0)
-    assert twin.cut_run(data, 0, 1, at) == twin.cut_run(run, 0, 1)
+    assert twin.cut_packed(data, 0, 1, at) == twin.cut_packed(run, 0, 1)
     assert twin.conflicting(data, run, at) == twin.conflicting(run, data, 0, at) == twin.conflicting(run, run)
     assert packing.footprint(data, at) == packing.footprint(run)
 
 
 @both
 def test_a_barrier_is_sound_alone_and_conflicts_with_everything(twin: Any) -> None:
-    run = packing.barrier_run()
-    assert twin.check_run(run) == 1
+    run = packing.pack_barrier()
+    assert twin.check_packed(run) == 1
     assert Batch.of(NAME, run).is_barrier
-    assert twin.decode_run(run) == [(Entry(BARRIER_OP, WHOLE, b"", b""),)]
-    assert twin.encode_run(SECRET, twin.decode_run(run)) == run
-    assert twin.conflicting(run, twin.encode_run(SECRET, [(Entry(1, READ, b"k", b""),)]))
+    assert twin.unpack_commands(run) == [(Entry(BARRIER_OP, WHOLE, b"", b""),)]
+    assert twin.pack_commands(SECRET, twin.unpack_commands(run)) == run
+    assert twin.conflicting(run, twin.pack_commands(SECRET, [(Entry(1, READ, b"k", b""),)]))
 
 
 # -------------------------------------------------------------------------------------------------- what is refused
@@ -177,8 +177,8 @@ UNSOUND = [
     (b"1234567", "7 bytes hold no run"),
     (packed(), "a run of 0 entries"),
     (packed((0, 0, 1, 0), n=MAX_ENTRIES + 1), f"a run of {MAX_ENTRIES + 1} entries"),
-    (RUN_HEADER.pack(1, MAX_RUN_BYTES) + bytes(16), f"at most {MAX_RUN_BYTES}"),
-    (RUN_HEADER.pack(1, 0xFFFFFFFF) + bytes(16), f"at most {MAX_RUN_BYTES}"),
+    (PACKED_HEADER.pack(1, MAX_PACKED_BYTES) + bytes(16), f"at most {MAX_PACKED_BYTES}"),
+    (PACKED_HEADER.pack(1, 0xFFFFFFFF) + bytes(16), f"at most {MAX_PACKED_BYTES}"),
     (packed((0, 0, 1, 0), more=b"!"), "a run of 24 bytes by its header has 25"),
     (packed((0, 0, 1, 0), n=2), "a run of 40 bytes by its header has 24"),
     (packed((1, 1, 1, 0), body=b"xy"), "first entry has offset 1"),
@@ -199,7 +199,11 @@ UNSOUND = [
 @both
 @pytest.mark.parametrize(("run", "words"), UNSOUND, ids=[words for _, words in UNSOUND])
 def test_what_is_unsound_is_named(twin: Any, run: bytes, words: str) -> None:
-    for call, data in ((twin.check_run, run), (twin.decode_run, run), (twin.check_batch, Batch.of(NAME, run).data)):
+    for call, data in (
+        (twin.check_packed, run),
+        (twin.unpack_commands, run),
+        (twin.check_batch, Batch.of(NAME, run).data),
+    ):
         with pytest.raises(ProtocolError, match=f"{words}|shorter than its header"):
             call(data)
 
@@ -208,7 +212,7 @@ def test_what_is_unsound_is_named(twin: Any, run: bytes, words: str) -> None:
 @pytest.mark.parametrize("at", [-1, 17, 1 << 40])
 def test_a_place_outside_of_the_bytes_holds_no_run(twin: Any, at: int) -> None:
     with pytest.raises(ProtocolError, match="hold no run"):
-        twin.check_run(packed((0, 0, 1, 0)), at)
+        twin.check_packed(packed((0, 0, 1, 0)), at)
 
 
 @both
@@ -222,7 +226,7 @@ def test_a_batch_header_of_another_version_is_refused(twin: Any) -> None:
 
 @both
 def test_a_batch_announces_its_engine_entries(twin: Any) -> None:
-    for run, own in ((packing.barrier_run(b"payload"), 1), (packed((0, 0, SESSION_OP, 0), (0, 0, 1, CONT)), 1)):
+    for run, own in ((packing.pack_barrier(b"payload"), 1), (packed((0, 0, SESSION_OP, 0), (0, 0, 1, CONT)), 1)):
         assert twin.count_engine_entries(run) == own
         assert twin.check_batch(Batch.of(NAME, run, own).data).engine_entries == own
         with pytest.raises(ProtocolError, match="announces 0 engine entries"):
@@ -232,9 +236,9 @@ def test_a_batch_announces_its_engine_entries(twin: Any) -> None:
 def test_engine_entries_are_taken_out_with_the_commands_that_do_not_count() -> None:
     engine = Entry(SESSION_OP, READ, b"session", b"stamp")
     a, b, c = (tuple(Entry(1, flags, key, b"value of " + key) for flags in (0, READ)) for key in (b"a", b"bb", b"ccc"))
-    run = PURE.encode_run(SECRET, [(*a, engine), b, (engine,), (*c, engine)])
-    assert packing.without_engine_entries(run, [True, True, False, True]) == PURE.encode_run(SECRET, [a, b, c])
-    assert packing.without_engine_entries(run, [False, False, False, True]) == PURE.encode_run(SECRET, [c])
+    run = PURE.pack_commands(SECRET, [(*a, engine), b, (engine,), (*c, engine)])
+    assert packing.without_engine_entries(run, [True, True, False, True]) == PURE.pack_commands(SECRET, [a, b, c])
+    assert packing.without_engine_entries(run, [False, False, False, True]) == PURE.pack_commands(SECRET, [c])
     for keep in ([False] * 4, [False, False, True, False], [True] * 5):
         with pytest.raises(ValueError):
             packing.without_engine_entries(run, keep)
@@ -243,20 +247,20 @@ def test_engine_entries_are_taken_out_with_the_commands_that_do_not_count() -> N
 @both
 @given(run=hostile())
 def test_bytes_of_any_origin_get_one_verdict(twin: Any, run: bytes) -> None:
-    verdict = outcome(twin.check_run, run)
-    assert verdict == outcome(PURE.check_run, run)
+    verdict = outcome(twin.check_packed, run)
+    assert verdict == outcome(PURE.check_packed, run)
     data = Batch.of(NAME, run).data
     assert outcome(twin.check_batch, data) == outcome(PURE.check_batch, data)
-    assert isinstance(verdict, int) == isinstance(outcome(twin.decode_run, run), list)
+    assert isinstance(verdict, int) == isinstance(outcome(twin.unpack_commands, run), list)
 
 
 @both
 @given(run=hostile())
 def test_what_is_found_sound_has_one_packed_form(twin: Any, run: bytes) -> None:
-    if isinstance(outcome(twin.check_run, run), int):
-        assert twin.check_run(twin.encode_run(SECRET, twin.decode_run(run))) == twin.check_run(run)
-        rest = RUN_HEADER.size + ENTRY.size * RUN_HEADER.unpack_from(run)[0]
-        assert twin.encode_run(SECRET, twin.decode_run(run))[rest:] == run[rest:]
+    if isinstance(outcome(twin.check_packed, run), int):
+        assert twin.check_packed(twin.pack_commands(SECRET, twin.unpack_commands(run))) == twin.check_packed(run)
+        rest = PACKED_HEADER.size + ENTRY.size * PACKED_HEADER.unpack_from(run)[0]
+        assert twin.pack_commands(SECRET, twin.unpack_commands(run))[rest:] == run[rest:]
 
 
 @both
@@ -286,7 +290,7 @@ MALFORMED: list[tuple[list[Command], str]] = [
 @pytest.mark.parametrize(("commands", "words"), MALFORMED, ids=[words for _, words in MALFORMED])
 def test_what_the_format_cannot_say_is_malformed(twin: Any, commands: list[Command], words: str) -> None:
     with pytest.raises(Rejected, match=words) as caught:
-        twin.encode_run(SECRET, commands)
+        twin.pack_commands(SECRET, commands)
     assert caught.value.reason == "malformed"
 
 
@@ -296,33 +300,33 @@ def test_what_the_format_cannot_say_is_malformed(twin: Any, commands: list[Comma
     [
         [(Entry(1, 0, bytes(MAX_KEY_BYTES + 1), b""),)],
         [(Entry(1, WHOLE, b"", b""),)] * (MAX_ENTRIES + 1),
-        [(Entry(1, WHOLE, b"", bytes(MAX_RUN_BYTES - RUN_HEADER.size - ENTRY.size + 1)),)],
+        [(Entry(1, WHOLE, b"", bytes(MAX_PACKED_BYTES - PACKED_HEADER.size - ENTRY.size + 1)),)],
     ],
     ids=["key", "entries", "bytes"],
 )
 def test_what_is_beyond_the_limits_is_too_large(twin: Any, commands: list[Command]) -> None:
     with pytest.raises(Rejected) as caught:
-        twin.encode_run(SECRET, commands)
+        twin.pack_commands(SECRET, commands)
     assert caught.value.reason == "too_large"
 
 
 @both
 def test_the_limits_themselves_are_allowed(twin: Any) -> None:
     key = bytes(MAX_KEY_BYTES)
-    assert twin.decode_run(twin.encode_run(SECRET, [(Entry(1, 0, key, b""),)])) == [(Entry(1, 0, key, b""),)]
-    assert twin.check_run(twin.encode_run(SECRET, [(Entry(1, WHOLE, b"", b""),)] * MAX_ENTRIES)) == MAX_ENTRIES
+    assert twin.unpack_commands(twin.pack_commands(SECRET, [(Entry(1, 0, key, b""),)])) == [(Entry(1, 0, key, b""),)]
+    assert twin.check_packed(twin.pack_commands(SECRET, [(Entry(1, WHOLE, b"", b""),)] * MAX_ENTRIES)) == MAX_ENTRIES
 
 
 @both
 def test_what_is_not_bytes_is_a_type_error(twin: Any) -> None:
     for entry in (Entry(1, 0, None, b""), Entry(1, 0, b"", None), Entry(1, 0, "k", b"")):  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            twin.encode_run(SECRET, [(entry,)])
-    for call in (twin.check_run, twin.check_batch, twin.count_commands, twin.read_mask):
+            twin.pack_commands(SECRET, [(entry,)])
+    for call in (twin.check_packed, twin.check_batch, twin.count_commands, twin.read_mask):
         with pytest.raises(TypeError):
             call(None)
     with pytest.raises(TypeError):
-        twin.merge_runs([packed((0, 0, 1, 0)), None])
+        twin.merge_packed([packed((0, 0, 1, 0)), None])
 
 
 # ----------------------------------------------------------------------------------------------- merging and cutting
@@ -332,36 +336,36 @@ def test_what_is_not_bytes_is_a_type_error(twin: Any) -> None:
 @given(parts=st.lists(COMMANDS, min_size=1, max_size=4))
 @pytest.mark.thorough
 def test_merging_concatenates(twin: Any, parts: list[list[Command]]) -> None:
-    runs = [PURE.encode_run(SECRET, commands) for commands in parts]
-    assert twin.merge_runs(runs) == PURE.encode_run(SECRET, itertools.chain(*parts))
+    runs = [PURE.pack_commands(SECRET, commands) for commands in parts]
+    assert twin.merge_packed(runs) == PURE.pack_commands(SECRET, itertools.chain(*parts))
 
 
 @both
 @given(commands=COMMANDS, data=st.data())
 def test_cutting_takes_whole_commands(twin: Any, commands: list[Command], data: st.DataObject) -> None:
-    run = PURE.encode_run(SECRET, commands)
+    run = PURE.pack_commands(SECRET, commands)
     first = data.draw(st.integers(0, len(commands) - 1))
     count = data.draw(st.integers(1, len(commands) - first))
-    assert twin.cut_run(run, first, count) == PURE.encode_run(SECRET, commands[first : first + count])
+    assert twin.cut_packed(run, first, count) == PURE.pack_commands(SECRET, commands[first : first + count])
 
 
 @both
 @pytest.mark.parametrize("span", [(-1, 1), (0, 0), (0, -1), (0, 3), (1, 2), (2, 1), (1 << 40, 1), (0, 1 << 40)])
 def test_commands_that_are_not_there_cannot_be_cut(twin: Any, span: tuple[int, int]) -> None:
-    run = PURE.encode_run(SECRET, [(Entry(1, 0, b"a", b""), Entry(1, 0, b"b", b"")), (Entry(1, 0, b"c", b""),)])
+    run = PURE.pack_commands(SECRET, [(Entry(1, 0, b"a", b""), Entry(1, 0, b"b", b"")), (Entry(1, 0, b"c", b""),)])
     with pytest.raises(ValueError, match="of a run of 2"):
-        twin.cut_run(run, *span)
+        twin.cut_packed(run, *span)
 
 
 @both
 def test_what_cannot_be_merged(twin: Any) -> None:
-    many = PURE.encode_run(SECRET, [(Entry(1, WHOLE, b"", b""),)] * (MAX_ENTRIES // 2 + 1))
+    many = PURE.pack_commands(SECRET, [(Entry(1, WHOLE, b"", b""),)] * (MAX_ENTRIES // 2 + 1))
     with pytest.raises(Rejected, match="too_large"):
-        twin.merge_runs([many, many])
+        twin.merge_packed([many, many])
     with pytest.raises(ValueError, match="no run"):
-        twin.merge_runs([])
+        twin.merge_packed([])
     with pytest.raises(ValueError, match="a Barrier stands alone"):
-        twin.merge_runs([packed((0, 0, 1, 0)), packing.barrier_run()])
+        twin.merge_packed([packed((0, 0, 1, 0)), packing.pack_barrier()])
 
 
 # ----------------------------------------------------------------------------------------------------------- looking
@@ -370,7 +374,7 @@ def test_what_cannot_be_merged(twin: Any) -> None:
 @both
 @given(commands=COMMANDS)
 def test_the_read_mask_is_one_byte_a_command(twin: Any, commands: list[Command]) -> None:
-    mask = twin.read_mask(PURE.encode_run(SECRET, commands))
+    mask = twin.read_mask(PURE.pack_commands(SECRET, commands))
     assert list(mask) == [int(all(entry.flags & READ for entry in command)) for command in commands]
 
 
@@ -378,7 +382,7 @@ def test_the_read_mask_is_one_byte_a_command(twin: Any, commands: list[Command])
 @given(commands=COMMANDS, key=st.sampled_from([b"a", b"b", b"absent"]))
 def test_counting_the_commands_that_touch_a_key(twin: Any, commands: list[Command], key: bytes) -> None:
     touching = [any(entry.flags & WHOLE or entry.key == key for entry in command) for command in commands]
-    run = PURE.encode_run(SECRET, commands)
+    run = PURE.pack_commands(SECRET, commands)
     assert twin.count_touching(run, PURE.key_hash(SECRET, key)) == sum(touching)
 
 
@@ -391,7 +395,7 @@ def test_the_conflict_relation_is_that_of_the_footprints(twin: Any, a: bytes, b:
 @both
 def test_a_large_and_a_small_run_meet_in_one_key(twin: Any) -> None:
     def run(*keys: bytes, flags: int = 0) -> bytes:
-        encoded: bytes = PURE.encode_run(SECRET, [(Entry(1, flags, key, b""),) for key in keys])
+        encoded: bytes = PURE.pack_commands(SECRET, [(Entry(1, flags, key, b""),) for key in keys])
         return encoded
 
     many = [b"%d" % i for i in range(300)]
@@ -404,16 +408,16 @@ def test_a_large_and_a_small_run_meet_in_one_key(twin: Any) -> None:
 @both
 @given(COMMANDS, st.data())
 def test_entries_are_picked_from_commands(twin, commands, data):
-    run = b"head" + PURE.encode_run(SECRET, commands)
+    run = b"head" + PURE.pack_commands(SECRET, commands)
     assert twin.end_entries(run, False, 4) == [command[0] for command in commands]
     assert twin.end_entries(run, True, 4) == [command[-1] for command in commands]
     plain = [tuple(entry._replace(op=1) for entry in command) for command in commands]
     keep = [True, *(data.draw(st.booleans()) for _ in plain[1:])]
-    run = b"head" + PURE.encode_run(SECRET, [(*each, Entry(SESSION_OP, READ, b"s", b"stamp")) for each in plain])
+    run = b"head" + PURE.pack_commands(SECRET, [(*each, Entry(SESSION_OP, READ, b"s", b"stamp")) for each in plain])
     kept = [each for each, is_kept in zip(plain, keep, strict=True) if is_kept]
-    assert twin.without_engine_entries(run, keep, 4) == PURE.encode_run(SECRET, kept)
-    stamped = [each for each, is_kept in zip(PURE.decode_run(run, 4), keep, strict=True) if is_kept]
-    assert twin.select_run(run[4:], bytes(keep)) == PURE.encode_run(SECRET, stamped)
+    assert twin.without_engine_entries(run, keep, 4) == PURE.pack_commands(SECRET, kept)
+    stamped = [each for each, is_kept in zip(PURE.unpack_commands(run, 4), keep, strict=True) if is_kept]
+    assert twin.select_packed(run[4:], bytes(keep)) == PURE.pack_commands(SECRET, stamped)
     assert twin.payloads(run, 4) == [command[0].payload for command in commands]
 
 
@@ -421,5 +425,5 @@ def test_entries_are_picked_from_commands(twin, commands, data):
 def test_the_keys_of_the_widest_read_are_counted(twin):
     read, write, everything = Entry(1, READ, b"a", b""), Entry(1, 0, b"a", b""), Entry(1, READ | WHOLE, b"", b"")
     for command, keys in {(read,): 1, (read, read): 2, (read, write): 0, (everything,): packing.MAX_ENTRIES}.items():
-        assert twin.keys_read(PURE.encode_run(SECRET, [(read,), command, (read,)])) == keys
-    assert twin.keys_read(PURE.encode_run(SECRET, [(read._replace(key=b""),)])) == 2
+        assert twin.keys_read(PURE.pack_commands(SECRET, [(read,), command, (read,)])) == keys
+    assert twin.keys_read(PURE.pack_commands(SECRET, [(read._replace(key=b""),)])) == 2

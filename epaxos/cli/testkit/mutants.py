@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from epaxos.errors import ConfigError
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 from epaxos.terminal.tables import Column, render
-from epaxos.testing.mutants import MUTANTS, Hunt, Mutant, hunt, hunts, retold, row
+from epaxos.testing.mutants import MUTANTS, Mutant, MutationRun, as_scenario, row, run_mutant, run_mutants
 from epaxos.testing.scenarios.arguments import ScenarioError
 
 
@@ -35,21 +35,21 @@ def tell(mutants: tuple[Mutant, ...], *, seeds_max: int, console: Console) -> in
         raise ConfigError(f"--tell is about one mutant, not {len(mutants)}: give its name")
     (mutant,) = mutants
     console.progress(f"hunting {mutant.name}")
-    found = hunt(mutant, first=0, seeds_max=seeds_max)
+    found = run_mutant(mutant, first=0, seeds_max=seeds_max)
     value = {"mutant": mutant.name, "story": mutant.story, "seeds": found.seeds, "killed_by": found.killed_by}
     if found.killed_by is None:
         scenario, text = None, f"{mutant.name} survives {found.seeds} seeds or walks"
     else:
         console.progress(f"{mutant.name} died in {found.seeds} seeds or walks; looking for the fewest steps")
-        scenario, text = _retold(found)
+        scenario, text = _as_scenario(found)
     console.progress_done()
     console.result({**value, "scenario": scenario}, text)
     return EXIT_FAILED if found.killed_by is None else EXIT_DONE
 
 
-def _retold(found: Hunt) -> tuple[str | None, str]:
+def _as_scenario(found: MutationRun) -> tuple[str | None, str]:
     try:
-        scenario = retold(found)
+        scenario = as_scenario(found)
     except ScenarioError as error:
         return None, f"{found.killed_by}\nthere is no scenario file of it: {error}"
     return scenario, scenario.rstrip("\n")
@@ -57,9 +57,9 @@ def _retold(found: Hunt) -> tuple[str | None, str]:
 
 def show(mutants: tuple[Mutant, ...], *, times: int, seeds_max: int, jobs: int, console: Console) -> int:
     """Hunt each mutant. The exit code says whether all died. After an interrupt, those that were hunted are shown."""
-    found: list[tuple[Mutant, list[Hunt]]] = []
+    found: list[tuple[Mutant, list[MutationRun]]] = []
     with console.until_interrupted():
-        for mutant, of_it in hunts(mutants, times=times, seeds_max=seeds_max, jobs=jobs):
+        for mutant, of_it in run_mutants(mutants, times=times, seeds_max=seeds_max, jobs=jobs):
             found.append((mutant, of_it))
             console.progress(f"{len(found)} of {len(mutants)} mutants tested")
     console.progress_done()
@@ -74,12 +74,12 @@ def show(mutants: tuple[Mutant, ...], *, times: int, seeds_max: int, jobs: int, 
             "mutant": mutant.name,
             "story": mutant.story,
             "where": mutant.where,
-            "temper": mutant.temper,
-            "seeds": [hunt.seeds for hunt in of_it],
-            "killed_by": [hunt.killed_by for hunt in of_it],
+            "temper": mutant.profile,
+            "seeds": [run.seeds for run in of_it],
+            "killed_by": [run.killed_by for run in of_it],
         }
         for mutant, of_it in found
     ]
     console.result(value, render(columns, [list(row(*each)) for each in found]))
-    lives = any(hunt.killed_by is None for _, of_it in found for hunt in of_it)
-    return EXIT_FAILED if lives else console.exit_done
+    survives = any(run.killed_by is None for _, of_it in found for run in of_it)
+    return EXIT_FAILED if survives else console.exit_done

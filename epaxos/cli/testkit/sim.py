@@ -9,7 +9,7 @@ from typing import Final
 from epaxos.errors import ConfigError
 from epaxos.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.scenarios.arguments import ScenarioError
-from epaxos.testing.scenarios.from_seed import retold
+from epaxos.testing.scenarios.from_seed import as_scenario
 from epaxos.testing.sim.faults import KINDS
 from epaxos.testing.sim.seeds import SEEDS_A_JOB, SeedResult, play_of, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import Shrunk, shrink
@@ -73,7 +73,7 @@ def one(
         console.say(
             f"the smallest of {small.runs} runs: {small.commands} commands, {len(small.result.faults)} kinds of fault"
         )
-        scenario = _retold(small, play, console)
+        scenario = _as_scenario(small, play, console)
         file = "" if scenario is None else f"\n{_AS_FILE}\n\n{scenario.rstrip()}"
         console.result({**_as_json(small.result), "scenario": scenario}, _described(small.result) + file)
         return EXIT_FAILED
@@ -85,9 +85,9 @@ def _as_json(result: SeedResult) -> dict[str, object]:
     return {**asdict(result), "cells": {str(cell): count for cell, count in sorted(result.cells.items())}}
 
 
-def _retold(small: Shrunk, play: Play, console: Console) -> str | None:
+def _as_scenario(small: Shrunk, play: Play, console: Console) -> str | None:
     try:
-        scenario = retold(small, play=play, progress=console.progress)
+        scenario = as_scenario(small, play=play, progress=console.progress)
     except ScenarioError as error:
         scenario = None
         console.say(f"there is no scenario file of it: {error}")

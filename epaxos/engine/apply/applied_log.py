@@ -2,7 +2,7 @@
 
 A restart replays it, `PullServer` sends it to peers, and users iterate it through `Engine.entries`.
 
-Strongly connected components (SCCs, `groups` in identifiers) are numbered from 1 as they execute. Each turn that
+Strongly connected components (SCCs, `sccs` in identifiers) are numbered from 1 as they execute. Each turn that
 executes some writes one *applied record* with their ids, under the number of the last one. The record is never written
 before the decisions that it rests on. So an applied record that survives a crash names only decisions that survived as
 well. The numbers have no gaps.
@@ -26,7 +26,7 @@ from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.errors import LogTruncated
 from epaxos.execution.interface import SccIds
 from epaxos.ids import InstanceId
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import damaged, newer
 
@@ -62,7 +62,7 @@ RESULTS_END: Final = b"s"
 DELETED_AT_ONCE: Final = 2
 """The number of old applied records that are deleted with each new one. Above 1, so that deletion keeps up."""
 
-GROUP_BITS: Final = 32
+SCC_BITS: Final = 32
 """A cursor is the SCC's number and, in the lower bits, the command's place in the SCC, from 1."""
 
 Recall = Callable[[int, InstanceId], Payload | None]
@@ -96,7 +96,7 @@ class LogEntry(_Fields):
 class Gone(NamedTuple):
     """The point up to which the applied log is compacted."""
 
-    groups: int
+    sccs: int
     """The number of the last compacted SCC."""
     cursor: int
     """The cursor of the last compacted command."""
@@ -124,61 +124,61 @@ class ExecutedLog:
         """The numbers of applied records to delete."""
         self._looked_up = 0
         """Applied records up to this number are in `_outdated`, or deleted."""
-        if self.gone.groups:
+        if self.gone.sccs:
             self._find_outdated()
 
     # -- writing
 
-    def mark(
-        self, last: int, groups: list[SccIds], voids: list[tuple[int, int]], replies: dict[int, bytes] | None = None
+    def applied_records(
+        self, last: int, sccs: list[SccIds], voids: list[tuple[int, int]], replies: dict[int, bytes] | None = None
     ) -> dict[bytes, bytes | None]:
         """Return the applied record of the SCCs that have executed up to number `last`, and a few deletions."""
-        record = [VERSION, groups, voids, replies] if replies else [VERSION, groups, voids]
-        records: dict[bytes, bytes | None] = {group_key(APPLIED, last): cbor.dumps(record)}
+        record = [VERSION, sccs, voids, replies] if replies else [VERSION, sccs, voids]
+        records: dict[bytes, bytes | None] = {scc_key(APPLIED, last): cbor.dumps(record)}
         if self._is_cut:
             self._is_cut = False
             records.update(cut_record(self.gone))
         for _ in range(min(DELETED_AT_ONCE, len(self._outdated))) if self._outdated else ():
             number = self._outdated.popleft()
-            records[group_key(APPLIED, number)] = records[group_key(RESULTS, number)] = None
-        if not self._outdated and self._looked_up < self.gone.groups:
+            records[scc_key(APPLIED, number)] = records[scc_key(RESULTS, number)] = None
+        if not self._outdated and self._looked_up < self.gone.sccs:
             self._find_outdated()
         return records
 
-    def delete(self, gone: Gone) -> None:
+    def compact(self, gone: Gone) -> None:
         """Move the point of compaction. The records before it are deleted with the next applied records."""
         self.gone, self._is_cut = gone, True
         self._find_outdated()
 
     def _find_outdated(self) -> None:
-        first, last = group_key(APPLIED, self._looked_up + 1), group_key(APPLIED, self.gone.groups + 1)
+        first, last = scc_key(APPLIED, self._looked_up + 1), scc_key(APPLIED, self.gone.sccs + 1)
         found = [_number(key) for key, _ in islice(self._log.scan(first, last), self._found_max)]
         self._outdated.extend(found)
-        self._looked_up = found[-1] if len(found) == self._found_max else self.gone.groups
+        self._looked_up = found[-1] if len(found) == self._found_max else self.gone.sccs
 
     # -- reading
 
-    def groups(self, begin: int) -> Iterator[Recorded]:
+    def sccs(self, begin: int) -> Iterator[Recorded]:
         """Yield the applied records from SCC `begin` on. Raises StorageError at a gap."""
         return (recorded for recorded, _ in self._records(begin))
 
     def _records(self, begin: int) -> Iterator[tuple[Recorded, dict[int, bytes]]]:
-        """As `groups`, with the replies in each record."""
-        for key, value in self._log.scan(group_key(APPLIED, begin), APPLIED_END):
-            version, groups, voids, *replies = cbor2.loads(value)
+        """As `sccs`, with the replies in each record."""
+        for key, value in self._log.scan(scc_key(APPLIED, begin), APPLIED_END):
+            version, sccs, voids, *replies = cbor2.loads(value)
             if version != VERSION:
                 raise newer("the applied record", version, VERSION)
             last = _number(key)
-            first = max(begin, last - len(groups) + 1)
+            first = max(begin, last - len(sccs) + 1)
             if first > begin:
                 raise damaged(f"the applied records {begin} to {first - 1} are missing")
             begin = last + 1
-            decoded = [[InstanceId(*id_) for id_ in group] for group in groups[first - last - 1 :]]
+            decoded = [[InstanceId(*id_) for id_ in scc] for scc in sccs[first - last - 1 :]]
             yield (first, decoded, {(number, place) for number, place in voids}), replies[0] if replies else {}
 
-    def payload(self, group: int, id_: InstanceId) -> Payload:
+    def payload(self, number: int, id_: InstanceId) -> Payload:
         """Return the decided payload of an instance in that SCC. Raises StorageError if the log lacks it."""
-        recalled = self._recall(group, id_)
+        recalled = self._recall(number, id_)
         if recalled is None:
             raise damaged(f"instance {id_} was executed, and its decision is not in the log")
         return recalled
@@ -187,7 +187,7 @@ class ExecutedLog:
         """Return the cursor of a checkpoint, or None if it has not executed here. Raises LogTruncated."""
         if positions and checkpoint < positions[0].number:
             raise LogTruncated(0, self.gone.cursor)
-        return next((mark.cursor for mark in positions if mark.number == checkpoint), None)
+        return next((position.cursor for position in positions if position.number == checkpoint), None)
 
     def entries(self, after: int, limit: int, positions: Sequence[CheckpointPosition]) -> list[LogEntry]:
         """Return at most `limit` executed commands after cursor `after`, oldest first. Queries have no id.
@@ -197,12 +197,12 @@ class ExecutedLog:
         if after < self.gone.cursor:
             raise LogTruncated(after, self.gone.cursor)
         found: list[LogEntry] = []
-        for (first, groups, voids), replies in self._records(max(after >> GROUP_BITS, self.gone.groups + 1)):
-            for number, group in enumerate(groups, first):
-                before = bisect_left(positions, number, key=lambda each: each.groups)
+        for (first, sccs, voids), replies in self._records(max(after >> SCC_BITS, self.gone.sccs + 1)):
+            for number, scc in enumerate(sccs, first):
+                before = bisect_left(positions, number, key=lambda each: each.sccs)
                 checkpoint = positions[before - 1].number if before else 0
-                for place, (batch, at, command) in enumerate(self._commands(number, group)):
-                    cursor = (number << GROUP_BITS) + place + 1
+                for place, (batch, at, command) in enumerate(self._commands(number, scc)):
+                    cursor = (number << SCC_BITS) + place + 1
                     if cursor > after and (number, place) not in voids:
                         found.append(_entry(cursor, checkpoint, batch, at, command))
                         found[-1].reply = replies.get(cursor)
@@ -210,11 +210,11 @@ class ExecutedLog:
                         return found
         return found
 
-    def _commands(self, number: int, group: SccIds) -> Iterator[tuple[Batch, int, Command]]:
-        for id_ in group:
+    def _commands(self, number: int, scc: SccIds) -> Iterator[tuple[Batch, int, Command]]:
+        for id_ in scc:
             payload = self.payload(number, id_)
             if isinstance(payload, Batch):
-                for at, command in enumerate(decode_run(payload.data, HEADER.size)):
+                for at, command in enumerate(unpack_commands(payload.data, HEADER.size)):
                     yield payload, at, command
 
 
@@ -232,9 +232,9 @@ def cut_record(gone: Gone) -> dict[bytes, bytes]:
     return {CUT: cbor.dumps([CUT_VERSION, *gone])}
 
 
-def group_key(letter: bytes, group: int) -> bytes:
+def scc_key(letter: bytes, number: int) -> bytes:
     """Return the key of a record whose last SCC has that number."""
-    return letter + group.to_bytes(8, "big")
+    return letter + number.to_bytes(8, "big")
 
 
 def _number(key: bytes) -> int:

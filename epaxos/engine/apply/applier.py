@@ -1,6 +1,6 @@
 """Applies ordered commands to the state machine, and records what was applied.
 
-`ProtocolRunner` passes in each strongly connected component (SCC, `group` in identifiers) that the executor returns.
+`ProtocolRunner` passes in each strongly connected component (SCC, `scc` in identifiers) that the executor returns.
 
 After a restart the SCCs that `applied_log.py` has recorded are applied again in the recorded order, and only then
 does the executor continue: never inside an SCC (S39). The SCCs that a snapshot covers are not applied again.
@@ -26,14 +26,14 @@ import cbor2
 from epaxos import cbor
 from epaxos.command import HEADER, Batch, Payload, is_revocation
 from epaxos.engine.apply.applied_log import (
-    GROUP_BITS,
     REPLY_BYTES_MAX,
     RESULTS,
     RESULTS_END,
+    SCC_BITS,
     VERSION,
     ExecutedLog,
     Recall,
-    group_key,
+    scc_key,
 )
 from epaxos.engine.epochs.configuration import Configuration, is_stop, stop_of
 from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
@@ -44,7 +44,7 @@ from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.machines.interface import BatchMachine, Database, Frozen, Unanswered
 from epaxos.packing import count_commands, without_engine_entries
 from epaxos.protocols.interface import LogView
-from epaxos.sessions.stamps import END_ALL, Ended, Opening, SessionId, Stamp, ended_in, marks
+from epaxos.sessions.stamps import END_ALL, Ended, Opening, SessionId, Stamp, ended_in, stamps_of
 from epaxos.sessions.table import Outcome, Sessions
 from epaxos.storage.damage import damaged, newer
 
@@ -73,7 +73,7 @@ class Applier:
         self.reads = 0
         """The number of reads that were run without the log in this incarnation."""
         self.sessions = Sessions()
-        self.groups = 0
+        self.sccs = 0
         """The number of the last SCC that has executed."""
         self.logged_bytes = 0
         """The estimated size in the log of all executed instances, compacted ones included."""
@@ -112,20 +112,20 @@ class Applier:
     @property
     def cursor(self) -> int:
         """A cursor above every command executed so far and below every later one."""
-        return (self.groups + 1 << GROUP_BITS) - 1
+        return (self.sccs + 1 << SCC_BITS) - 1
 
     # -- applying
 
-    def take(self, group: SccIds) -> Iterator[Batch]:
+    def take(self, scc: SccIds) -> Iterator[Batch]:
         """Count an SCC as executed, and yield its batches in order, for the caller to apply. NOPs are skipped."""
-        self.groups += 1
-        self._unrecorded.append(group)
-        return self._batches(group, self.payloads.pop)
+        self.sccs += 1
+        self._unrecorded.append(scc)
+        return self._batches(scc, self.payloads.pop)
 
-    def _batches(self, group: SccIds, payload_of: Callable[[InstanceId], Payload]) -> Iterator[Batch]:
+    def _batches(self, scc: SccIds, payload_of: Callable[[InstanceId], Payload]) -> Iterator[Batch]:
         self._place = 0
         self.checkpoint = self.stop = None
-        for id_ in group:
+        for id_ in scc:
             payload = payload_of(id_)
             self.logged_bytes += INSTANCE_BYTES
             if isinstance(payload, Batch):
@@ -167,9 +167,9 @@ class Applier:
         """See `BatchMachine.read_unexpired`."""
         return self._machine.read_unexpired(batch)
 
-    def has_ends(self) -> bool:
+    def has_expires(self) -> bool:
         """True if some key has an expiry time, so that a read may stay unanswered."""
-        return self._machine.has_ends()
+        return self._machine.has_expires()
 
     def apply_judged(self, batch: Batch) -> list[Outcome | None]:
         """Run a batch with engine entries. Return an outcome for each command, or None for an unanswered read."""
@@ -177,12 +177,12 @@ class Applier:
         takes_effect = [outcome is None for outcome in judged]
         replies: Iterator[bytes] = iter(())
         if any(takes_effect):
-            run = without_engine_entries(batch.data, takes_effect, HEADER.size)
-            plain = Batch.of(batch.name, run, time_ms=batch.time_ms, version=batch.version)
+            packed = without_engine_entries(batch.data, takes_effect, HEADER.size)
+            plain = Batch.of(batch.name, packed, time_ms=batch.time_ms, version=batch.version)
             replies = iter(self._run(plain, [1] * sum(takes_effect), takes_effect))
         outcomes: list[Outcome | None] = list(self._outcomes(found, judged, replies))
         if any(takes_effect) and self.unanswered:
-            places = [at for at, runs in enumerate(takes_effect) if runs]
+            places = [at for at, packed_parts in enumerate(takes_effect) if packed_parts]
             for missed in self.unanswered:
                 outcomes[places[missed.span]] = None
         if self.logs_replies:
@@ -191,10 +191,10 @@ class Applier:
 
     def _log_replies(self, found: Sequence[object], takes_effect: list[bool], outcomes: list[Outcome | None]) -> None:
         """Keep the replies of the batch that was counted last. Their size counts as the log's."""
-        for cursor, (mark, has_run, reply) in enumerate(
+        for cursor, (stamp, has_run, reply) in enumerate(
             zip(found, takes_effect, outcomes, strict=True), self.newest - len(found) + 1
         ):
-            if has_run and mark is not None and isinstance(reply, bytes) and len(reply) <= REPLY_BYTES_MAX:
+            if has_run and stamp is not None and isinstance(reply, bytes) and len(reply) <= REPLY_BYTES_MAX:
                 self._replies[cursor] = reply
                 self.logged_bytes += len(reply)
 
@@ -207,37 +207,37 @@ class Applier:
         if is_revocation(batch.data, HEADER.size):
             pass  # `leases/` has acted on its decision
         elif not batch.is_barrier:
-            found = marks(batch.data)
-            judged = [self._judge(mark) for mark in found]
+            found = stamps_of(batch.data)
+            judged = [self._judge(stamp) for stamp in found]
         elif batch.barrier_payload == END_ALL:
             self.sessions.end([Ended(session, None) for session in self.sessions])
         elif not is_stop(batch.data, HEADER.size):
             self.sessions.end(ended_in(batch.barrier_payload))
-        self._voids += [(self.groups, first + at) for at, outcome in enumerate(judged) if outcome is not None]
+        self._voids += [(self.sccs, first + at) for at, outcome in enumerate(judged) if outcome is not None]
         return found, judged
 
-    def _judge(self, mark: Stamp | Opening | None) -> Outcome | None:
+    def _judge(self, stamp: Stamp | Opening | None) -> Outcome | None:
         """Return None if the command takes effect, or its outcome if it does not."""
-        if isinstance(mark, Opening):
-            self.sessions.open(mark)
+        if isinstance(stamp, Opening):
+            self.sessions.open(stamp)
             return b""
-        return None if mark is None else self.sessions.judge(mark)
+        return None if stamp is None else self.sessions.judge(stamp)
 
     def _outcomes(
         self, found: list[Stamp | Opening | None], judged: list[Outcome | None], replies: Iterator[bytes]
     ) -> Iterator[Outcome]:
         """Yield the outcomes in order. Copies of a command in the same batch share the result of the first."""
         firsts: dict[tuple[SessionId, int], bytes] = {}
-        for mark, outcome in zip(found, judged, strict=True):
+        for stamp, outcome in zip(found, judged, strict=True):
             if outcome is None:
                 reply = next(replies)
-                if isinstance(mark, Stamp):
-                    if self.sessions.keep(mark, reply) and self._database is not None:
-                        self._keep(mark, reply)
-                    firsts[mark.session, mark.number] = reply
+                if isinstance(stamp, Stamp):
+                    if self.sessions.keep(stamp, reply) and self._database is not None:
+                        self._keep(stamp, reply)
+                    firsts[stamp.session, stamp.number] = reply
                 yield reply
-            elif isinstance(mark, Stamp):
-                yield firsts.get((mark.session, mark.number), outcome)
+            elif isinstance(stamp, Stamp):
+                yield firsts.get((stamp.session, stamp.number), outcome)
             else:
                 yield outcome
 
@@ -257,17 +257,17 @@ class Applier:
         commands = count_commands(batch.data, HEADER.size)
         self.commands += commands
         self._place += commands
-        self.newest = (self.groups << GROUP_BITS) + self._place
+        self.newest = (self.sccs << SCC_BITS) + self._place
         self.newest_ms = max(self.newest_ms, batch.time_ms)
 
     def records(self) -> dict[bytes, bytes | None]:
         """Return the records of the SCCs executed since the last call: an applied record, and sessions' results."""
-        groups, self._unrecorded = self._unrecorded, []
+        sccs, self._unrecorded = self._unrecorded, []
         voids, self._voids = self._voids, []
         replies, self._replies = self._replies, {}
-        records = self.executed.mark(self.groups, groups, voids, replies)
+        records = self.executed.applied_records(self.sccs, sccs, voids, replies)
         if self._results:
-            records[group_key(RESULTS, self.groups)] = cbor.dumps([VERSION, self._results])
+            records[scc_key(RESULTS, self.sccs)] = cbor.dumps([VERSION, self._results])
             self._results, self._results_bytes = [], 0
         return records
 
@@ -285,9 +285,9 @@ class Applier:
 
     def _commit(self, database: Database) -> None:
         self._committed_commands = self.commands
-        if self.groups > self._committed:
-            database.commit(self.groups)
-            self._committed = self.groups
+        if self.sccs > self._committed:
+            database.commit(self.sccs)
+            self._committed = self.sccs
 
     def _keep(self, stamp: Stamp, result: bytes) -> None:
         """Have a result recorded, so that a later incarnation can answer a retry of its command."""
@@ -301,14 +301,14 @@ class Applier:
         """Return the state of this moment: the session table, then the machine. Raises what the machine raises."""
         return FrozenState(self.sessions, self._machine.freeze())
 
-    def load(self, chunks: Iterator[bytes], commands: int, mark: CheckpointPosition) -> None:
+    def load(self, chunks: Iterator[bytes], commands: int, position: CheckpointPosition) -> None:
         """Continue from the snapshot of a checkpoint. A database that is further keeps what it has."""
         self._look_at_database()
         self.sessions.load(next(chunks))
         self.commands = commands
-        self.groups, self.logged_bytes, self.newest = mark.groups, mark.logged_bytes, mark.cursor
-        self.newest_ms = mark.newest_ms
-        if self._database is None or self._committed < mark.groups:
+        self.sccs, self.logged_bytes, self.newest = position.sccs, position.logged_bytes, position.cursor
+        self.newest_ms = position.newest_ms
+        if self._database is None or self._committed < position.sccs:
             try:
                 self._machine.load(chunks)
             except StorageError:
@@ -328,17 +328,17 @@ class Applier:
     def replay(self) -> Iterator[tuple[list[InstanceId], int]]:
         """Apply the recorded SCCs again. Yields (ids of an SCC, commands applied so far)."""
         self._look_at_database()
-        for first, groups, _ in self.executed.groups(self.groups + 1):
-            for self.groups, group in enumerate(groups, first):
-                for batch in self._batches(group, partial(self.executed.payload, self.groups)):
+        for first, sccs, _ in self.executed.sccs(self.sccs + 1):
+            for self.sccs, scc in enumerate(sccs, first):
+                for batch in self._batches(scc, partial(self.executed.payload, self.sccs)):
                     self._apply_again(batch)
                 self._voids.clear()
                 if self.is_full:
                     self.durable(self.cursor)
-                yield group, self.commands
+                yield scc, self.commands
         if self._database is not None:
-            if self._committed > self.groups:
-                raise damaged(f"the state machine's database has {self._committed} groups, the log {self.groups}")
+            if self._committed > self.sccs:
+                raise damaged(f"the state machine's database has {self._committed} groups, the log {self.sccs}")
             self._results, self._results_bytes = [], 0
             self._recall_results()
             self._commit(self._database)
@@ -350,7 +350,7 @@ class Applier:
 
     def _apply_again(self, batch: Batch) -> None:
         """Replay a batch. If the machine's database has it already, only the session table sees it."""
-        if self.groups > self._committed:
+        if self.sccs > self._committed:
             self.execute(batch)
         elif batch.engine_entries:
             self._judge_all(batch)

@@ -13,7 +13,7 @@ from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import ReplicaId
 from epaxos.machines.interface import BatchMachine
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import NEVER
 
 LOOK_US: Final = 1_000_000
@@ -51,12 +51,12 @@ class ActiveExpiry:
 
     def follow(self, now_us: int) -> None:
         """Resume the search if it rests, and the commands that just executed have given a key an expiry time."""
-        if self.wake_us == NEVER and self._removals == 0 and self._machine.has_ends():
+        if self.wake_us == NEVER and self._removals == 0 and self._machine.has_expires():
             self.wake_us = now_us + LOOK_US
 
     def step(self, now_us: int, time_ms: int) -> Submit | None:
         """Return the next removal, if one is due at this time of the cluster."""
-        self.wake_us = now_us + LOOK_US if self._machine.has_ends() else NEVER
+        self.wake_us = now_us + LOOK_US if self._machine.has_expires() else NEVER
         command = None
         if time_ms and self._me is not None:
             command = self._machine.removal(time_ms, self._me, self._n, self._most_bytes, self._under_way)
@@ -66,7 +66,7 @@ class ActiveExpiry:
         self._again_us = now_us + AGAIN_US
         self.wake_us = self._again_us if self._removals < UNDER_WAY_MAX else NEVER
         self._under_way.update(entry.key for entry in command)
-        return Submit(_Removal(self, command), 0, encode_run(self._secret, [command]), 1, now_us + WAIT_US)
+        return Submit(_Removal(self, command), 0, pack_commands(self._secret, [command]), 1, now_us + WAIT_US)
 
     def ended(self, command: Command, rest_us: int) -> None:
         """Record that a removal has its outcome, and delay the next one by `rest_us`."""

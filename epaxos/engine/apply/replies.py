@@ -15,7 +15,7 @@ from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.slices import CommandSlice, ProposedBatch
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import MachineError, Unknown
-from epaxos.packing import cut_run, footprint, may_overtake, writing_run
+from epaxos.packing import as_writing, cut_packed, footprint, may_overtake
 from epaxos.sessions.table import Outcome
 
 
@@ -33,19 +33,19 @@ class Answers:
     def apply(self, proposed: ProposedBatch, batch: Batch) -> None:
         """Apply a logged batch and answer it. Raises MachineError if the machine raises; the clients are told first."""
         if batch.engine_entries:
-            self._answer_each(proposed.pieces, batch)
+            self._answer_each(proposed.slices, batch)
         else:
-            self._answer(proposed.pieces, batch, self._applier.apply)
+            self._answer(proposed.slices, batch, self._applier.apply)
 
     def read(self, proposed: ProposedBatch) -> None:
         """Answer a batch of reads from the state as it is. Raises as `apply`."""
-        self._answer(proposed.pieces, proposed.batch, self._applier.read)
+        self._answer(proposed.slices, proposed.batch, self._applier.read)
 
     def read_stale(self, proposed: ProposedBatch) -> None:
         """Answer the one slice of a batch of stale reads. Expired keys count as absent. Raises as `apply`."""
-        (piece,), batch = proposed.pieces, proposed.batch
+        (slice_,), batch = proposed.slices, proposed.batch
         try:
-            (data,) = self._applier.read(batch, [piece.count])
+            (data,) = self._applier.read(batch, [slice_.count])
             parts: list[bytes] = []
             start = 0
             for missed in self._applier.unanswered:
@@ -53,88 +53,90 @@ class Answers:
                 parts += data[start : missed.offset], self._applier.read_unexpired(alone)
                 start = missed.offset
         except MachineError:
-            _tell_unknown([piece])
+            _fail_unknown([slice_])
             raise
-        assert piece.waiter is not None, "a stale read has neither a deadline of its own nor a way to cancel it"
-        piece.waiter.reply(0, piece.count, b"".join((*parts, data[start:])))
+        assert slice_.waiter is not None, "a stale read has neither a deadline of its own nor a way to cancel it"
+        slice_.waiter.reply(0, slice_.count, b"".join((*parts, data[start:])))
 
-    def _answer(self, pieces: list[CommandSlice], batch: Batch, run: Callable[[Batch, list[int]], list[bytes]]) -> None:
+    def _answer(
+        self, slices: list[CommandSlice], batch: Batch, apply: Callable[[Batch, list[int]], list[bytes]]
+    ) -> None:
         """Run a batch without engine entries through `run`, and give each slice its replies."""
-        spans = list(map(CommandSlice.spans, pieces))
+        spans = list(map(CommandSlice.spans, slices))
         counts: list[int] = []
-        for _, of_piece in spans:
-            counts += of_piece
+        for _, of_slice in spans:
+            counts += of_slice
         # Only separate replies can be withheld. Reads of one key need none: all or none of them find it expired.
-        is_apart = self._applier.has_ends() and may_overtake(batch.data, HEADER.size)
+        is_apart = self._applier.has_expires() and may_overtake(batch.data, HEADER.size)
         try:
-            replies = run(batch, [1] * sum(counts) if is_apart else counts)
+            replies = apply(batch, [1] * sum(counts) if is_apart else counts)
         except MachineError:
-            _tell_unknown(pieces)
+            _fail_unknown(slices)
             raise
         if is_apart:
             if self._applier.unanswered:
                 missed = {each.span for each in self._applier.unanswered}
-                self._deliver(pieces, batch, [None if at in missed else data for at, data in enumerate(replies)])
+                self._deliver(slices, batch, [None if at in missed else data for at, data in enumerate(replies)])
                 return
             apart = iter(replies)
             replies = [b"".join(islice(apart, count)) for count in counts]
         assert len(replies) == len(counts), "the machine gives one reply for each span"
         if self._applier.unanswered:
-            self._answer_partly(pieces, batch, replies)
+            self._answer_partly(slices, batch, replies)
             return
         each = iter(replies)
-        for at, piece in enumerate(pieces):
-            reply = (NO_CLIENT if piece.waiter is None else piece.waiter).reply
+        for at, slice_ in enumerate(slices):
+            reply = (NO_CLIENT if slice_.waiter is None else slice_.waiter).reply
             for first, count in zip(*spans[at]):  # noqa: B905  # a keyword would cost more than a reply
                 reply(first, count, next(each))
-            piece.waiter = None
+            slice_.waiter = None
 
-    def _answer_partly(self, pieces: list[CommandSlice], batch: Batch, replies: list[bytes]) -> None:
+    def _answer_partly(self, slices: list[CommandSlice], batch: Batch, replies: list[bytes]) -> None:
         """Answer the commands that have a reply, and queue the others again."""
-        spans = [(piece, *span) for piece in pieces for span in zip(*piece.spans(), strict=True)]
+        spans = [(slice_, *span) for slice_ in slices for span in zip(*slice_.spans(), strict=True)]
         unanswered = {(each.span, each.at): each.offset for each in self._applier.unanswered}
         number = 0
-        for span, ((piece, base, count), data) in enumerate(zip(spans, replies, strict=True)):
+        for span, ((slice_, base, count), data) in enumerate(zip(spans, replies, strict=True)):
             first, start = 0, 0
             for at in range(count + 1):
                 offset = len(data) if at == count else unanswered.get((span, at))
                 if offset is None:
                     continue
-                if piece.waiter is not None and at > first:
-                    piece.waiter.reply(base + first, at - first, data[start:offset])
+                if slice_.waiter is not None and at > first:
+                    slice_.waiter.reply(base + first, at - first, data[start:offset])
                 if at < count:
-                    self._queue.again(piece, base + at, writing_run(_command(batch, number + at)))
+                    self._queue.again(slice_, base + at, as_writing(_command(batch, number + at)))
                 first, start = at + 1, offset
             number += count
-        for piece in pieces:
-            piece.waiter = None
+        for slice_ in slices:
+            slice_.waiter = None
 
-    def _answer_each(self, pieces: list[CommandSlice], batch: Batch) -> None:
+    def _answer_each(self, slices: list[CommandSlice], batch: Batch) -> None:
         """Answer the commands one by one: the session table may have refused some."""
         try:
             outcomes = self._applier.apply_judged(batch)
         except MachineError:
-            _tell_unknown(pieces)
+            _fail_unknown(slices)
             raise
-        self._deliver(pieces, batch, outcomes)
+        self._deliver(slices, batch, outcomes)
 
-    def _deliver(self, pieces: list[CommandSlice], batch: Batch, outcomes: Sequence[Outcome | None]) -> None:
+    def _deliver(self, slices: list[CommandSlice], batch: Batch, outcomes: Sequence[Outcome | None]) -> None:
         """Give each command its outcome. Queue those with None again, and the reads that would overtake them."""
         each = enumerate(outcomes)
         requeued: dict[int, _Keys] = {}
-        for piece in pieces:
-            for at, (number, outcome) in zip(piece.numbers, each, strict=False):
-                if piece.waiter is None:
+        for slice_ in slices:
+            for at, (number, outcome) in zip(slice_.numbers, each, strict=False):
+                if slice_.waiter is None:
                     continue
-                if outcome is None or (requeued and _overtakes(batch, number, requeued.get(piece.stream))):
-                    run = _command(batch, number)
-                    requeued.setdefault(piece.stream, _Keys()).add(footprint(run))
-                    self._queue.again(piece, at, writing_run(run))
+                if outcome is None or (requeued and _overtakes(batch, number, requeued.get(slice_.connection_id))):
+                    packed = _command(batch, number)
+                    requeued.setdefault(slice_.connection_id, _Keys()).add(footprint(packed))
+                    self._queue.again(slice_, at, as_writing(packed))
                 elif isinstance(outcome, bytes):
-                    piece.waiter.reply(at, 1, outcome)
+                    slice_.waiter.reply(at, 1, outcome)
                 else:
-                    piece.waiter.fail(at, 1, outcome)
-            piece.waiter = None
+                    slice_.waiter.fail(at, 1, outcome)
+            slice_.waiter = None
 
 
 class _Keys:
@@ -162,10 +164,10 @@ def _overtakes(batch: Batch, number: int, requeued: _Keys | None) -> bool:
 
 def _command(batch: Batch, number: int) -> bytes:
     """Return one command of a batch, packed."""
-    return cut_run(batch.data, number, 1, HEADER.size)
+    return cut_packed(batch.data, number, 1, HEADER.size)
 
 
-def _tell_unknown(pieces: Sequence[CommandSlice]) -> None:
+def _fail_unknown(slices: Sequence[CommandSlice]) -> None:
     """Tell these waiters that the state machine has raised. They are no longer among those that `shut` tells."""
-    for piece in pieces:
-        piece.fail(Unknown("the state machine raised on a command of the same batch"))
+    for slice_ in slices:
+        slice_.fail(Unknown("the state machine raised on a command of the same batch"))

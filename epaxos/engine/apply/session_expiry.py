@@ -13,7 +13,7 @@ from epaxos.engine.submission import (
     Submit,
 )
 from epaxos.sessions.idle import IdleSessions
-from epaxos.sessions.stamps import Ended, SessionId, end_run
+from epaxos.sessions.stamps import Ended, SessionId, pack_end
 
 
 class SessionExpiry:
@@ -54,6 +54,6 @@ class SessionExpiry:
     def _end(self, idle: list[SessionId], now_us: int) -> None:
         """Propose to end idle sessions, unless they become active meanwhile."""
         if idle:
-            run = end_run(Ended(session, self._applier.sessions.last(session)) for session in idle)
-            self._queue.submit(now_us, Submit(NO_CLIENT, 0, run, 1, now_us + self._idle_us))
+            packed = pack_end(Ended(session, self._applier.sessions.last(session)) for session in idle)
+            self._queue.submit(now_us, Submit(NO_CLIENT, 0, packed, 1, now_us + self._idle_us))
             self.idle.touch(idle, now_us)

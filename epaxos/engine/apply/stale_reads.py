@@ -36,24 +36,25 @@ class StaleReads:
     ) -> None:
         """`time_ms` returns the time by which keys expire."""
         self.deferred: list[tuple[StaleRead, ProposedBatch]] = []
-        """The deferred reads, the oldest first. Later commands of their connections find them in `InFlight.streams`."""
+        """The deferred reads, the oldest first. Later commands of their connections find them in
+        `InFlight.connections`."""
         self._out = out
         self._admission = admission
-        self._queue, self._streams = admission.queue, admission.in_flight.streams
+        self._queue, self._connections = admission.queue, admission.in_flight.connections
         self._answers = Answers(admission.queue, applier)
         self._freshness = freshness
         self._time_ms = time_ms
         self._numbers = count(1)
 
-    def take(self, read: StaleRead) -> None:
+    def on_stale_read(self, read: StaleRead) -> None:
         """Answer a stale read, or defer it."""
         self._freshness.used(self._out.now)
-        piece = CommandSlice(read, self._out.now.mono_us, next(self._queue.orders))
+        slice_ = CommandSlice(read, self._out.now.mono_us, next(self._queue.orders))
         name = BatchNumber(0, 0, next(self._numbers))  # no proposal has this name, which seeds random replies
         batch = Batch.of(name, read.run, time_ms=self._time_ms(), version=self._admission.version)
-        proposed = ProposedBatch(batch, [piece], READS, NO_KEYS, {})
-        if self._streams.is_behind(piece):
-            self._streams.enter(proposed)
+        proposed = ProposedBatch(batch, [slice_], READS, NO_KEYS, {})
+        if self._connections.is_behind(slice_):
+            self._connections.enter(proposed)
             self.deferred.append((read, proposed))
         else:
             self._answer(read, proposed)
@@ -62,10 +63,10 @@ class StaleReads:
         """Answer the deferred reads whose predecessors have their outcomes."""
         deferred = []
         for read, proposed in self.deferred:
-            if self._streams.is_behind(proposed.pieces[0], proposed):
+            if self._connections.is_behind(proposed.slices[0], proposed):
                 deferred.append((read, proposed))
             else:
-                self._streams.leave(proposed)
+                self._connections.leave(proposed)
                 self._answer(read, proposed)
                 self._queue.wake_us = self._out.now.mono_us  # later commands of the stream may go now
         self.deferred = deferred
@@ -73,7 +74,7 @@ class StaleReads:
     def shut(self) -> None:
         """Reject the deferred reads. No turn may follow."""
         for _, proposed in self.deferred:
-            proposed.pieces[0].fail(Rejected("closed", "the replica is shutting down"))
+            proposed.slices[0].fail(Rejected("closed", "the replica is shutting down"))
 
     def _answer(self, read: StaleRead, proposed: ProposedBatch) -> None:
         read.aged(self._freshness.age_ms(self._out.now))

@@ -10,7 +10,7 @@
 - Writes that will wait for leaseholders share no batch with other commands, contended ones included (LW4).
 - Reads that the protocol can answer without the log get batches of their own. If other commands of their connection
   wait too, they are logged with those: apart, they might take a second round trip.
-- The commands of a connection keep their order (`batching/streams.py`).
+- The commands of a connection keep their order (`batching/connections.py`).
 - Large commands wait while the unexecuted ones may need `growth_max` bytes: the memory limit cannot refuse those.
 """
 
@@ -21,23 +21,23 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from epaxos.command import MAX_ENTRIES, Batch, count_entries, operations, stands_alone
+from epaxos.engine.batching.connections import firm, overlaps
 from epaxos.engine.batching.hot_keys import NO_KEYS, keys_of
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.rounds import Rounds
 from epaxos.engine.batching.slices import (
     BARRIER,
-    ENTANGLED,
+    CONTENDED,
     LEASED,
     READS,
     CommandSlice,
     ProposedBatch,
     submission_times,
 )
-from epaxos.engine.batching.streams import firm, overlaps
 from epaxos.engine.submission import Cancel, Limits
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import count_engine_entries, keys_read, may_overtake, merge_runs
+from epaxos.packing import count_engine_entries, keys_read, may_overtake, merge_packed
 from epaxos.protocols.interface import NEVER
 from epaxos.storage.identity import FIRST_VERSION
 
@@ -45,7 +45,7 @@ STAYS: Final = -1
 """In place of a kind of batch: the slice stays in the queue, and the next pass looks at it again."""
 PARKED: Final = -2
 """In place of a kind of batch: the slice is set aside until the window of its hot key is no longer full."""
-_LOGGED: Final = (0, ENTANGLED, BARRIER, LEASED, LEASED | ENTANGLED)
+_LOGGED: Final = (0, CONTENDED, BARRIER, LEASED, LEASED | CONTENDED)
 _INVERSE: Final = bytes.maketrans(b"\0\1", b"\1\0")
 
 
@@ -64,39 +64,39 @@ class _Closing:
         self.full = False
         """True once a slice has not fitted the limits of a batch. All later slices wait for the next pass."""
 
-    def put(self, piece: CommandSlice, place: int) -> None:
+    def put(self, slice_: CommandSlice, place: int) -> None:
         """Record where the next slice goes: into a kind of batch, STAYS or PARKED."""
-        self.placed[place].append(piece)
-        if piece.stream in self.ahead:
-            self.ahead[piece.stream].setdefault(place, []).append(piece.run)
+        self.placed[place].append(slice_)
+        if slice_.connection_id in self.ahead:
+            self.ahead[slice_.connection_id].setdefault(place, []).append(slice_.packed)
         else:
-            self.ahead[piece.stream] = {place: [piece.run]}
+            self.ahead[slice_.connection_id] = {place: [slice_.packed]}
 
-    def entangles(self, piece: CommandSlice) -> bool:
+    def contends(self, slice_: CommandSlice) -> bool:
         """True if the slice only reads, and shares a key with a contended command of its connection that goes now.
 
         It joins that batch. Otherwise a pipeline that alternates between both kinds would take a round trip for each.
         """
-        runs = self.ahead[piece.stream].get(ENTANGLED)
-        return runs is not None and keys_read(piece.run) > 0 and overlaps(runs, piece.run)
+        packed_parts = self.ahead[slice_.connection_id].get(CONTENDED)
+        return packed_parts is not None and keys_read(slice_.packed) > 0 and overlaps(packed_parts, slice_.packed)
 
 
 class Admission:
     """Moves commands from the `queue` of one replica into batches in `in_flight`."""
 
     def __init__(
-        self, *, me: int, incarnation: int, limits: Limits, entangled: Callable[[bytes], bytes], reads_apart: bool
+        self, *, me: int, incarnation: int, limits: Limits, contended: Callable[[bytes], bytes], reads_apart: bool
     ) -> None:
-        """`entangled` is `Executor.entangled`. The engine sets `queue.dirty` when it may answer differently."""
+        """`contended` is `Executor.contended`. The engine sets `queue.dirty` when it may answer differently."""
         self.limits = limits
         self.queue = Queue(limits)
         self.in_flight = InFlight(self.queue, limits, me, incarnation)
         self.rounds = Rounds(limits)
         self.awaited_commands = 0
         """See `Turn.awaited_commands`."""
-        self.timed: Collection[int] = ()
+        self.timed_ops: Collection[int] = ()
         """The operations that need a batch with a time. They wait while the cluster time is unknown."""
-        self.telling = b""
+        self.publishing_ops = b""
         """The operations that publish a pub/sub message, one byte each."""
         self.one_key_reads_since = NEVER
         """See `Protocol.one_key_reads_since`."""
@@ -104,50 +104,50 @@ class Admission:
         """The cluster version, which new batches carry."""
         self.leased: Callable[[bytes], bytes] | None = None
         """In an epoch with a lease table: `Prefixes.waiting_commands`."""
-        self._entangled = entangled
+        self._contended = contended
         self._reads_apart = reads_apart
         self._time_ms = 0
 
-    def enter(self, me: int, entangled: Callable[[bytes], bytes], *, reads_apart: bool) -> None:
+    def enter(self, me: int, contended: Callable[[bytes], bytes], *, reads_apart: bool) -> None:
         """Begin an epoch as member `me`."""
         self.in_flight.enter(me)
-        self._entangled, self._reads_apart, self.rounds = entangled, reads_apart, Rounds(self.limits)
+        self._contended, self._reads_apart, self.rounds = contended, reads_apart, Rounds(self.limits)
 
     def cancel(self, cancels: Iterable[Cancel]) -> None:
         """Drop these commands if they are not proposed yet. This looks at every waiting command once."""
         gone: dict[int, set[int | None]] = defaultdict(set)
         for each in cancels:
             gone[id(each.waiter)].add(each.number)
-        for pieces in (
-            self.queue.pieces,
+        for slices in (
+            self.queue.slices,
             self.queue.parked,
-            *(each.pieces for each in self.in_flight.batches.values()),
+            *(each.slices for each in self.in_flight.batches.values()),
         ):
-            for at, piece in enumerate(pieces):
-                numbers = gone.get(id(piece.waiter), ())
+            for at, slice_ in enumerate(slices):
+                numbers = gone.get(id(slice_.waiter), ())
                 if None in numbers:
-                    piece.waiter = None
-                elif numbers and not piece.is_proposed:
-                    pieces[at] = self._without(piece, numbers)
+                    slice_.waiter = None
+                elif numbers and not slice_.is_proposed:
+                    slices[at] = self._without(slice_, numbers)
         self.queue.dirty = True
 
-    def _without(self, piece: CommandSlice, numbers: Collection[int | None]) -> CommandSlice:
+    def _without(self, slice_: CommandSlice, numbers: Collection[int | None]) -> CommandSlice:
         """Return the slice that replaces a waiting one, once the commands at these positions are withdrawn."""
-        stays = bytes(number not in numbers for number in piece.numbers)
+        stays = bytes(number not in numbers for number in slice_.numbers)
         if not any(stays):
-            piece.waiter = None
+            slice_.waiter = None
         elif not all(stays):
-            rest = piece.select(stays)
-            self.queue.replace(piece, [rest])
+            rest = slice_.select(stays)
+            self.queue.replace(slice_, [rest])
             return rest
-        return piece
+        return slice_
 
     def shut(self) -> None:
         """Reject the waiting commands, and report the proposed ones as unknown. No turn may follow."""
         self.queue.reject(Rejected("closed", "the replica is shutting down"))
         for proposed in self.in_flight.batches.values():
-            for piece in proposed.pieces:
-                piece.fail(Unknown("proposed, and the replica is shutting down"))
+            for slice_ in proposed.slices:
+                slice_.fail(Unknown("proposed, and the replica is shutting down"))
 
     def close(self, now_us: int, time_ms: int = 0) -> list[ProposedBatch]:
         """Return the batches to propose now, in order. They carry `time_ms`, or no time if it is 0."""
@@ -156,7 +156,7 @@ class Admission:
         queue.sort()
         self.rounds.look(now_us, queue.commands)
         self._time_ms, self.awaited_commands, queue.wake_us = time_ms, 0, NEVER
-        batches = self._close(now_us) if queue.pieces else []
+        batches = self._close(now_us) if queue.slices else []
         queue.wake_us = min(queue.wake_us, queue.deadline_us)
         return batches
 
@@ -168,12 +168,12 @@ class Admission:
         elif self.in_flight.undecided < limits.batch_inflight:
             due_us = 0
         else:
-            due_us = queue.pieces[0].submitted_us + limits.batch_age_us
+            due_us = queue.slices[0].submitted_us + limits.batch_age_us
         if not self._has_come(now_us, due_us):
             self.awaited_commands = self.rounds.awaited_commands(queue.commands) if in_rounds else 0
             return []
         placed = self._sort(_Closing(now_us, 0 if in_rounds else limits.batch_age_us))
-        queue.pieces, queue.parked = placed.pop(STAYS, []), placed.pop(PARKED, [])
+        queue.slices, queue.parked = placed.pop(STAYS, []), placed.pop(PARKED, [])
         batches = [self._seal(placed[kind], kind) for kind in sorted(placed)]
         if batches:
             self.rounds.begin(now_us, batches)
@@ -188,79 +188,79 @@ class Admission:
     def _sort(self, closing: _Closing) -> dict[int, list[CommandSlice]]:
         """Decide for each waiting slice whether it joins a batch, and of which kind. Return the slices by place."""
         keys_max = MAX_ENTRIES if self._reads_apart else int(self.version >= self.one_key_reads_since)
-        logged = {piece.stream for piece in self.queue.pieces if not 0 < keys_read(piece.run) <= keys_max}
-        for piece in self.queue.parked:
-            closing.put(piece, PARKED)
-        for piece in self.queue.pieces:
-            reads = 0 if piece.stream in logged else READS
-            if piece.waiter is None:
-                self.queue.leave(piece)
+        logged = {slice_.connection_id for slice_ in self.queue.slices if not 0 < keys_read(slice_.packed) <= keys_max}
+        for slice_ in self.queue.parked:
+            closing.put(slice_, PARKED)
+        for slice_ in self.queue.slices:
+            reads = 0 if slice_.connection_id in logged else READS
+            if slice_.waiter is None:
+                self.queue.leave(slice_)
             elif closing.full or not (reads or self.in_flight.credit > 0):
-                closing.placed[STAYS].append(piece)  # so does the rest of its stream
+                closing.placed[STAYS].append(slice_)  # so does the rest of its stream
             else:
-                for part, kind in self._parts(piece, reads):
-                    if not kind and part.stream in closing.ahead and closing.entangles(part):
-                        kind = ENTANGLED
+                for part, kind in self._parts(slice_, reads):
+                    if not kind and part.connection_id in closing.ahead and closing.contends(part):
+                        kind = CONTENDED
                     closing.put(part, self._place(closing, part, kind | reads))
         return closing.placed
 
-    def _parts(self, piece: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
+    def _parts(self, slice_: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
         """Divide a slice into parts that need different kinds of batches."""
-        if stands_alone(piece.run):
-            return ((piece, BARRIER),)
-        if self.leased is None or reads or not (mask := self.leased(piece.run)):
-            return self._by_contention(piece, reads)
-        halves = self._divide(piece, mask)
+        if stands_alone(slice_.packed):
+            return ((slice_, BARRIER),)
+        if self.leased is None or reads or not (mask := self.leased(slice_.packed)):
+            return self._by_contention(slice_, reads)
+        halves = self._divide(slice_, mask)
         return [(part, kind | LEASED * waits) for half, waits in halves for part, kind in self._by_contention(half, 0)]
 
-    def _by_contention(self, piece: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
+    def _by_contention(self, slice_: CommandSlice, reads: int) -> Sequence[tuple[CommandSlice, int]]:
         """Separate the contended commands of a slice from the others, and among them those with a full window."""
-        kinds, busy = self._entangled(piece.run), self.in_flight.busy[reads]
-        if ENTANGLED not in kinds:
-            return ((piece, 0),)
+        kinds, busy = self._contended(slice_.packed), self.in_flight.busy[reads]
+        if CONTENDED not in kinds:
+            return ((slice_, 0),)
         parts = []
-        for part, kind in self._divide(piece, kinds):
-            is_parked = kind and not busy.has_room(part.run)
-            parts += [(each, kind) for each, _ in self._divide(part, busy.parked(part.run) if is_parked else b"\0")]
+        for part, kind in self._divide(slice_, kinds):
+            is_parked = kind and not busy.has_room(part.packed)
+            parts += [(each, kind) for each, _ in self._divide(part, busy.parked(part.packed) if is_parked else b"\0")]
         return parts
 
-    def _divide(self, piece: CommandSlice, mask: bytes) -> Sequence[tuple[CommandSlice, int]]:
+    def _divide(self, slice_: CommandSlice, mask: bytes) -> Sequence[tuple[CommandSlice, int]]:
         """Separate the commands with 0 in `mask` from those with 1: into two slices, unless their order matters."""
         if 1 - mask[0] not in mask:
-            return ((piece, mask[0]),)
-        zeros, ones = piece.select(mask.translate(_INVERSE)), piece.select(mask)
-        is_ordered = self._tells(piece) or overlaps((zeros.run,), ones.run)
-        parts = list(piece.split(mask)) if is_ordered else [(zeros, 0), (ones, 1)]
-        self.queue.replace(piece, [part for part, _ in parts])
+            return ((slice_, mask[0]),)
+        zeros, ones = slice_.select(mask.translate(_INVERSE)), slice_.select(mask)
+        is_ordered = self._publishes(slice_) or overlaps((zeros.packed,), ones.packed)
+        parts = list(slice_.split(mask)) if is_ordered else [(zeros, 0), (ones, 1)]
+        self.queue.replace(slice_, [part for part, _ in parts])
         return parts
 
-    def _place(self, closing: _Closing, piece: CommandSlice, kind: int) -> int:
+    def _place(self, closing: _Closing, slice_: CommandSlice, kind: int) -> int:
         """Return `kind` if the slice joins the batch of that kind. Otherwise return STAYS or PARKED."""
-        if kind & (ENTANGLED | BARRIER) and not self.in_flight.busy[kind & READS].has_room(piece.run):
+        if kind & (CONTENDED | BARRIER) and not self.in_flight.busy[kind & READS].has_room(slice_.packed):
             self.queue.dirty = True
             return PARKED
-        if kind & ~LEASED == ENTANGLED:
-            due_us = max(piece.submitted_us + closing.age_us, self.in_flight.pause_until_us)
+        if kind & ~LEASED == CONTENDED:
+            due_us = max(slice_.submitted_us + closing.age_us, self.in_flight.pause_until_us)
             if not self._has_come(closing.now_us, due_us):
                 return STAYS
-        ahead = closing.ahead.get(piece.stream)
+        ahead = closing.ahead.get(slice_.connection_id)
         if (
-            (piece.growth and self.in_flight.growing >= self.queue.growth_max)
+            (slice_.growth and self.in_flight.growing >= self.queue.growth_max)
             or (kind == BARRIER if kind in closing.placed else not self._may_begin(closing, kind))
-            or (not self._time_ms and any(op in self.timed for op in operations(piece.run)))
+            or (not self._time_ms and any(op in self.timed_ops for op in operations(slice_.packed)))
             or (
-                (ahead or piece.stream in self.in_flight.streams)
-                and self.in_flight.streams.must_wait(piece, kind, ahead or {}, tells=self._tells(piece))
+                (ahead or slice_.connection_id in self.in_flight.connections)
+                and self.in_flight.connections.must_wait(slice_, kind, ahead or {}, publishes=self._publishes(slice_))
             )
         ):
             return STAYS
-        entries = closing.entries + count_entries(piece.run)
-        commands, size = closing.commands + piece.count, closing.bytes + len(piece.run)
+        entries = closing.entries + count_entries(slice_.packed)
+        commands, size = closing.commands + slice_.count, closing.bytes + len(slice_.packed)
         if entries > MAX_ENTRIES or commands > self.limits.batch_commands or size > self.limits.batch_bytes:
             closing.full, self.queue.wake_us = True, closing.now_us
             return STAYS
         closing.entries, closing.commands, closing.bytes = entries, commands, size
-        self.in_flight.growing += piece.growth
+        self.in_flight.growing += slice_.growth
         return kind
 
     def _may_begin(self, closing: _Closing, kind: int) -> bool:
@@ -269,21 +269,21 @@ class Admission:
             return self.in_flight.open[kind] < self.limits.window
         return self.in_flight.credit > len(closing.placed.keys() & _LOGGED)
 
-    def _tells(self, piece: CommandSlice) -> bool:
+    def _publishes(self, slice_: CommandSlice) -> bool:
         """True if the slice has a command that publishes a message."""
-        found = operations(piece.run)
-        return len(found.translate(None, self.telling)) < len(found)
+        found = operations(slice_.packed)
+        return len(found.translate(None, self.publishing_ops)) < len(found)
 
-    def _seal(self, pieces: list[CommandSlice], kind: int) -> ProposedBatch:
+    def _seal(self, slices: list[CommandSlice], kind: int) -> ProposedBatch:
         """Merge slices into a batch, and move them from the queue to the batches in flight."""
-        run = merge_runs([piece.run for piece in pieces])
-        if self._time_ms and not kind & READS and may_overtake(run):
-            run = merge_runs(firm(pieces))
-        batch = Batch.of(self.in_flight.new_name(), run, count_engine_entries(run), self._time_ms, self.version)
-        for piece in pieces:
-            piece.is_proposed = True
-            self.queue.leave(piece)
-        busy = keys_of(run) if kind & (ENTANGLED | BARRIER) else NO_KEYS
-        proposed = ProposedBatch(batch, pieces, kind, busy, submission_times(pieces))
+        packed = merge_packed([slice_.packed for slice_ in slices])
+        if self._time_ms and not kind & READS and may_overtake(packed):
+            packed = merge_packed(firm(slices))
+        batch = Batch.of(self.in_flight.new_name(), packed, count_engine_entries(packed), self._time_ms, self.version)
+        for slice_ in slices:
+            slice_.is_proposed = True
+            self.queue.leave(slice_)
+        busy = keys_of(packed) if kind & (CONTENDED | BARRIER) else NO_KEYS
+        proposed = ProposedBatch(batch, slices, kind, busy, submission_times(slices))
         self.in_flight.add(proposed)
         return proposed

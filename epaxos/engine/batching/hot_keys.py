@@ -27,9 +27,9 @@ WEIGHT: Final = 8
 """The share of a window that an ordinary batch takes. A scheduled batch takes 1."""
 
 
-def keys_of(run: bytes) -> Keys:
+def keys_of(packed: bytes) -> Keys:
     """Return the hashes of the keys that these packed commands touch."""
-    return frozenset(entry[0] for entry in walk(run))
+    return frozenset(entry[0] for entry in walk(packed))
 
 
 class HotKeyWindow:
@@ -43,14 +43,14 @@ class HotKeyWindow:
         self._full: set[int] = set()
         """The hashes of the keys whose window is full."""
 
-    def has_room(self, run: bytes) -> bool:
+    def has_room(self, packed: bytes) -> bool:
         """True if a batch with these commands may be proposed now."""
-        return not self._full or self._full.isdisjoint(entry[0] for entry in walk(run))
+        return not self._full or self._full.isdisjoint(entry[0] for entry in walk(packed))
 
-    def parked(self, run: bytes) -> bytes:
+    def parked(self, packed: bytes) -> bytes:
         """Return a byte for each command: 1 if the window of one of its keys is full."""
         mask = bytearray()
-        for key, _, _, _, flags in walk(run):
+        for key, _, _, _, flags in walk(packed):
             if not flags & CONT:
                 mask.append(0)
             mask[-1] |= key in self._full

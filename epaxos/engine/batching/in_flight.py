@@ -9,13 +9,13 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.command import HEADER, Batch
+from epaxos.engine.batching.connections import Connections
 from epaxos.engine.batching.hot_keys import NO_KEYS, WEIGHT, HotKeyWindow
 from epaxos.engine.batching.queue import Queue
-from epaxos.engine.batching.slices import ENTANGLED, LEASED, READS, CommandSlice, ProposedBatch, submission_times
-from epaxos.engine.batching.streams import Streams
+from epaxos.engine.batching.slices import CONTENDED, LEASED, READS, CommandSlice, ProposedBatch, submission_times
 from epaxos.engine.submission import Limits
 from epaxos.ids import BatchNumber
-from epaxos.packing import cut_run, merge_runs
+from epaxos.packing import cut_packed, merge_packed
 
 PAUSE_US: Final = 250
 """The pause of contended commands after a scheduled batch, for each other one that is unanswered.
@@ -38,7 +38,7 @@ class InFlight:
         """The number of unanswered batches, indexed by their kind."""
         self.busy = {0: HotKeyWindow(limits.entangled_window), READS: HotKeyWindow(limits.entangled_window * WEIGHT)}
         """The hot-key windows of logged batches (0) and of reads. Reads form no cycles, so theirs is larger."""
-        self.streams = Streams(queue.streams)
+        self.connections = Connections(queue.connections)
         self.growing = 0
         """The bytes of memory that the large slices in flight may need when they execute."""
         self.pause_until_us = 0
@@ -63,7 +63,7 @@ class InFlight:
         """Begin to track a batch that is proposed now. A logged one uses up one credit."""
         self.batches[proposed.batch.name] = proposed
         self.busy[proposed.kind & READS].enter(proposed.busy)
-        self.streams.enter(proposed)
+        self.connections.enter(proposed)
         self.undecided += 1
         self.open[proposed.kind] += 1
         self.credit -= not proposed.kind & READS
@@ -71,7 +71,7 @@ class InFlight:
     def scheduled(self, now_us: int, name: BatchNumber) -> None:
         """Let more batches follow one that the protocol has scheduled, at even intervals."""
         proposed = self.batches.get(name)
-        if proposed is not None and proposed.kind & ~LEASED == ENTANGLED and not proposed.is_scheduled:
+        if proposed is not None and proposed.kind & ~LEASED == CONTENDED and not proposed.is_scheduled:
             proposed.is_scheduled = True
             if self.busy[0].leave(proposed.busy, WEIGHT - 1):
                 self._queue.unpark()
@@ -95,9 +95,9 @@ class InFlight:
         proposed = self.batches.get(name)
         if proposed is not None:
             self.decided(name)
-            self._release(proposed.pieces)
+            self._release(proposed.slices)
             del self.batches[name]
-            self.streams.leave(proposed)
+            self.connections.leave(proposed)
             self.open[proposed.kind] -= 1
             self._scheduled -= proposed.is_scheduled
             if self.busy[proposed.kind & READS].leave(proposed.busy, 1 if proposed.is_scheduled else WEIGHT):
@@ -109,7 +109,7 @@ class InFlight:
 
         The deferred ones stay under its name, and count as contended. So they hold up no read of another connection.
         """
-        return self.take_reads(proposed, self.streams.deferred(proposed))
+        return self.take_reads(proposed, self.connections.deferred(proposed))
 
     def take_reads(self, proposed: ProposedBatch, deferred: list[CommandSlice]) -> ProposedBatch | None:
         """Take all slices but the `deferred` ones out of a batch of reads, and return them as a batch, if any."""
@@ -117,40 +117,40 @@ class InFlight:
             return self.answered(proposed.batch.name)
         self.decided(proposed.batch.name)
         self.open[proposed.kind] -= 1
-        proposed.kind |= ENTANGLED
+        proposed.kind |= CONTENDED
         self.open[proposed.kind] += 1
         stays = set(deferred)
-        ready = [piece for piece in proposed.pieces if piece not in stays]
+        ready = [slice_ for slice_ in proposed.slices if slice_ not in stays]
         if not ready:
             return None
         served = ProposedBatch(_part(proposed.batch, ready), ready, READS, NO_KEYS, submission_times(ready))
-        self.streams.leave(proposed)
-        proposed.batch, proposed.pieces = _part(proposed.batch, deferred), deferred
+        self.connections.leave(proposed)
+        proposed.batch, proposed.slices = _part(proposed.batch, deferred), deferred
         proposed.submitted = submission_times(deferred)
-        self.streams.enter(proposed)
+        self.connections.enter(proposed)
         self._release(ready)
         return served
 
-    def _release(self, pieces: list[CommandSlice]) -> None:
+    def _release(self, slices: list[CommandSlice]) -> None:
         self._queue.dirty = True
-        for piece in pieces:
-            piece.run = b""  # its deadline may be watched for long
-            self.growing -= piece.growth
+        for slice_ in slices:
+            slice_.packed = b""  # its deadline may be watched for long
+            self.growing -= slice_.growth
 
     def enter(self, me: int) -> None:
         """Begin an epoch as member `me`. Unanswered batches never execute, so their commands wait again."""
         for name, proposed in list(self.batches.items()):
             self.answered(name)
             first = 0
-            for piece in proposed.pieces:
-                if piece.waiter is not None:  # its client still waits
-                    self._queue.put_back(piece, cut_run(proposed.batch.data, first, piece.count, HEADER.size))
-                first += piece.count
+            for slice_ in proposed.slices:
+                if slice_.waiter is not None:  # its client still waits
+                    self._queue.put_back(slice_, cut_packed(proposed.batch.data, first, slice_.count, HEADER.size))
+                first += slice_.count
         self._me, self.credit = me, 0
         self._queue.unpark()
 
 
-def _part(batch: Batch, pieces: list[CommandSlice]) -> Batch:
+def _part(batch: Batch, slices: list[CommandSlice]) -> Batch:
     """Return a batch of reads with only these slices."""
-    run = merge_runs([piece.run for piece in pieces])
-    return Batch.of(batch.name, run, time_ms=batch.time_ms, version=batch.version)
+    packed = merge_packed([slice_.packed for slice_ in slices])
+    return Batch.of(batch.name, packed, time_ms=batch.time_ms, version=batch.version)

@@ -19,7 +19,7 @@ from epaxos.engine.batching.queue import Queue
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId
 from epaxos.machines.interface import BatchMachine
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.storage.interface import FreeSpace
 
 
@@ -33,24 +33,26 @@ class Pressure(IntEnum):
     """Less is free than the reserve: `limits.reserve_bytes`, at most a quarter of the total. No client may write."""
 
 
-def pressure(room: FreeSpace, reserve_bytes: int) -> Pressure:
+def pressure(free_space: FreeSpace, reserve_bytes: int) -> Pressure:
     """Return the disk pressure at this much free space. `reserve_bytes` is the limit of that name."""
-    reserve_bytes = min(reserve_bytes, room.size_bytes // 4)
-    if room.free_bytes < reserve_bytes:
+    reserve_bytes = min(reserve_bytes, free_space.size_bytes // 4)
+    if free_space.free_bytes < reserve_bytes:
         return Pressure.FULL
-    return Pressure.LOW if room.free_bytes < max(2 * reserve_bytes, room.size_bytes // 10) else Pressure.NONE
+    return (
+        Pressure.LOW if free_space.free_bytes < max(2 * reserve_bytes, free_space.size_bytes // 10) else Pressure.NONE
+    )
 
 
-def advice(room: FreeSpace) -> str:
+def advice(free_space: FreeSpace) -> str:
     """Return a text for the operator: how much space is free, and how to get more."""
-    if room.map_bytes < room.disk_bytes:
-        return f"{room.map_bytes / 1e6:.0f} MB are left of limits.map_bytes: raise it, then restart the replica"
-    return f"{room.disk_bytes / 1e6:.0f} MB are left on the disk: delete other files there, or enlarge it"
+    if free_space.map_bytes < free_space.disk_bytes:
+        return f"{free_space.map_bytes / 1e6:.0f} MB are left of limits.map_bytes: raise it, then restart the replica"
+    return f"{free_space.disk_bytes / 1e6:.0f} MB are left on the disk: delete other files there, or enlarge it"
 
 
-def refusal(room: FreeSpace) -> Rejected:
+def refusal(free_space: FreeSpace) -> Rejected:
     """Return the rejection that a write gets while the disk is full."""
-    return Rejected("no_room", f"this replica takes no writes: {advice(room)}")
+    return Rejected("no_room", f"this replica takes no writes: {advice(free_space)}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +74,7 @@ class MemoryPressure:
         self._n = 1
         self._limit_bytes = 0
         self._machine = machine
-        self._harmless = {*machine.freeing(), *range(SESSION_OPEN_OP, 256)}
+        self._harmless = {*machine.freeing_ops(), *range(SESSION_OPEN_OP, 256)}
         self._advice: dict[PeerId, str] = {}
         self.refusal: Rejected | None = None
         """The rejection of commands that may need memory, or None while no replica is at its limit."""
@@ -83,12 +85,12 @@ class MemoryPressure:
         if self._limit_bytes:  # half as much is spare, and each replica may use its share twice before it measures
             self._queue.growth_max = max(1, self._limit_bytes // (4 * self._n))
 
-    def take(self, news: MemoryFull) -> None:
+    def on_memory_full(self, event: MemoryFull) -> None:
         """Record whether one replica is at its limit. While any is, large commands that wait are rejected too."""
-        self._advice[news.replica] = news.advice
+        self._advice[event.replica] = event.advice
         advice = "; ".join(filter(None, self._advice.values()))
         self.refusal = Rejected("no_memory", advice) if advice else None
-        self._limit_bytes = news.limit_bytes or self._limit_bytes
+        self._limit_bytes = event.limit_bytes or self._limit_bytes
         self.enter(self._n)
         if self.refusal:
             self._queue.refuse_large(self.refusal, self.passes)
@@ -97,9 +99,9 @@ class MemoryPressure:
         """True if that replica, this one or a peer, is at its memory limit."""
         return bool(self._advice.get(replica))
 
-    def passes(self, run: bytes) -> bytes:
+    def passes(self, packed: bytes) -> bytes:
         """Return a byte for each command: 1 if it is admitted under memory pressure."""
-        return bytes(all(map(self._goes_on, command)) for command in decode_run(run))
+        return bytes(all(map(self._goes_on, command)) for command in unpack_commands(packed))
 
     def _goes_on(self, entry: Entry) -> bool:
         return bool(entry.flags & READ) or entry.op in self._harmless or self._machine.is_harmless(entry)

@@ -31,15 +31,15 @@ class Queue:
         """True if something happened that may let a waiting command go."""
         self.wake_us = NEVER
         """The time of the next pass even without an event: a command is old enough to go, or reaches its deadline."""
-        self.pieces: list[CommandSlice] = []
+        self.slices: list[CommandSlice] = []
         """The waiting slices that are not parked."""
         self.parked: list[CommandSlice] = []
         """The contended slices with a key whose window is full. They are not looked at until `unpark`."""
         self.commands = self.bytes = 0
-        """The number of commands in `pieces` and `parked`, and their packed size."""
-        self.streams: dict[int, dict[CommandSlice, None]] = {}
-        """For each connection, its slices in `pieces` and `parked`, as an ordered set."""
-        self.growth: Callable[[bytes], int] = lambda run: 0
+        """The number of commands in `slices` and `parked`, and their packed size."""
+        self.connections: dict[int, dict[CommandSlice, None]] = {}
+        """For each connection, its slices in `slices` and `parked`, as an ordered set."""
+        self.growth: Callable[[bytes], int] = lambda packed: 0
         """See `BatchMachine.growth`."""
         self.growth_max = 0
         """The bytes of memory that the large slices of unanswered batches may need, or 0 without a memory limit."""
@@ -70,75 +70,78 @@ class Queue:
         that error.
         """
         self.dirty = True
-        piece = CommandSlice(submit, now_us - submit.waited_us, next(self.orders))
+        slice_ = CommandSlice(submit, now_us - submit.waited_us, next(self.orders))
         limits = self._limits
         if submit.count > limits.batch_commands or len(submit.run) > limits.batch_bytes:
             size = f"{submit.count} commands, {len(submit.run)} bytes"
             allowed = f"{limits.batch_commands} commands, {limits.batch_bytes} bytes"
-            piece.fail(Rejected("too_large", f"{size} in one run; a batch holds {allowed}"))
+            slice_.fail(Rejected("too_large", f"{size} in one run; a batch holds {allowed}"))
             return
         if self.read_locally is not None:
-            if (rest := self.read_locally(piece)) is None:
+            if (rest := self.read_locally(slice_)) is None:
                 return
-            piece = rest
-        if self.commands + piece.count > limits.pending_commands or self.bytes + len(piece.run) > limits.pending_bytes:
-            piece.fail(Rejected("busy", f"{self.commands} commands are waiting for their turn"))
+            slice_ = rest
+        if (
+            self.commands + slice_.count > limits.pending_commands
+            or self.bytes + len(slice_.packed) > limits.pending_bytes
+        ):
+            slice_.fail(Rejected("busy", f"{self.commands} commands are waiting for their turn"))
         elif writes is None or is_barrier(submit.run):
-            self._enqueue(piece)
+            self._enqueue(slice_)
         else:
-            self._sift(piece, writes, passes)
+            self._sift(slice_, writes, passes)
 
-    def again(self, piece: CommandSlice, number: int, run: bytes) -> None:
+    def again(self, slice_: CommandSlice, number: int, packed: bytes) -> None:
         """Queue command `number` of an executed slice again, packed as `run`: it is a read that got no reply.
 
         The command keeps its place in the order of its connection.
         """
-        if piece.waiter is not None:
-            self._enqueue(piece.part(run, [number]))
-            self.wake_us = min(self.wake_us, piece.submitted_us)
+        if slice_.waiter is not None:
+            self._enqueue(slice_.part(packed, [number]))
+            self.wake_us = min(self.wake_us, slice_.submitted_us)
             self.unpark()
 
-    def put_back(self, piece: CommandSlice, run: bytes) -> None:
+    def put_back(self, slice_: CommandSlice, packed: bytes) -> None:
         """Queue a slice whose batch will never execute. It keeps its place, and its deadline is still watched."""
-        piece.run, piece.is_proposed = run, False
-        self.pieces.append(piece)
-        self._enter(piece)
+        slice_.packed, slice_.is_proposed = packed, False
+        self.slices.append(slice_)
+        self._enter(slice_)
         self.unpark()
 
-    def _sift(self, piece: CommandSlice, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
+    def _sift(self, slice_: CommandSlice, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
         """Queue the commands of a slice that `passes` selects, and reject the others."""
-        for part, goes in piece.split(passes(piece.run)):
+        for part, goes in slice_.split(passes(slice_.packed)):
             if goes:
                 self._enqueue(part)
             else:
                 part.fail(refusal)
 
-    def _enqueue(self, piece: CommandSlice) -> None:
+    def _enqueue(self, slice_: CommandSlice) -> None:
         """Queue commands, and reject those that some member may not know."""
-        version = max(self.newer.get(op, 0) for op in set(operations(piece.run))) if self.newer else 0
-        growth = len(piece.run) + self.growth(piece.run) if self.growth_max else 0
-        piece.growth = growth if growth >= LARGE_BYTES else 0
-        if not version and (piece.growth <= self.growth_max // 4 or piece.count == 1):
-            self.pieces.append(piece)
-            self._count(piece)
-        elif piece.count > 1:
-            half = piece.count // 2
-            self._enqueue(piece.cut(0, half))
-            self._enqueue(piece.cut(half, piece.count - half))
+        version = max(self.newer.get(op, 0) for op in set(operations(slice_.packed))) if self.newer else 0
+        growth = len(slice_.packed) + self.growth(slice_.packed) if self.growth_max else 0
+        slice_.growth = growth if growth >= LARGE_BYTES else 0
+        if not version and (slice_.growth <= self.growth_max // 4 or slice_.count == 1):
+            self.slices.append(slice_)
+            self._count(slice_)
+        elif slice_.count > 1:
+            half = slice_.count // 2
+            self._enqueue(slice_.cut(0, half))
+            self._enqueue(slice_.cut(half, slice_.count - half))
         else:
-            piece.fail(Rejected("too_new", f"it needs cluster version {version}: run `epaxos finish-upgrade`"))
+            slice_.fail(Rejected("too_new", f"it needs cluster version {version}: run `epaxos finish-upgrade`"))
 
-    def _count(self, piece: CommandSlice) -> None:
-        heapq.heappush(self._deadlines, (piece.deadline_us, next(self.orders), piece))
-        self._enter(piece)
+    def _count(self, slice_: CommandSlice) -> None:
+        heapq.heappush(self._deadlines, (slice_.deadline_us, next(self.orders), slice_))
+        self._enter(slice_)
 
-    def _enter(self, piece: CommandSlice) -> None:
-        if piece.stream in self.streams:
-            self.streams[piece.stream][piece] = None
+    def _enter(self, slice_: CommandSlice) -> None:
+        if slice_.connection_id in self.connections:
+            self.connections[slice_.connection_id][slice_] = None
         else:
-            self.streams[piece.stream] = {piece: None}
-        self.commands += piece.count
-        self.bytes += len(piece.run)
+            self.connections[slice_.connection_id] = {slice_: None}
+        self.commands += slice_.count
+        self.bytes += len(slice_.packed)
 
     # -- order
 
@@ -149,46 +152,46 @@ class Queue:
     def sort(self) -> None:
         """After an `unpark`, merge the parked slices with the others in the order of their submission."""
         if not self._is_sorted:
-            self.pieces = sorted((*self.parked, *self.pieces), key=lambda piece: piece.place)
+            self.slices = sorted((*self.parked, *self.slices), key=lambda slice_: slice_.place)
             self.parked, self._is_sorted = [], True
 
     # -- out
 
-    def leave(self, piece: CommandSlice) -> None:
-        """Remove a slice from the counts and from `streams`. The caller takes it out of its list."""
+    def leave(self, slice_: CommandSlice) -> None:
+        """Remove a slice from the counts and from `connections`. The caller takes it out of its list."""
         self.dirty = True
-        others = self.streams[piece.stream]
-        del others[piece]
+        others = self.connections[slice_.connection_id]
+        del others[slice_]
         if not others:
-            del self.streams[piece.stream]
-        self.commands -= piece.count
-        self.bytes -= len(piece.run)
+            del self.connections[slice_.connection_id]
+        self.commands -= slice_.count
+        self.bytes -= len(slice_.packed)
 
-    def replace(self, piece: CommandSlice, parts: Iterable[CommandSlice]) -> None:
+    def replace(self, slice_: CommandSlice, parts: Iterable[CommandSlice]) -> None:
         """Count the parts of a divided slice instead of the slice. The caller puts them into a list."""
-        self.leave(piece)
+        self.leave(slice_)
         for part in parts:
             self._count(part)
-        piece.waiter, piece.run = None, b""  # its deadline may be watched for long
+        slice_.waiter, slice_.packed = None, b""  # its deadline may be watched for long
 
     def reject(self, refusal: Rejected, applies: Callable[[bytes], bool] = bool) -> None:
         """Reject the waiting slices whose packed commands `applies` selects: by default, all of them."""
         self.unpark()
         self.sort()
-        waiting, self.pieces = self.pieces, []
-        for piece in waiting:
-            if applies(piece.run):
-                self.leave(piece)
-                piece.fail(refusal)
+        waiting, self.slices = self.slices, []
+        for slice_ in waiting:
+            if applies(slice_.packed):
+                self.leave(slice_)
+                slice_.fail(refusal)
             else:
-                self.pieces.append(piece)
+                self.slices.append(slice_)
 
     def refuse_large(self, refusal: Rejected, passes: Callable[[bytes], bytes]) -> None:
         """Reject the commands of large slices, except those that `passes` selects."""
-        for piece in (*self.pieces, *self.parked):
-            if piece.growth and piece.waiter is not None and not all(passes(piece.run)):
-                self._sift(piece, refusal, passes)
-                piece.waiter = None
+        for slice_ in (*self.slices, *self.parked):
+            if slice_.growth and slice_.waiter is not None and not all(passes(slice_.packed)):
+                self._sift(slice_, refusal, passes)
+                slice_.waiter = None
                 self.unpark()
 
     @property
@@ -200,8 +203,8 @@ class Queue:
         """Fail the commands past their deadline: as rejected if they still wait, as unknown if they were proposed."""
         deadlines = self._deadlines
         while deadlines and (deadlines[0][0] <= now_us or deadlines[0][2].waiter is None):
-            _, _, piece = heapq.heappop(deadlines)
-            if not piece.is_proposed:
-                piece.fail(Rejected("deadline", "no batch took it in time"))
+            _, _, slice_ = heapq.heappop(deadlines)
+            if not slice_.is_proposed:
+                slice_.fail(Rejected("deadline", "no batch took it in time"))
             else:
-                piece.fail(Unknown("proposed, and no result before the deadline"))
+                slice_.fail(Unknown("proposed, and no result before the deadline"))

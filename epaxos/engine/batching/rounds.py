@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.engine.batching.slices import ENTANGLED, READS, ProposedBatch
+from epaxos.engine.batching.slices import CONTENDED, READS, ProposedBatch
 from epaxos.engine.submission import Limits
 
 CROWD_BYTES: Final = 1 << 18
@@ -61,7 +61,7 @@ class Rounds:
         """Begin a round with the batches that have just closed, if the voters are near."""
         if self._is_near:
             self._began_us = now_us
-            self._undecided = [each for each in batches if each.kind != READS | ENTANGLED]
+            self._undecided = [each for each in batches if each.kind != READS | CONTENDED]
             self._commands = sum([sum(each.submitted.values()) for each in batches])
             self._bytes = sum([len(each.batch.data) for each in batches])
             self._expected, self._until_us = 0, now_us + ROUND_MAX_US if self._undecided else 0

@@ -17,31 +17,40 @@ from epaxos.command import Batch
 from epaxos.engine.batching.hot_keys import Keys
 from epaxos.engine.submission import Submit, Waiter
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import cut_run, select_run
+from epaxos.packing import cut_packed, select_packed
 
-ENTANGLED: Final = 1
+CONTENDED: Final = 1
 """A flag in the kind of a batch: its commands are contended. An ordinary logged batch has the kind 0."""
 READS: Final = 2
-"""A flag in the kind of a batch: it has only reads, and is not logged. It may be `ENTANGLED` too."""
+"""A flag in the kind of a batch: it has only reads, and is not logged. It may be `CONTENDED` too."""
 BARRIER: Final = 4
 """The kind of a batch that has one barrier, or one revocation, and nothing else."""
 LEASED: Final = 8
-"""A flag in the kind of a batch: it has writes that will wait for leaseholders. It may be `ENTANGLED` too."""
+"""A flag in the kind of a batch: it has writes that will wait for leaseholders. It may be `CONTENDED` too."""
 
 
 class CommandSlice:
     """Some or all commands of one submission, which wait or are in a batch. Most fields are those of `Submit`."""
 
     __slots__ = (
-        "waiter", "stream", "run", "numbers", "count", "singly", "submitted_us", "deadline_us", "order", "is_proposed",
+        "connection_id",
+        "count",
+        "deadline_us",
         "growth",
+        "is_proposed",
+        "numbers",
+        "order",
+        "packed",
+        "singly",
+        "submitted_us",
+        "waiter",
     )  # fmt: skip
 
     def __init__(self, submit: Submit, submitted_us: int, order: int) -> None:
         self.waiter: Waiter | None = submit.waiter
         """The receiver of the outcomes. None once they are delivered, or the slice is cancelled or replaced."""
-        self.stream = submit.stream
-        self.run = submit.run
+        self.connection_id = submit.stream
+        self.packed = submit.run
         self.numbers: Sequence[int] = range(submit.count)
         """The positions of its commands in the submission, ascending."""
         self.count = submit.count
@@ -54,22 +63,24 @@ class CommandSlice:
         self.growth = 0
         """The bytes of memory that its commands may need, or 0 if the slice is not large."""
 
-    def part(self, run: bytes, numbers: Sequence[int]) -> CommandSlice:
+    def part(self, packed: bytes, numbers: Sequence[int]) -> CommandSlice:
         """Return some of its commands as a slice of the same submission."""
         assert self.waiter is not None
         part = CommandSlice(
-            Submit(self.waiter, self.stream, run, len(numbers), self.deadline_us), self.submitted_us, self.order
+            Submit(self.waiter, self.connection_id, packed, len(numbers), self.deadline_us),
+            self.submitted_us,
+            self.order,
         )
         part.numbers, part.singly, part.growth = numbers, self.singly, self.growth * part.count // self.count
         return part
 
     def cut(self, first: int, count: int) -> CommandSlice:
         """Return commands first … first+count-1 of this slice."""
-        return self.part(cut_run(self.run, first, count), self.numbers[first : first + count])
+        return self.part(cut_packed(self.packed, first, count), self.numbers[first : first + count])
 
     def select(self, mask: bytes) -> CommandSlice:
         """Return a slice of the commands whose byte in `mask` is 1."""
-        return self.part(select_run(self.run, mask), list(compress(self.numbers, mask)))
+        return self.part(select_packed(self.packed, mask), list(compress(self.numbers, mask)))
 
     def split(self, kinds: bytes) -> Iterator[tuple[CommandSlice, int]]:
         """Yield consecutive parts of one kind each, with their kinds. `kinds` has a byte for each command."""
@@ -106,11 +117,11 @@ class CommandSlice:
                 waiter.fail(first, count, error)
 
 
-def submission_times(pieces: Iterable[CommandSlice]) -> dict[int, int]:
+def submission_times(slices: Iterable[CommandSlice]) -> dict[int, int]:
     """Return the number of commands for each time of submission."""
     found: dict[int, int] = defaultdict(int)
-    for piece in pieces:
-        found[piece.submitted_us] += piece.count
+    for slice_ in slices:
+        found[slice_.submitted_us] += slice_.count
     return found
 
 
@@ -120,10 +131,10 @@ class ProposedBatch:
     """A batch of this replica that has not been answered."""
 
     batch: Batch
-    pieces: list[CommandSlice]
+    slices: list[CommandSlice]
     """The slices whose commands the batch has, in the same order."""
     kind: int
-    """0, `BARRIER`, or a combination of `ENTANGLED` with `READS` or `LEASED`."""
+    """0, `BARRIER`, or a combination of `CONTENDED` with `READS` or `LEASED`."""
     busy: Keys
     """The keys in whose windows the batch counts."""
     submitted: dict[int, int]

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 import cbor2
 
 from epaxos import cbor
-from epaxos.command import ENTRY, HEADER, RUN_HEADER, Batch, is_barrier
+from epaxos.command import ENTRY, HEADER, PACKED_HEADER, Batch, is_barrier
 from epaxos.engine.epochs.lease_table import LeaseTable
 from epaxos.errors import ProtocolError
 from epaxos.ids import Lane
-from epaxos.packing import barrier_run
+from epaxos.packing import pack_barrier
 from epaxos.protocols.interface import ProtocolConfig
 from epaxos.quorums import MAX_REPLICAS
 
@@ -184,14 +184,14 @@ class Configuration(NamedTuple):
         return found
 
 
-def stop_run(following: Configuration) -> bytes:
+def pack_stop(following: Configuration) -> bytes:
     """Return the Stop that ends the epoch before `following`, as packed commands."""
-    return barrier_run(_STOP + following.encode())
+    return pack_barrier(_STOP + following.encode())
 
 
-def is_stop(run: bytes, at: int = 0) -> bool:
+def is_stop(packed: bytes, at: int = 0) -> bool:
     """True if the packed commands at that offset are a Stop."""
-    return is_barrier(run, at) and run.startswith(_STOP, at + RUN_HEADER.size + ENTRY.size)
+    return is_barrier(packed, at) and packed.startswith(_STOP, at + PACKED_HEADER.size + ENTRY.size)
 
 
 def stop_of(batch: Batch) -> Configuration | None:

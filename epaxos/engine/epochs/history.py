@@ -181,11 +181,11 @@ class EpochLog:
 
     def base(self, position: CheckpointPosition, executed: Frontier) -> Base:
         """Return the base of a durable checkpoint, whose state has the ids `executed`."""
-        found = self.pulled_base(position.groups)
+        found = self.pulled_base(position.sccs)
         if found is not None:
             return found
-        protocol = self.protocol(self.at(position.groups))
+        protocol = self.protocol(self.at(position.sccs))
         for lane, slot in enumerate(executed.watermark):
             if slot:  # an unstarted protocol learns only from this how far its log is decided
                 protocol.recall(InstanceId(EPOCH, slot, lane))
-        return Base(position.floor, executed, protocol.memory(position.floor, executed))
+        return Base(position.low_watermark, executed, protocol.memory(position.low_watermark, executed))

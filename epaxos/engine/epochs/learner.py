@@ -23,7 +23,7 @@ class NoProtocol(Protocol):
     def recall(self, id_: InstanceId) -> None:
         return None
 
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         return b""
 
     def status(self) -> Mapping[str, object]:
@@ -73,5 +73,5 @@ class Position:
     def reached(self, order: Order, batch: Batch) -> bool:
         return False
 
-    def entangled(self, run: bytes) -> bytes:
-        return bytes(count_commands(run))
+    def contended(self, packed: bytes) -> bytes:
+        return bytes(count_commands(packed))

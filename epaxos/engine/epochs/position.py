@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 from epaxos import cbor
 from epaxos.command import Batch
 from epaxos.ids import Frontier, InstanceId, Watermarks, join
-from epaxos.packing import barrier_run
+from epaxos.packing import pack_barrier
 from epaxos.protocols.interface import Order
 
 PAYLOAD: Final = cbor.dumps([])
 """The payload of a checkpoint. Releases without checkpoints read it as a Barrier that ends no session."""
-CHECKPOINT_RUN: Final = barrier_run(PAYLOAD)
+PACKED_CHECKPOINT: Final = pack_barrier(PAYLOAD)
 
 
 def is_checkpoint(batch: Batch) -> bool:
@@ -29,9 +29,9 @@ class CheckpointPosition(NamedTuple):
 
     number: int
     """The number of the checkpoint, from 1. All replicas count alike."""
-    floor: Order
+    low_watermark: Order
     """The low watermark, as in `protocols.interface.Checkpoint`."""
-    groups: int
+    sccs: int
     """The number of its SCC in this replica's order. That SCC is the last one in the state."""
     logged_bytes: int
     """The size of the log up to the checkpoint, compacted records included."""
@@ -41,20 +41,20 @@ class CheckpointPosition(NamedTuple):
     """No batch in the state has a later time."""
 
 
-def floor_of(order: Order, before: Order | None) -> Order:
+def low_watermark_of(order: Order, before: Order | None) -> Order:
     """Return the floor of a checkpoint at `order`, behind one with the floor `before`. A floor never falls (D7)."""
     if isinstance(order, int):
         return order - 1
     return join(order, before) if isinstance(before, tuple) else order
 
 
-def executed_at(floor: Order, group: list[InstanceId], n: int) -> Frontier:
+def executed_at(low_watermark: Order, scc: list[InstanceId], n: int) -> Frontier:
     """Return the ids that have executed at every replica after a checkpoint: those up to its floor, and its SCC.
 
     Any other id that a replica has executed by then is a NOP.
     """
-    if isinstance(floor, int):
-        floor = tuple(floor if lane == group[0].lane else 0 for lane in range(n))
+    if isinstance(low_watermark, int):
+        low_watermark = tuple(low_watermark if lane == scc[0].lane else 0 for lane in range(n))
     executed = Watermarks(n)
-    executed.restore(Frontier(floor, frozenset(group)))
+    executed.restore(Frontier(low_watermark, frozenset(scc)))
     return executed.frontier()

@@ -25,23 +25,27 @@ from epaxos.protocols.interface import Order
 class Base(NamedTuple):
     """The data that a voter needs beside the state to continue from a checkpoint. Learners store it to pass it on."""
 
-    floor: Order
+    low_watermark: Order
     """The low watermark of the checkpoint."""
     executed: Frontier
     """The ids of the instances that have executed with it."""
     memory: bytes
-    """The result of `Protocol.memory` for `floor` and `executed`."""
+    """The result of `Protocol.memory` for `low_watermark` and `executed`."""
 
     def encode(self) -> bytes:
         """Return CBOR [floor, watermark, [id, …], memory]."""
-        return cbor.dumps([self.floor, self.executed.watermark, sorted(self.executed.beyond), self.memory])
+        return cbor.dumps([self.low_watermark, self.executed.watermark, sorted(self.executed.beyond), self.memory])
 
     @classmethod
     def decode(cls, data: bytes) -> Base:
         """Return the base that `encode` wrote. Raises ProtocolError."""
         with decoding("base of a checkpoint"):
-            floor, watermark, beyond, memory = cbor2.loads(data)
-            return cls(tuple(floor) if isinstance(floor, list) else floor, frontier_of(watermark, beyond), memory)
+            low_watermark, watermark, beyond, memory = cbor2.loads(data)
+            return cls(
+                tuple(low_watermark) if isinstance(low_watermark, list) else low_watermark,
+                frontier_of(watermark, beyond),
+                memory,
+            )
 
 
 class Scc(NamedTuple):

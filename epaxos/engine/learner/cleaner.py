@@ -22,10 +22,10 @@ STEP_RECORDS: Final = 16
 class Cleaner:
     """The deletions of one replica. After a restart they start over, and find only what is left."""
 
-    def __init__(self, history: EpochLog, step_bytes: int) -> None:
+    def __init__(self, epoch_log: EpochLog, step_bytes: int) -> None:
         """One step reads at most `step_bytes` to find its keys."""
         self._step_bytes = step_bytes
-        self._history = history
+        self._epoch_log = epoch_log
         self._ranges: deque[tuple[bytes, bytes] | None] = deque()
         """Ranges of keys to delete. None stands for the oldest epoch's own record, which goes after its others."""
         self._gone = 0
@@ -46,9 +46,9 @@ class Cleaner:
         while ranges:
             keys = ranges.popleft()
             if keys is None:
-                records.update(self._history.forget_oldest())
+                records.update(self._epoch_log.forget_oldest())
                 continue
-            for key, value in self._history.log.scan(*keys):
+            for key, value in self._epoch_log.log.scan(*keys):
                 if len(records) >= STEP_RECORDS + PACE * executed or size_bytes >= self._step_bytes:
                     ranges.appendleft((key, keys[1]))
                     return records
@@ -61,8 +61,8 @@ class Cleaner:
         """Queue the key ranges that compaction up to SCC `gone` has made obsolete."""
         self._ranges.append((pulled_key(self._gone), pulled_key(gone)))  # a snapshot at `gone` needs its base
         self._gone = gone
-        oldest = self._history.at(gone).number
-        for epoch in self._history.epochs:
+        oldest = self._epoch_log.at(gone).number
+        for epoch in self._epoch_log.epochs:
             if epoch.number < oldest:
                 self._ranges += [*_ranges_of(epoch), None]
 

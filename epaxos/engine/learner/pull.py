@@ -67,7 +67,7 @@ class PullClient:
         self,
         out: Output,
         incarnation: int,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         checkpoints: Checkpoints,
         limits: InternalLimits,
@@ -76,7 +76,7 @@ class PullClient:
         self._out = out
         self._incarnation = incarnation
         self._checkpoints = checkpoints
-        self._history = history
+        self._epoch_log = epoch_log
         self._peers = peers
         self._requests = 0
         self.behind = 0
@@ -128,7 +128,7 @@ class PullClient:
 
     def _sources(self) -> list[PeerId]:
         """Return the linked peers to pull from. Peers in a later epoch are preferred, and a voter uses no others."""
-        peers, epoch = self._peers, self._history.current
+        peers, epoch = self._peers, self._epoch_log.current
         if epoch.lane is None and peers.source is not None:
             return [peers.source] if peers.source in peers.linked else []
         later = peers.later(epoch.number)
@@ -147,15 +147,15 @@ class PullClient:
 
     def _pull(self, source: PeerId, staged: Position) -> Pull:
         self._requests += 1
-        staged.resume(self._history.executor.executed())
+        staged.resume(self._epoch_log.executor.executed())
         watermark, beyond = staged.executed()
         named = sorted(beyond)[: self._limits.beyond_ids]
         return Pull(
             incarnation=self._incarnation,
             request=self._requests,
-            epoch=self._history.current.number,
+            epoch=self._epoch_log.current.number,
             checkpoint=self._checkpoints.number,
-            executed=b"" if self._history.current is UNKNOWN else cbor.dumps([watermark, named]),
+            executed=b"" if self._epoch_log.current is UNKNOWN else cbor.dumps([watermark, named]),
             after=self._through.get(source, 0),
             offset=0,
             window=self._window,
@@ -225,7 +225,7 @@ class PullClient:
         return Arrival(configuration, segment, since)
 
     def _read(self, request: _Request) -> tuple[Answer, Configuration, LogSegment]:
-        data, epoch = bytes(request.data), self._history.current
+        data, epoch = bytes(request.data), self._epoch_log.current
         if checksum(0, data) != request.checksum:
             raise ProtocolError("a wrong checksum in the answer to a Pull")
         with decoding("answer to a Pull"):

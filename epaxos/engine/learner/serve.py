@@ -81,7 +81,7 @@ class PullServer:
     def __init__(
         self,
         out: Output,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         applier: Applier,
         checkpoints: Checkpoints,
@@ -93,7 +93,7 @@ class PullServer:
         self._out = out
         self._applier = applier
         self._checkpoints = checkpoints
-        self._history = history
+        self._epoch_log = epoch_log
         self._peers = peers
         self._freshness = freshness
         self.held: dict[PeerId, _Held] = {}
@@ -109,9 +109,9 @@ class PullServer:
 
     def anchor(self) -> None:
         """Record which ids have executed by now. For a requester that has them all, the search can start here."""
-        scc = self._applier.groups
+        scc = self._applier.sccs
         self.anchor_at = scc + self._limits.anchor_sccs
-        self._anchors.append((self._history.current.number, scc, self._history.executor.executed()))
+        self._anchors.append((self._epoch_log.current.number, scc, self._epoch_log.executor.executed()))
 
     def on_pull(self, peer: PeerId, pull: Pull) -> None:
         """Hold a new request for `step`, or refuse it. A request with an offset gets more of the last answer."""
@@ -120,15 +120,15 @@ class PullServer:
                 self._send(peer, pull, *self._long[peer])
             return
         self.drop(peer)
-        history = self._history
-        if history.current is UNKNOWN or pull.epoch > history.current.number:
+        epoch_log = self._epoch_log
+        if epoch_log.current is UNKNOWN or pull.epoch > epoch_log.current.number:
             return
         self._freshness.used(self._out.now)
         self._checkpoints.snapshot_pins.release(peer, pull.checkpoint)
         if pull.incarnation > self._incarnations.setdefault(peer, pull.incarnation):  # no transfer survives a restart
             self._incarnations[peer] = pull.incarnation
             self._checkpoints.snapshot_pins.release(peer, NEVER)
-        epoch = next((each for each in history.epochs if each.number == pull.epoch), None)
+        epoch = next((each for each in epoch_log.epochs if each.number == pull.epoch), None)
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
             return
@@ -147,7 +147,7 @@ class PullServer:
     def _start(self, pull: Pull, epoch: Epoch, executed: Frontier) -> int:
         """Return the number of a durable SCC up to which the requester has all."""
         positions = (
-            position.groups for position in reversed(self._checkpoints.positions) if position.number <= pull.checkpoint
+            position.sccs for position in reversed(self._checkpoints.positions) if position.number <= pull.checkpoint
         )
         after = max(pull.after, epoch.after, next(positions, 0))
         for number, scc, ids in reversed(self._anchors):
@@ -161,7 +161,7 @@ class PullServer:
         """Answer the requests that need not wait. Return the latest time for the next call."""
         for peer, held in list(self.held.items()):
             is_due = held.since_us + HOLD_US <= self._out.now.mono_us or not held.pull.executed
-            if held.after < self._applier.executed.gone.groups:
+            if held.after < self._applier.executed.gone.sccs:
                 self._refuse(peer, self.held.pop(peer).pull)
             elif is_due or held.after < self._out.durable:
                 self._answer(peer, self.held.pop(peer))
@@ -201,8 +201,8 @@ class PullServer:
         """Return the last SCC that was looked at, and those up to it that the requester lacks."""
         through, room_bytes = held.after, min(held.pull.window, self._limits.pull_window_bytes) - 2 * ID_BYTES
         sccs: list[Scc] = []
-        for number, ids in islice(self._groups(held.after), SCANNED * self._sccs_max):
-            if len(sccs) == self._sccs_max or self._history.at(number).number != held.epoch.number:
+        for number, ids in islice(self._sccs(held.after), SCANNED * self._sccs_max):
+            if len(sccs) == self._sccs_max or self._epoch_log.at(number).number != held.epoch.number:
                 break
             if not all(id_ in held.executed for id_ in ids):
                 scc = self._scc(number, ids)
@@ -223,24 +223,24 @@ class PullServer:
 
     def sccs(self, after: int) -> Iterator[tuple[int, int, Scc]]:
         """Yield (number, epoch, SCC) of the durable SCCs after that number, which must not be compacted."""
-        for number, ids in self._groups(after):
-            yield number, self._history.at(number).number, self._scc(number, ids)
+        for number, ids in self._sccs(after):
+            yield number, self._epoch_log.at(number).number, self._scc(number, ids)
 
-    def _groups(self, after: int) -> Iterator[tuple[int, SccIds]]:
+    def _sccs(self, after: int) -> Iterator[tuple[int, SccIds]]:
         durable = self._out.durable
-        for first, groups, _ in self._applier.executed.groups(after + 1) if after < durable else ():
+        for first, sccs, _ in self._applier.executed.sccs(after + 1) if after < durable else ():
             if first > durable:
                 return
-            yield from enumerate(groups, first)
+            yield from enumerate(sccs, first)
 
     def _scc(self, number: int, ids: SccIds) -> Scc:
         payloads = [self._applier.executed.payload(number, id_) for id_ in ids]
         positions = self._checkpoints.positions
-        at = bisect_left(positions, number, key=lambda position: position.groups)
-        if at == len(positions) or positions[at].groups != number:
+        at = bisect_left(positions, number, key=lambda position: position.sccs)
+        if at == len(positions) or positions[at].sccs != number:
             return Scc(ids, payloads)
-        executed = executed_at(positions[at].floor, ids, self._history.at(number).configuration.n)
-        return Scc(ids, payloads, self._history.base(positions[at], executed))
+        executed = executed_at(positions[at].low_watermark, ids, self._epoch_log.at(number).configuration.n)
+        return Scc(ids, payloads, self._epoch_log.base(positions[at], executed))
 
 
 def _executed(pull: Pull, n: int) -> Frontier:

@@ -30,8 +30,8 @@ def staged_records(
     """Return the records of a segment. `sequence` rises from each segment of a series to the next."""
     prefix, data = epoch_key(STAGED, segment.epoch), segment.encode()
     records: Records = {
-        prefix + _PLACE.pack(series, sequence, piece): data[at : at + limits.staged_bytes]
-        for piece, at in enumerate(range(0, len(data), limits.staged_bytes))
+        prefix + _PLACE.pack(series, sequence, chunk): data[at : at + limits.staged_bytes]
+        for chunk, at in enumerate(range(0, len(data), limits.staged_bytes))
     }
     if segment.is_last:
         records[prefix] = series.to_bytes(8, "big")
@@ -50,11 +50,11 @@ class Staged:
         self._series = self._sequence = 0
         self.ids = Position(n)
         """The ids in the series, until it is complete. A Pull does not ask for them again."""
-        for pieces in () if self.is_complete() else self._segments(self._prefix):
-            series, self._sequence, _ = _PLACE.unpack(max(pieces)[len(self._prefix) :])
+        for chunks in () if self.is_complete() else self._segments(self._prefix):
+            series, self._sequence, _ = _PLACE.unpack(max(chunks)[len(self._prefix) :])
             if series != self._series:
                 self._series, self.ids = series, Position(n)
-            self._count(LogSegment.decode(b"".join(pieces.values())))
+            self._count(LogSegment.decode(b"".join(chunks.values())))
 
     def add(self, segment: LogSegment, limits: InternalLimits) -> Records:
         """Return the records of the next segment of the series."""
@@ -76,9 +76,9 @@ class Staged:
 
     def take(self) -> tuple[LogSegment, Records]:
         """Return the next segment of a complete series, and its deletion, to be written with its applied record."""
-        for pieces in self._segments(self._next):
-            self._next = max(pieces) + b"\0"
-            return LogSegment.decode(b"".join(pieces.values())), dict.fromkeys(pieces)
+        for chunks in self._segments(self._next):
+            self._next = max(chunks) + b"\0"
+            return LogSegment.decode(b"".join(chunks.values())), dict.fromkeys(chunks)
         raise damaged(f"the staged Stop of epoch {self._epoch} is missing")
 
     def _segments(self, first: bytes) -> Iterator[dict[bytes, bytes]]:

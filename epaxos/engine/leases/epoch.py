@@ -50,7 +50,7 @@ class Surroundings(NamedTuple):
     """The parts of the engine that the leases of every epoch work with."""
 
     out: Output
-    history: EpochLog
+    epoch_log: EpochLog
     peers: Peers
     admission: Admission
     answers: Answers
@@ -67,11 +67,11 @@ class EpochLeases:
 
     def __init__(self, around: Surroundings, table: LeaseTable, lane: Lane, given_up: str) -> None:
         """`given_up` is the cause for which this replica may not read locally in this epoch, or an empty text."""
-        self._out, self._history, self._peers = around.out, around.history, around.peers
+        self._out, self._epoch_log, self._peers = around.out, around.epoch_log, around.peers
         self._queue, self._in_flight = around.admission.queue, around.admission.in_flight
         self._limits = around.admission.limits.internal
         self._checkpoints, self._propose_return = around.checkpoints, around.propose_return
-        self._names = names = around.history.current.configuration.names
+        self._names = names = around.epoch_log.current.configuration.names
         self._lane, self._me = lane, 1 << lane
         self.lease_us = table.lease_us
         revoked = {names.index(name): cause for name, cause in table.revoked if name in names}
@@ -105,7 +105,7 @@ class EpochLeases:
 
     def start(self) -> None:
         """Begin to work, at the start of the protocol. A holder asks for a lease at once."""
-        self._executed.restore(self._history.executor.executed())
+        self._executed.restore(self._epoch_log.executor.executed())
         self.reads.used_us = self._began_us = self._well_us = self._out.now.mono_us
         if self.prefixes.held:
             self._probe_us = self._began_us
@@ -116,7 +116,7 @@ class EpochLeases:
 
     def may_read(self) -> bool:
         """True if this replica may read its clean keys locally now (LH3). A Stop ends that as soon as it executes."""
-        is_serving = self._history.following is None and self._checkpoints.has_state
+        is_serving = self._epoch_log.following is None and self._checkpoints.has_state
         return is_serving and not self._given_up and self.lease.is_valid(self._out.now)
 
     @property
@@ -269,7 +269,7 @@ class EpochLeases:
         if not self.lease.is_open(serve.name):
             return False
         was_valid = self.lease.is_valid(self._out.now)
-        if not self.lease.renew(serve, self._history.executor):
+        if not self.lease.renew(serve, self._epoch_log.executor):
             return True
         self.reads.is_due |= not was_valid
         if isinstance(serve.order, int):

@@ -28,14 +28,14 @@ class LocalReads:
         """The leases of the present epoch. None without a table, and at a replica that does not vote."""
         self._around = around
         self._is_enabled = is_enabled
-        self._inherited = around.history.current.number if incarnation > 1 else None
+        self._inherited = around.epoch_log.current.number if incarnation > 1 else None
         """The epoch in which an earlier incarnation may have sent `Seen`. Its dirty keys are lost (LH1)."""
         self._is_shutting_down = False
         self._pauses = Pauses()
 
     def open(self) -> EpochLeases | None:
         """Begin the leases of the present epoch, if it has any, and let admission consult them."""
-        epoch, admission = self._around.history.current, self._around.admission
+        epoch, admission = self._around.epoch_log.current, self._around.admission
         table, leases = epoch.configuration.leases, None
         if self._is_enabled and table is not None and epoch.votes and epoch.lane is not None:
             given_up = SHUTDOWN if self._is_shutting_down else RESTARTED if epoch.number == self._inherited else ""
@@ -48,7 +48,7 @@ class LocalReads:
     def on_message(self, peer: PeerId, epoch: int, message: Seen | Unseen | UnseenOK) -> None:
         """Take a message, if a voter has sent it in the present epoch."""
         lane = self._around.peers.lanes.get(peer)
-        if self.current is not None and lane is not None and epoch == self._around.history.current.number:
+        if self.current is not None and lane is not None and epoch == self._around.epoch_log.current.number:
             self.current.on_message(lane, message)
 
     def give_up(self, request: GiveUpLeases) -> None:
@@ -64,7 +64,7 @@ class LocalReads:
         table, peers = following.leases, self._around.peers
         if table is None:
             return following
-        voters = self._around.history.current.configuration.voters
+        voters = self._around.epoch_log.current.configuration.voters
         causes = {lane: UNLINKED for peer, lane in peers.lanes.items() if peer not in peers.linked}
         causes |= {} if self.current is None else self.current.unwell()
         by_id = {voters[lane].id: cause for lane, cause in causes.items()}
@@ -87,7 +87,7 @@ class LocalReads:
 
     def status(self) -> dict[str, Any] | None:
         """Return the table and this replica's part in it, JSON-able, or None without a table."""
-        configuration, leases = self._around.history.current.configuration, self.current
+        configuration, leases = self._around.epoch_log.current.configuration, self.current
         table, names = configuration.leases, configuration.names
         if table is None:
             return None

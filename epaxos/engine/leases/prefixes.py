@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from epaxos.command import CONT, ENTRY, HEADER, READ, RUN_HEADER, SESSION_OPEN_OP, WHOLE, Batch
+from epaxos.command import CONT, ENTRY, HEADER, PACKED_HEADER, READ, SESSION_OPEN_OP, WHOLE, Batch
 from epaxos.engine.epochs.configuration import is_stop
 from epaxos.engine.epochs.lease_table import LeaseTable
 from epaxos.ids import Lane
@@ -30,7 +30,7 @@ _UNLEASED: Final = LeasedWrite(0, ())
 
 def keyed_entries(packed: bytes, at: int = 0) -> Iterator[tuple[int, bytes, int, int]]:
     """Yield (key hash, key, operation, flags) for each entry of the packed commands at that offset."""
-    body = at + RUN_HEADER.size + RUN_HEADER.unpack_from(packed, at)[0] * ENTRY.size
+    body = at + PACKED_HEADER.size + PACKED_HEADER.unpack_from(packed, at)[0] * ENTRY.size
     for hash_, offset, key_bytes, op, flags in walk(packed, at):
         yield hash_, packed[body + offset : body + offset + key_bytes], op, flags
 

@@ -73,31 +73,31 @@ class LeasedReads:
         self._asking: list[BatchNumber] = []
         """The batches of unlogged reads in flight that may have a read of a held key, the oldest first."""
 
-    def on_arrival(self, piece: CommandSlice) -> CommandSlice | None:
+    def on_arrival(self, slice_: CommandSlice) -> CommandSlice | None:
         """Answer the commands of a new slice that are local reads (LH3). Return the others, or None if none is left."""
-        if not self._prefixes.may_match(piece.run):
-            return piece
+        if not self._prefixes.may_match(slice_.packed):
+            return slice_
         time_ms = self._time_ms()
-        verdicts = self._judge(piece, time_ms)
-        held = piece.count - verdicts.count(_OTHER)
+        verdicts = self._judge(slice_, time_ms)
+        held = slice_.count - verdicts.count(_OTHER)
         if not held:
-            return piece
+            return slice_
         self.used_us = self._out.now.mono_us
         self._counters.held += held
         local = verdicts.count(_LOCAL)
-        if not local or not self._may_read() or self._in_flight.streams.has_earlier(piece):
-            return piece
+        if not local or not self._may_read() or self._in_flight.connections.has_earlier(slice_):
+            return slice_
         self._counters.local += local
-        rest = None if local == piece.count else piece.select(verdicts.translate(_IS_NOT_LOCAL))
-        answered = piece if rest is None else piece.select(verdicts.translate(_IS_LOCAL))
+        rest = None if local == slice_.count else slice_.select(verdicts.translate(_IS_NOT_LOCAL))
+        answered = slice_ if rest is None else slice_.select(verdicts.translate(_IS_LOCAL))
         name = BatchNumber(0, 0, next(self._numbers))  # no proposal has this name, which seeds random replies
-        batch = Batch.of(name, answered.run, time_ms=time_ms, version=self._admission.version)
-        self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {piece.submitted_us: local}))
+        batch = Batch.of(name, answered.packed, time_ms=time_ms, version=self._admission.version)
+        self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {slice_.submitted_us: local}))
         return rest
 
     def follow(self, proposed: ProposedBatch) -> None:
         """Take note of a batch of unlogged reads that asks its quorum now."""
-        if any(self._prefixes.may_match(piece.run) for piece in proposed.pieces):
+        if any(self._prefixes.may_match(slice_.packed) for slice_ in proposed.slices):
             self._asking.append(proposed.batch.name)
             self.is_due = True
 
@@ -110,15 +110,15 @@ class LeasedReads:
         self._asking = [name for name in self._asking if name in in_flight.batches]
         for name in self._asking if self._may_read() else ():
             proposed = in_flight.batches[name]
-            others = [piece for piece in proposed.pieces if not self._is_ready(piece, proposed.batch.time_ms)]
-            if len(others) < len(proposed.pieces) and (ready := in_flight.take_reads(proposed, others)):
+            others = [slice_ for slice_ in proposed.slices if not self._is_ready(slice_, proposed.batch.time_ms)]
+            if len(others) < len(proposed.slices) and (ready := in_flight.take_reads(proposed, others)):
                 self._answer(ready)
                 self._queue.wake_us = self._out.now.mono_us  # later commands of these connections may go now
 
-    def _is_ready(self, piece: CommandSlice, time_ms: int) -> bool:
-        if self._judge(piece, time_ms).count(_LOCAL) < piece.count:
+    def _is_ready(self, slice_: CommandSlice, time_ms: int) -> bool:
+        if self._judge(slice_, time_ms).count(_LOCAL) < slice_.count:
             return False
-        is_behind = self._in_flight.streams.has_earlier(piece)
+        is_behind = self._in_flight.connections.has_earlier(slice_)
         self.is_due |= is_behind  # the answer to the earlier command makes no key clean
         return not is_behind
 
@@ -127,16 +127,16 @@ class LeasedReads:
         now_us = self._out.now.mono_us
         self._out.turn.executions += [(now_us - at_us, commands) for at_us, commands in proposed.submitted.items()]
 
-    def _judge(self, piece: CommandSlice, time_ms: int) -> bytes:
+    def _judge(self, slice_: CommandSlice, time_ms: int) -> bytes:
         """Return a verdict on each command of a slice, as if the lease were valid and nothing came before the slice.
 
         A command that names the empty key, or one key twice, is a probe of the disk, and is never local.
         """
         dirty, held = self._dirty.keys, self._prefixes.held
-        unable = (*self._queue.newer, *(() if time_ms else self._admission.timed))
+        unable = (*self._queue.newer, *(() if time_ms else self._admission.timed_ops))
         verdicts = bytearray()
         previous = None
-        for hash_, key, op, flags in keyed_entries(piece.run):
+        for hash_, key, op, flags in keyed_entries(slice_.packed):
             if flags & WHOLE:
                 is_held, is_clean = self._holds_all, not dirty
             else:
@@ -148,17 +148,17 @@ class LeasedReads:
             else:
                 verdicts.append(verdict)
             previous = key
-        return bytes(verdicts) if verdicts.count(_LOCAL) in (0, piece.count) else _in_order(piece, verdicts)
+        return bytes(verdicts) if verdicts.count(_LOCAL) in (0, slice_.count) else _in_order(slice_, verdicts)
 
 
-def _in_order(piece: CommandSlice, verdicts: bytearray) -> bytes:
+def _in_order(slice_: CommandSlice, verdicts: bytearray) -> bytes:
     """Return the verdicts without the local reads that would overtake an earlier command of their slice.
 
     Commands that are answered singly belong to different callers, so only those on the same key keep their order.
     """
     passed: set[int] = set()
-    for at, keys in enumerate(_keys_by_command(piece.run)):
-        if passed and (not piece.singly or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)):
+    for at, keys in enumerate(_keys_by_command(slice_.packed)):
+        if passed and (not slice_.singly or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)):
             verdicts[at] = min(verdicts[at], _HELD)
         if verdicts[at] != _LOCAL:
             passed.update(keys)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from epaxos.command import ENTRY, HEADER, REVOKE_OP, RUN_HEADER, Batch, is_revocation
+from epaxos.command import ENTRY, HEADER, PACKED_HEADER, REVOKE_OP, Batch, is_revocation
 from epaxos.engine.epochs.lease_table import CAUSES
 from epaxos.engine.epochs.peers import Peers
 from epaxos.ids import Lane
@@ -32,7 +32,7 @@ class Revocation(NamedTuple):
         """Return the command. Its key hash differs for each proposer and holder, so that revocations do not contend."""
         payload = bytes((self.lane, CAUSES.index(self.cause)))
         hash_ = 1 + proposer * MAX_REPLICAS + self.lane
-        return RUN_HEADER.pack(1, len(payload)) + ENTRY.pack(hash_, 0, 0, REVOKE_OP, 0) + payload
+        return PACKED_HEADER.pack(1, len(payload)) + ENTRY.pack(hash_, 0, 0, REVOKE_OP, 0) + payload
 
     @classmethod
     def of(cls, batch: Batch) -> Revocation | None:

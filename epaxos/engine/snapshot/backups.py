@@ -73,9 +73,9 @@ class Backups:
     """Handles `BeginBackup`, `Pin` and `Unpin`. `now_us` returns the monotonic time of the present turn."""
 
     def __init__(
-        self, history: EpochLog, applier: Applier, checkpoints: Checkpoints, now_us: Callable[[], int]
+        self, epoch_log: EpochLog, applier: Applier, checkpoints: Checkpoints, now_us: Callable[[], int]
     ) -> None:
-        self._history = history
+        self._epoch_log = epoch_log
         self._applier = applier
         self._checkpoints = checkpoints
         self._now_us = now_us
@@ -98,11 +98,11 @@ class Backups:
         """Return the content of a backup that ends with the SCC that has executed last."""
         applier, (head, is_disputed) = self._applier, self._snapshot()
         return BackupRange(
-            configuration=self._history.current.configuration,
+            configuration=self._epoch_log.current.configuration,
             cluster_version=self._checkpoints.version,
             head=head,
             is_disputed=is_disputed,
-            last_scc=applier.groups,
+            last_scc=applier.sccs,
             cursor=applier.cursor,
             size_bytes=applier.logged_bytes + (head.size_bytes - head.positions[-1].logged_bytes if head else 0),
         )
@@ -111,11 +111,11 @@ class Backups:
         """Return the snapshot to begin with, and whether it is disputed. The whole log is better than such a one."""
         checkpoints = self._checkpoints
         head = checkpoints.confirmed()
-        if head is None or head.number < checkpoints.deleted:
+        if head is None or head.number < checkpoints.compacted:
             head = checkpoints.snapshots.head
         if head is None or checkpoints.snapshots.verdict(head).comparison is not Comparison.DISPUTED:
             return head, False
-        return (head, True) if checkpoints.deleted else (None, False)
+        return (head, True) if checkpoints.compacted else (None, False)
 
 
 class _Barrier:

@@ -8,9 +8,9 @@ or behind it at all replicas alike. The state behind its SCC is therefore the sa
    that usually only one proposes.
 2. Where it executes, each replica freezes its state and writes it to its disk as a snapshot (`store.py`).
 3. Once that is durable, the replica tells the others its number and its hash (`holders.py`).
-4. Once a majority holds a snapshot, the protocol garbage-collects the instances that it covers (`Forget`, D8). Their
-   records are compacted later (`Delete`): consumers of the log may read them (`limits.log_bytes`), and a replica that
-   is away will ask for them (`limits.away_bytes`).
+4. Once a majority holds a snapshot, the protocol garbage-collects the instances that it covers (`GarbageCollect`, D8).
+   Their records are compacted later (`Compact`): consumers of the log may read them (`limits.log_bytes`), and a replica
+   that is away will ask for them (`limits.away_bytes`).
 5. A replica that was away for longer fetches a snapshot that a majority holds (`fetch.py`, `send.py`).
    Its peers retain that snapshot and the log after it meanwhile (`pins.py`).
 
@@ -30,7 +30,7 @@ from epaxos.engine.batching.pressure import Pressure, advice, pressure
 from epaxos.engine.epochs.history import UNKNOWN, Epoch, EpochLog
 from epaxos.engine.epochs.keys import pulled_key
 from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.epochs.position import CheckpointPosition, executed_at, floor_of
+from epaxos.engine.epochs.position import CheckpointPosition, executed_at, low_watermark_of
 from epaxos.engine.epochs.segment import Base
 from epaxos.engine.snapshot.fetch import SnapshotFetcher
 from epaxos.engine.snapshot.holders import NO_STATE, SnapshotHolders, version_of
@@ -45,7 +45,7 @@ from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, PeerId
 from epaxos.machines.interface import SNAPSHOT_VERSIONS
 from epaxos.messages import Kept, KeptAs
-from epaxos.protocols.interface import NEVER, Delete, Forget, Install, Note, Order
+from epaxos.protocols.interface import NEVER, Compact, GarbageCollect, Install, Note, Order
 from epaxos.quorums import quorums
 from epaxos.sessions.table import Sessions
 from epaxos.storage.identity import FIRST_VERSION
@@ -67,7 +67,7 @@ POSITIONS_MAX: Final = 10_000
 """The log is retained for at most this many checkpoints, however small it is. Every snapshot lists their positions."""
 PACKED_SINCE: Final = 3
 """The cluster version from which on snapshots have packed parts, a checksum and a snapshot version."""
-DELETED_SINCE: Final = 2
+COMPACTED_SINCE: Final = 2
 """The first cluster version that compacts the log. 0.1.0 cannot start on a part of it, nor fetch a snapshot."""
 
 
@@ -84,7 +84,7 @@ class Checkpoints:
     def __init__(
         self,
         *,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         limits: Limits,
         applier: Applier,
@@ -92,7 +92,7 @@ class Checkpoints:
         note: Callable[[Note], None],
         snapshot_version: int = 0,
     ) -> None:
-        self._history = history
+        self._epoch_log = epoch_log
         self._peers = peers
         self._limits = limits
         self._applier = applier
@@ -105,15 +105,15 @@ class Checkpoints:
         """The executed checkpoints from the point of compaction on, oldest first. The newest one always stays."""
         self._proposed_bytes = 0
         """The size of the log when this replica last proposed a checkpoint, or 0 if one has executed since."""
-        self._forgotten = 0
+        self._collected = 0
         """The number of the checkpoint up to which the protocol was told to garbage-collect."""
         self._held: dict[PeerId, int] = {}
         """Replica -> the checkpoint of the newest snapshot that it has announced, in any epoch."""
-        self.deleted = 0
+        self.compacted = 0
         """The checkpoint up to which the log is compacted."""
         self.version = FIRST_VERSION
         """The cluster version."""
-        self.room = FreeSpace(NEVER, NEVER, NEVER)
+        self.free_space = FreeSpace(NEVER, NEVER, NEVER)
         """The free space of the disk, as the driver last reported it."""
         self.is_wanted = False
         """True if a checkpoint is due because a peer waits for a new snapshot."""
@@ -130,7 +130,7 @@ class Checkpoints:
         self._count_voters()
 
     def _count_voters(self) -> None:
-        epoch = self._history.current
+        epoch = self._epoch_log.current
         self._me, self._n = epoch.lane, max(1, epoch.configuration.n)
         self._holders = SnapshotHolders(self._me, self._n)
         self.offering: set[PeerId] = set()
@@ -143,16 +143,16 @@ class Checkpoints:
 
     def _count_own(self) -> None:
         for each in self.snapshots.heads:
-            self._holders.take(self._me, self._kept(each))
+            self._holders.on_held(self._me, self._announcement(each))
         self._compare(is_withdrawal=False)  # a sole voter is a majority
 
     def _is_present(self, position: CheckpointPosition) -> bool:
         """True if a checkpoint is of the present epoch."""
-        return position.groups > self._history.current.after
+        return position.sccs > self._epoch_log.current.after
 
     def ignore_snapshots(self) -> None:
         """Discard the snapshots, before `load`. Raises StorageError if the log cannot replace them."""
-        if self._applier.executed.gone.groups:
+        if self._applier.executed.gone.sccs:
             raise StorageError(
                 "the snapshot cannot be ignored, because the log before it is compacted. Start without "
                 "ignore_snapshot, or run `epaxos reset-state --force` to fetch the snapshot of a peer"
@@ -164,21 +164,21 @@ class Checkpoints:
         """Continue from a snapshot, if there is one. Raises MachineError if the state is known to have diverged."""
         if self.snapshots.condition is Condition.DIVERGED:
             raise _diverged("a majority, as an earlier start found")
-        gone = self._applier.executed.gone.groups
+        gone = self._applier.executed.gone.sccs
         heads = self.snapshots.heads
         if not heads:
             return False
         if self.has_state:
             head, chunks = heads[-1], self.snapshots.load()
         else:  # only the position counts, and from an earlier one more snapshots of peers are of use
-            head, chunks = next(each for each in heads if each.positions[-1].groups >= gone), iter([Sessions().save()])
+            head, chunks = next(each for each in heads if each.positions[-1].sccs >= gone), iter([Sessions().save()])
             self._frontiers[head.number] = head.executed
         self.positions.extend(head.positions)
         self._applier.load(chunks, head.commands, head.positions[-1])
         if self._is_present(head.positions[-1]):
-            self._history.executor.resume(head.executed)
-        self.deleted = max((position.number for position in head.positions if position.groups <= gone), default=0)
-        if self.deleted:  # compaction needed a confirmed snapshot, and only a confirmed one replaces that
+            self._epoch_log.executor.resume(head.executed)
+        self.compacted = max((position.number for position in head.positions if position.sccs <= gone), default=0)
+        if self.compacted:  # compaction needed a confirmed snapshot, and only a confirmed one replaces that
             self._confirm(heads[0])  # earlier releases store no verdict
         self._count_own()
         return True
@@ -189,12 +189,12 @@ class Checkpoints:
         return self.positions[-1].number if self.positions else 0
 
     @property
-    def floor(self) -> Order | None:
+    def low_watermark(self) -> Order | None:
         """The low watermark of the last checkpoint that has executed in the present epoch, or None if none has."""
-        return self._floor_in(self._history.current)
+        return self._low_watermark_in(self._epoch_log.current)
 
-    def _floor_in(self, epoch: Epoch) -> Order | None:
-        return self.positions[-1].floor if self.positions and self.positions[-1].groups > epoch.after else None
+    def _low_watermark_in(self, epoch: Epoch) -> Order | None:
+        return self.positions[-1].low_watermark if self.positions and self.positions[-1].sccs > epoch.after else None
 
     @property
     def lags(self) -> bool:
@@ -245,12 +245,13 @@ class Checkpoints:
 
     # -- execution
 
-    def executed(self, floor: Order | None = None) -> None:
-        """Record the checkpoint in the SCC that was applied last. A pulled one brings its low watermark, `floor`."""
+    def executed(self, low_watermark: Order | None = None) -> None:
+        """Record the checkpoint in the SCC that was applied last. A pulled one brings its low watermark,
+        `low_watermark`."""
         applier = self._applier
-        floor = self._recall_floor() if floor is None else floor
+        low_watermark = self._recall_low_watermark() if low_watermark is None else low_watermark
         size, newest, newest_ms = applier.logged_bytes, applier.newest, applier.newest_ms
-        self.positions.append(CheckpointPosition(self.number + 1, floor, applier.groups, size, newest, newest_ms))
+        self.positions.append(CheckpointPosition(self.number + 1, low_watermark, applier.sccs, size, newest, newest_ms))
         self._proposed_bytes = 0
         self.is_wanted = False
         if not self.has_state:
@@ -258,19 +259,19 @@ class Checkpoints:
 
     def _executed_at(self, position: CheckpointPosition) -> Frontier:
         if self._is_present(position):
-            return self._history.executor.executed()
-        _, groups, _ = next(self._applier.executed.groups(position.groups))
-        return executed_at(position.floor, groups[0], self._history.at(position.groups).configuration.n)
+            return self._epoch_log.executor.executed()
+        _, sccs, _ = next(self._applier.executed.sccs(position.sccs))
+        return executed_at(position.low_watermark, sccs[0], self._epoch_log.at(position.sccs).configuration.n)
 
-    def _recall_floor(self) -> Order:
-        id_, scc = self._applier.checkpoint, self._applier.groups
+    def _recall_low_watermark(self) -> Order:
+        id_, scc = self._applier.checkpoint, self._applier.sccs
         assert id_ is not None, "no checkpoint in that group"
-        if (base := self._history.pulled_base(scc)) is not None:
-            return base.floor
-        epoch = self._history.at(scc)
-        recalled = self._history.protocol(epoch).recall(id_)
+        if (base := self._epoch_log.pulled_base(scc)) is not None:
+            return base.low_watermark
+        epoch = self._epoch_log.at(scc)
+        recalled = self._epoch_log.protocol(epoch).recall(id_)
         assert recalled is not None, f"checkpoint {id_} has executed, and nothing is known of it"
-        return floor_of(recalled[1], self._floor_in(epoch))
+        return low_watermark_of(recalled[1], self._low_watermark_in(epoch))
 
     def freeze(self, later: Sequence[SccIds]) -> bool:
         """Begin a snapshot of the present state if one can begin, and return whether it did.
@@ -287,7 +288,7 @@ class Checkpoints:
             self.snapshots.drop(heads[-1])
         if self.snapshots.is_busy or self.fetcher.transfer is not None:
             return False
-        executed = self._history.executor.executed().without(id_ for group in later for id_ in group)
+        executed = self._epoch_log.executor.executed().without(id_ for scc in later for id_ in scc)
         try:
             frozen = self._applier.freeze()
         except Exception as error:  # noqa: BLE001  # from the code of the user; the log stays until it is corrected
@@ -304,7 +305,7 @@ class Checkpoints:
         if self._is_full():
             needs_bytes = max(self._snapshot_bytes(), 2 * snapshots.written_bytes)
             if snapshots.abandon():
-                self._fail(f"the snapshot would use up limits.reserve_bytes: {advice(self.room)}", needs_bytes)
+                self._fail(f"the snapshot would use up limits.reserve_bytes: {advice(self.free_space)}", needs_bytes)
         size_bytes = 0
         if not is_backlogged:
             size_bytes = pace.allow(now_us, self._applier.logged_bytes, snapshots.unsynced_bytes, is_active=is_active)
@@ -321,9 +322,9 @@ class Checkpoints:
 
     def _is_full(self, more_bytes: int = 0) -> bool:
         """True if the disk is down to its reserve, or would be after this many more bytes."""
-        disk_bytes, map_bytes = self.room.disk_bytes - more_bytes, self.room.map_bytes - more_bytes
-        room = self.room._replace(disk_bytes=disk_bytes, map_bytes=map_bytes)
-        return pressure(room, self._limits.reserve_bytes) is Pressure.FULL
+        disk_bytes, map_bytes = self.free_space.disk_bytes - more_bytes, self.free_space.map_bytes - more_bytes
+        free_space = self.free_space._replace(disk_bytes=disk_bytes, map_bytes=map_bytes)
+        return pressure(free_space, self._limits.reserve_bytes) is Pressure.FULL
 
     def _fail(self, why: str, needs_bytes: int | None = None) -> None:
         self.snapshots.failure = Failure(why, needs_bytes)
@@ -334,33 +335,33 @@ class Checkpoints:
     @property
     def own(self) -> Kept | None:
         """The announcement of this replica's newest snapshot."""
-        return None if self.snapshots.head is None else self._kept(self.snapshots.head)
+        return None if self.snapshots.head is None else self._announcement(self.snapshots.head)
 
-    def _kept(self, head: Head) -> Kept:
+    def _announcement(self, head: Head) -> Kept:
         version = head.version if self.has_state else NO_STATE
         if version:
-            return KeptAs(number=head.number, digest=head.digest, deleted=self.deleted, version=version)
-        return Kept(number=head.number, digest=head.digest, deleted=self.deleted)
+            return KeptAs(number=head.number, digest=head.digest, deleted=self.compacted, version=version)
+        return Kept(number=head.number, digest=head.digest, deleted=self.compacted)
 
-    def keeps(self, replica: PeerId, kept: Kept) -> int:
+    def on_held(self, replica: PeerId, held: Kept) -> int:
         """Record that a replica holds a snapshot. Return how many others differ from this one at that checkpoint.
 
         If a majority agrees on another state, this replica has diverged, and its next turn raises `failure`.
         """
         holders = self._holders
-        self._held[replica] = max(self._held.get(replica, 0), kept.number)
+        self._held[replica] = max(self._held.get(replica, 0), held.number)
         if replica != self._peers.me and replica not in self._peers.lanes:
             return 0
-        holders.take(self._peers.lanes.get(replica, self._me), kept)
-        if version_of(kept) != NO_STATE:
-            self.snapshot_pins.release(replica, kept.number)
-            self.log_pins.advance(replica, kept.number)
-        self._compare(is_withdrawal=version_of(kept) == NO_STATE)
-        differ = holders.differing(kept.number)
-        if holders.is_outvoted(kept.number):
+        holders.on_held(self._peers.lanes.get(replica, self._me), held)
+        if version_of(held) != NO_STATE:
+            self.snapshot_pins.release(replica, held.number)
+            self.log_pins.advance(replica, held.number)
+        self._compare(is_withdrawal=version_of(held) == NO_STATE)
+        differ = holders.differing(held.number)
+        if holders.is_outvoted(held.number):
             self.has_state = False
             self.snapshots.declare(Condition.DIVERGED)
-            self.failure = _diverged(f"{differ} others after the same {kept.number} checkpoints")
+            self.failure = _diverged(f"{differ} others after the same {held.number} checkpoints")
         return differ
 
     def _compare(self, *, is_withdrawal: bool) -> None:
@@ -377,7 +378,7 @@ class Checkpoints:
 
     def left_behind(self) -> list[PeerId]:
         """Return the peers that may lack commands which are compacted here."""
-        return [peer for peer, lane in self._peers.lanes.items() if self._holders.numbers[lane] < self.deleted]
+        return [peer for peer, lane in self._peers.lanes.items() if self._holders.numbers[lane] < self.compacted]
 
     def confirmed(self) -> Head | None:
         """Return the newest snapshot that may replace the log, here and at a peer."""
@@ -397,7 +398,7 @@ class Checkpoints:
         """
         if self._is_present(head.positions[-1]):
             return head.number <= self._holders.common()
-        voters = self._peers.voters_of(self._history.at(head.positions[-1].groups).configuration)
+        voters = self._peers.voters_of(self._epoch_log.at(head.positions[-1].sccs).configuration)
         holders = sum(voter == self._peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
         is_disputed = self._holders.is_disputed() or self.snapshots.verdict(head).comparison is Comparison.DISPUTED
         return holders >= (len(voters) if is_disputed else quorums(len(voters)).majority)
@@ -413,7 +414,7 @@ class Checkpoints:
         """Have the voters write a snapshot that they can compare, unless their states are known to differ."""
         self.is_wanted = not (self.snapshots.is_writing or self._holders.is_disputed())
 
-    def outdated(self, now_us: int) -> Iterator[Forget | Delete]:
+    def outdated(self, now_us: int) -> Iterator[GarbageCollect | Compact]:
         """Yield the events that let the protocol garbage-collect and compact as far as is safe now.
 
         This also deletes the applied records up to the same point, and the older snapshot once it is not needed.
@@ -428,25 +429,25 @@ class Checkpoints:
         ):
             self.snapshots.drop(heads[0])
         common = self._holders.common()
-        kept = [position for position in self.positions if position.number <= common]
-        if kept and kept[-1].number > self._forgotten and self._is_present(kept[-1]):
-            self._forgotten = kept[-1].number
-            yield Forget(floor=kept[-1].floor)
-        if confirmed is None or self.version < DELETED_SINCE:
+        collectable = [position for position in self.positions if position.number <= common]
+        if collectable and collectable[-1].number > self._collected and self._is_present(collectable[-1]):
+            self._collected = collectable[-1].number
+            yield GarbageCollect(low_watermark=collectable[-1].low_watermark)
+        if confirmed is None or self.version < COMPACTED_SINCE:
             return
-        position = self._deletable(kept, min([heads[0].number, *self._pinned(self.log_pins, now_us)]))
-        if position is not None and position.number > self.deleted:
-            self.deleted = position.number
+        position = self._compactable(collectable, min([heads[0].number, *self._pinned(self.log_pins, now_us)]))
+        if position is not None and position.number > self.compacted:
+            self.compacted = position.number
             while self.positions[0].number < position.number:
                 self.positions.popleft()
-            self._applier.executed.delete(Gone(position.groups, position.cursor))
+            self._applier.executed.compact(Gone(position.sccs, position.cursor))
             if self._is_present(position):
-                yield Delete(floor=position.floor)
+                yield Compact(low_watermark=position.low_watermark)
 
     def _pinned(self, pins: Pins, now_us: int) -> list[int]:
         """Return the pinned checkpoints that the disk can afford."""
         pins.expire(now_us)
-        if pressure(self.room, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
+        if pressure(self.free_space, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
             return []
         most_bytes = self._limits.away_bytes + max(PINNED_BYTES, 2 * self._snapshot_bytes())
         logged_at = {0: 0} | {position.number: position.logged_bytes for position in self.positions}
@@ -454,14 +455,14 @@ class Checkpoints:
         return [
             number
             for number in pins.numbers()
-            if number >= self.deleted and logged_bytes - logged_at.get(number, logged_bytes) <= most_bytes
+            if number >= self.compacted and logged_bytes - logged_at.get(number, logged_bytes) <= most_bytes
         ]
 
-    def _deletable(self, kept: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
+    def _compactable(self, collectable: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
         """Return the newest checkpoint of `kept`, up to number `upto`, whose records the limits do not retain."""
         logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._holders.numbers), None
         oldest = self.number - POSITIONS_MAX
-        for position in kept:
+        for position in collectable:
             room_bytes = self._limits.log_bytes
             if position.number > everywhere:
                 room_bytes = max(room_bytes, self._limits.away_bytes)
@@ -474,12 +475,12 @@ class Checkpoints:
 
     def base(self, head: Head) -> Base:
         """Return the `Base` that a voter needs to continue from one of this replica's snapshots."""
-        return self._history.base(head.positions[-1], head.executed)
+        return self._epoch_log.base(head.positions[-1], head.executed)
 
     @property
     def _finishes_alone(self) -> bool:
         """True if this replica reaches the next epoch without a peer, so that no snapshot is installed meanwhile."""
-        return self.has_state and self._history.is_leaving
+        return self.has_state and self._epoch_log.is_leaving
 
     def sources(self) -> list[PeerId]:
         """Return the peers to ask for a snapshot, those of this machine's snapshot version first.
@@ -489,10 +490,10 @@ class Checkpoints:
         holders = self._holders
         if self._finishes_alone:
             return []
-        offering = sorted(self.offering) if self.has_state else self._peers.later(self._history.current.number)
+        offering = sorted(self.offering) if self.has_state else self._peers.later(self._epoch_log.current.number)
         if self._me is None and self._peers.source is not None and (offering or not self.has_state):
             return [self._peers.source]
-        if self.has_state and (self._me is None or max(holders.deleted) <= self.number):
+        if self.has_state and (self._me is None or max(holders.compacted) <= self.number):
             return offering
         least = min(self._frontiers, default=self.number + 1)
         lanes = self._peers.lanes
@@ -505,7 +506,7 @@ class Checkpoints:
 
         Any other would overwrite the parts of this replica's own.
         """
-        if self._finishes_alone or (head.configuration is None and self._history.current is UNKNOWN):
+        if self._finishes_alone or (head.configuration is None and self._epoch_log.current is UNKNOWN):
             return False
         return head.number > self.number or head.number in self._frontiers
 
@@ -515,27 +516,31 @@ class Checkpoints:
             positions = [position for position in self.positions if position.number <= head.number]
             own = head._replace(positions=positions, executed=self._frontiers[head.number], configuration=None)
             return None, fetched_records(own)
-        history, scc, floor = self._history, self._applier.groups + 1, head.positions[-1].floor
+        epoch_log, scc, low_watermark = self._epoch_log, self._applier.sccs + 1, head.positions[-1].low_watermark
         records = head_records(head, scc, self._applier.logged_bytes)
-        epoch, theirs, event = history.current, head.configuration, Install(floor=floor, memory=memory)
+        epoch, theirs, event = (
+            epoch_log.current,
+            head.configuration,
+            Install(low_watermark=low_watermark, memory=memory),
+        )
         if theirs is not None and (epoch is UNKNOWN or theirs.epoch > epoch.number):
             epoch = Epoch(theirs, self._peers.lane_in(theirs) if theirs.epoch else None, scc - 1)
-            records |= history.leave(epoch)
+            records |= epoch_log.leave(epoch)
         if not epoch.votes:
-            return None, records | {pulled_key(scc): Base(floor, head.executed, memory).encode()}
-        if epoch is history.current:
+            return None, records | {pulled_key(scc): Base(low_watermark, head.executed, memory).encode()}
+        if epoch is epoch_log.current:
             return event, records
-        return None, records | voter_records(history, epoch, event)
+        return None, records | voter_records(epoch_log, epoch, event)
 
     def status(self) -> dict[str, object]:
         """Return the fields of `checkpoints` in the status."""
         transfer, (why, needs_bytes) = self.fetcher.transfer, self.snapshots.failure
-        names = self._history.current.configuration.names
+        names = self._epoch_log.current.configuration.names
         return {
             "executed": self.number,
             "kept": self._holders.own,
             "kept_everywhere": min(self._holders.numbers),
-            "compacted": self.deleted,
+            "compacted": self.compacted,
             "snapshot_bytes": self._snapshot_bytes(),
             "fetched_bytes": 0 if transfer is None else transfer.size_bytes,
             "fetch_bytes": 0 if transfer is None else transfer.head.size_bytes,

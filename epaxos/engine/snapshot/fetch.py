@@ -67,7 +67,7 @@ class Transfer:
         self._arrivals = Arrivals()
         self._round_trip_us = POLL_US
 
-    def take(self, message: Part, now_us: int) -> bool:
+    def on_part(self, message: Part, now_us: int) -> bool:
         """Record the arrival of a part, and return whether it was awaited. The caller stores a part of the state."""
         part = message.part
         if message.number != self.head.number or not (part in self._in_flight or part in self._lost):

@@ -21,9 +21,9 @@ NO_STATE: Final = MAX_U64
 """The snapshot version that a replica announces after `epaxos reset-state`. It withdraws all its hashes."""
 
 
-def version_of(kept: Kept) -> int:
+def version_of(held: Kept) -> int:
     """Return the snapshot version that a replica announces."""
-    return kept.version if isinstance(kept, KeptAs) else 0
+    return held.version if isinstance(held, KeptAs) else 0
 
 
 class SnapshotHolders:
@@ -36,26 +36,26 @@ class SnapshotHolders:
         """For each replica, the checkpoint of its newest snapshot."""
         self.own = 0
         """The checkpoint of this replica's newest snapshot."""
-        self.deleted = [0] * n
+        self.compacted = [0] * n
         """For each replica, the checkpoint up to which it has compacted the log."""
         self.versions = [0] * n
         """For each replica, the `Head.version` of its newest snapshot."""
         self._digests: dict[int, dict[ReplicaId | None, tuple[int, int]]] = {}
         """Checkpoint -> replica -> (snapshot version, hash)."""
 
-    def take(self, replica: ReplicaId | None, kept: Kept) -> None:
+    def on_held(self, replica: ReplicaId | None, held: Kept) -> None:
         """Record the snapshot that `replica` holds."""
-        version = version_of(kept)
+        version = version_of(held)
         if replica == self._me:
-            self.own = max(self.own, kept.number)
+            self.own = max(self.own, held.number)
         if replica is not None:
-            self.numbers[replica] = max(self.numbers[replica], kept.number)
-            self.deleted[replica], self.versions[replica] = kept.deleted, version
+            self.numbers[replica] = max(self.numbers[replica], held.number)
+            self.compacted[replica], self.versions[replica] = held.deleted, version
         if version == NO_STATE:
             for digests in self._digests.values():
                 digests.pop(replica, None)
             return
-        self._digests.setdefault(kept.number, {})[replica] = version, kept.digest
+        self._digests.setdefault(held.number, {})[replica] = version, held.digest
         while len(self._digests) > NUMBERS_MAX:
             del self._digests[min(self._digests)]
 

@@ -6,7 +6,7 @@ return records: the replica takes up the new state when it next starts from the 
 
 from __future__ import annotations
 
-from epaxos.engine.apply.applied_log import GROUP_BITS, Gone, cut_record
+from epaxos.engine.apply.applied_log import SCC_BITS, Gone, cut_record
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.keys import Records, protocol_prefix, pulled_key
@@ -18,8 +18,8 @@ from epaxos.protocols.interface import Install, Now, Save, Start
 
 def head_records(head: Head, scc: int, logged_bytes: int) -> Records:
     """Return the records that give a foreign snapshot the number `scc` in the own log, and compact all before it."""
-    gone = Gone(scc, scc << GROUP_BITS)
-    position = head.positions[-1]._replace(groups=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
+    gone = Gone(scc, scc << SCC_BITS)
+    position = head.positions[-1]._replace(sccs=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
     own = head._replace(positions=[position], configuration=None)
     return {**fetched_records(own), **cut_record(gone)}
 
@@ -33,9 +33,9 @@ def seed_records(configuration: Configuration, head: Head | None = None, base: B
     return records
 
 
-def voter_records(history: EpochLog, epoch: Epoch, install: Install) -> Records:
+def voter_records(epoch_log: EpochLog, epoch: Epoch, install: Install) -> Records:
     """Return the protocol's first records in an epoch that a voter enters through a snapshot."""
-    protocol, executor = history.build(epoch)
+    protocol, executor = epoch_log.build(epoch)
     gate = Gate(lazy_us=0)
     gate.enter(protocol_prefix(epoch.number))
     for event in (Start(incarnation=1, executed=executor.executed()), install):

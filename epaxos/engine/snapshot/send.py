@@ -32,8 +32,8 @@ REST_US: Final = 60_000_000
 class SnapshotSender:
     """Answers each `Fetch` with an offer, a part, or the notice that a newer snapshot is being prepared."""
 
-    def __init__(self, history: EpochLog, peers: Peers, checkpoints: Checkpoints) -> None:
-        self._history = history
+    def __init__(self, epoch_log: EpochLog, peers: Peers, checkpoints: Checkpoints) -> None:
+        self._epoch_log = epoch_log
         self._peers = peers
         self._checkpoints = checkpoints
         self._extras: dict[int, tuple[bytes, bytes]] = {}
@@ -53,7 +53,7 @@ class SnapshotSender:
         head = checkpoints.snapshots.upto(message.number) if message.number else checkpoints.confirmed()
         if not message.number and self._lacks_offer(peer, message, head):
             return self._prepare(now_us)
-        if head is None or message.number not in (0, head.number) or head.number < checkpoints.deleted:
+        if head is None or message.number not in (0, head.number) or head.number < checkpoints.compacted:
             return None
         if not message.number and self._withholds(head, now_us):
             checkpoints.pace.hurry_until_us = now_us + HURRY_US
@@ -71,7 +71,7 @@ class SnapshotSender:
         checkpoints = self._checkpoints
         if peer not in self._peers.lanes and not isinstance(message, FetchAny):
             return checkpoints.agreed() is None
-        return head is None and self._history.current.number > 0 and checkpoints.floor is None
+        return head is None and self._epoch_log.current.number > 0 and checkpoints.low_watermark is None
 
     def _prepare(self, now_us: int) -> Preparing | None:
         """Have a snapshot written for a peer that can be offered none. Return `Preparing` while one is written."""
@@ -121,7 +121,7 @@ class SnapshotSender:
             _, executed, memory = checkpoints.base(head)
             offered = head._replace(positions=head.positions[-1:], executed=executed)
             if checkpoints.version >= EPOCHS_SINCE:
-                configuration = self._history.at(head.positions[-1].groups).configuration
+                configuration = self._epoch_log.at(head.positions[-1].sccs).configuration
                 offered = offered._replace(configuration=self._peers.identified(configuration))
             offer = heads_record([offered])
             self._extras[head.number] = offer, memory if head.checksum is None else seal(offer, memory) + memory

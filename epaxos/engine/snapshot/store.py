@@ -119,8 +119,8 @@ class Head(NamedTuple):
 
 
 def _position(row: list[Any]) -> CheckpointPosition:
-    number, floor, *rest = row
-    return CheckpointPosition(number, tuple(floor) if isinstance(floor, list) else floor, *rest)
+    number, low_watermark, *rest = row
+    return CheckpointPosition(number, tuple(low_watermark) if isinstance(low_watermark, list) else low_watermark, *rest)
 
 
 def part_key(number: int, part: int) -> bytes:
@@ -146,7 +146,7 @@ def reset_records(log: LogView) -> WriteBatch:
     """Return the write that discards the state of a stopped replica, with the results that it gave to sessions."""
     snapshots, results = Snapshots(log, 1), tuple(key for key, _ in log.scan(RESULTS, RESULTS_END))
     verdicts = verdicts_record({(head.number, head.digest): snapshots.verdict(head) for head in snapshots.heads})
-    return WriteBatch(puts=((CONDITION, Condition.RESET.value), (VERDICTS, verdicts)), drops=results, mark=1)
+    return WriteBatch(puts=((CONDITION, Condition.RESET.value), (VERDICTS, verdicts)), drops=results, write_seq=1)
 
 
 def fetched_records(head: Head) -> dict[bytes, bytes | None]:
@@ -176,7 +176,7 @@ class Snapshots:
         self._writing: _Writing | None = None
         self._finished: Head | None = None
         """The head of a snapshot that is fully read, and whose last records are not durable yet."""
-        self._last_group: int | None = None
+        self._last_write_seq: int | None = None
         """The number of the write batch with those last records, once it is known."""
         self._unwritten_bytes = 0
         """The size of the parts that are in no write batch yet."""
@@ -299,7 +299,7 @@ class Snapshots:
             if read_bytes >= size_bytes:
                 return read_bytes
         self._finished = writing.head._replace(digest=int.from_bytes(writing.frozen.digest()[:8], "big"))
-        self._writing = self._last_group = None
+        self._writing = self._last_write_seq = None
         self._save_heads()
         return read_bytes
 
@@ -342,19 +342,20 @@ class Snapshots:
             records[self._outdated.popitem()[0]] = None
         return records
 
-    def written(self, group: int) -> None:
-        """Record that all records returned so far are in the write batches up to number `group`."""
+    def written(self, write_seq: int) -> None:
+        """Record that all records returned so far are in the write batches up to number `write_seq`."""
         if self._unwritten_bytes:
-            self._unsynced.append((group, self._unwritten_bytes))
+            self._unsynced.append((write_seq, self._unwritten_bytes))
             self._unwritten_bytes = 0
-        if self._last_group is None:
-            self._last_group = group
+        if self._last_write_seq is None:
+            self._last_write_seq = write_seq
 
-    def durable(self, group: int) -> bool:
-        """Record that the write batches up to number `group` are durable. Return whether that completes a snapshot."""
-        while self._unsynced and self._unsynced[0][0] <= group:
+    def durable(self, write_seq: int) -> bool:
+        """Record that the write batches up to number `write_seq` are durable. Return whether that completes a
+        snapshot."""
+        while self._unsynced and self._unsynced[0][0] <= write_seq:
             self._unsynced.popleft()
-        if self._finished is None or self._last_group is None or group < self._last_group:
+        if self._finished is None or self._last_write_seq is None or write_seq < self._last_write_seq:
             return False
         self.heads.append(self._finished)
         self._finished, self.failure = None, Failure()

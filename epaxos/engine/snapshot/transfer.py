@@ -24,7 +24,7 @@ from epaxos.errors import ProtocolError, StorageError
 from epaxos.ids import PeerId
 from epaxos.machines.interface import SNAPSHOT_VERSIONS
 from epaxos.messages import Fetch, FetchAny, Kept, KeptAs, Message, Part, Preparing, Retain
-from epaxos.protocols.interface import NEVER, Delete, Event, Fetches, Forget, Note
+from epaxos.protocols.interface import NEVER, Compact, Event, Fetches, GarbageCollect, Note
 
 ITS_MESSAGES: Final = frozenset((Kept, KeptAs, Fetch, FetchAny, Part, Preparing, Retain))
 """The types of the messages that go to `SnapshotTransfer`, and to no protocol."""
@@ -42,7 +42,7 @@ class SnapshotTransfer:
     def __init__(
         self,
         *,
-        history: EpochLog,
+        epoch_log: EpochLog,
         peers: Peers,
         checkpoints: Checkpoints,
         send: Callable[[tuple[PeerId, ...], Message], None],
@@ -51,11 +51,11 @@ class SnapshotTransfer:
         save: Callable[[Mapping[bytes, bytes | None]], None],
     ) -> None:
         """`step` gives the protocol an event, and `save` writes records with the others of this turn."""
-        self._history = history
+        self._epoch_log = epoch_log
         self._peers = peers
         self._checkpoints = checkpoints
         self._fetcher = checkpoints.fetcher
-        self._sender = SnapshotSender(history, peers, checkpoints)
+        self._sender = SnapshotSender(epoch_log, peers, checkpoints)
         self._send = send
         self._step = step
         self._note = note
@@ -73,7 +73,7 @@ class SnapshotTransfer:
 
     @property
     def _is_voter(self) -> bool:
-        return self._history.current.lane is not None
+        return self._epoch_log.current.lane is not None
 
     def enter(self, now_us: int) -> None:
         """Begin an epoch, with other voters and a new protocol."""
@@ -84,7 +84,7 @@ class SnapshotTransfer:
     def on_message(self, peer: PeerId, message: Message, now_us: int) -> None:
         """Take one of `ITS_MESSAGES`."""
         if isinstance(message, Kept):
-            self._keeps(peer, message, now_us)
+            self._on_held(peer, message, now_us)
         elif isinstance(message, Retain):
             self._checkpoints.log_pins.hold(peer, message.number, now_us)
         elif isinstance(message, Fetch):
@@ -93,28 +93,28 @@ class SnapshotTransfer:
                 self._send((peer,), answer)
         elif self._fetcher.source is not None:
             if isinstance(message, Part):
-                (self._take if message.part else self._consider)(peer, message, now_us)
+                (self._on_part if message.part else self._consider)(peer, message, now_us)
             elif self._fetcher.transfer is None:
                 self._fetcher.heard_us = now_us
                 self._report("fetching", "waits for its peers to write a new snapshot", now_us)
-            self._tell_protocol(now_us)
+            self._notify_protocol(now_us)
 
     # -- snapshot holders
 
-    def kept(self, now_us: int) -> None:
+    def on_snapshot_durable(self, now_us: int) -> None:
         """Log and record that a snapshot of this replica has become durable. A voter also announces it."""
         own = self._checkpoints.own
         assert own is not None, "the snapshot has no head"
         self._note(Note(event="snapshot_kept", detail=f"checkpoint {own.number}"))
         if self._is_voter:
             self._send(self._peers.others, own)
-        self._keeps(self._peers.me, own, now_us)
+        self._on_held(self._peers.me, own, now_us)
 
     def send_announcement(self, now_us: int, peer: PeerId | None = None) -> None:
         """Tell a peer, or all of them, which snapshot this replica holds."""
         if self._checkpoints.own is not None and self._is_voter:
             self._send(self._peers.others if peer is None else (peer,), self._checkpoints.own)
-            if self._checkpoints.deleted:
+            if self._checkpoints.compacted:
                 self.remind_us = min(self.remind_us, now_us + REMIND_US)
 
     def remind(self, now_us: int) -> None:
@@ -123,11 +123,11 @@ class SnapshotTransfer:
         for peer in self._checkpoints.left_behind():
             self.send_announcement(now_us, peer)
 
-    def _keeps(self, replica: PeerId, kept: Kept, now_us: int) -> None:
+    def _on_held(self, replica: PeerId, held: Kept, now_us: int) -> None:
         """Record that `replica` holds a snapshot. Then compact the log or begin a fetch, if that follows from it."""
-        differ = self._checkpoints.keeps(replica, kept)
+        differ = self._checkpoints.on_held(replica, held)
         if differ:
-            detail = f"{differ} others have another state after {kept.number} checkpoints"
+            detail = f"{differ} others have another state after {held.number} checkpoints"
             self._note(Note(event="states_differ", detail=detail, is_urgent=True))
         self._compact(now_us)
         self.seek(now_us)
@@ -144,9 +144,14 @@ class SnapshotTransfer:
 
     def _compact(self, now_us: int) -> None:
         for event in self._checkpoints.outdated(now_us):
-            self._note(Note(event="forget" if isinstance(event, Forget) else "delete", detail=f"up to {event.floor}"))
+            self._note(
+                Note(
+                    event="forget" if isinstance(event, GarbageCollect) else "delete",
+                    detail=f"up to {event.low_watermark}",
+                )
+            )
             self._step(event)
-            if isinstance(event, Delete):
+            if isinstance(event, Compact):
                 self.send_announcement(now_us)
 
     # -- fetching
@@ -162,9 +167,9 @@ class SnapshotTransfer:
             if fetcher.is_stalled(now_us):
                 advice = "peers may still write one" if checkpoints.has_state else UNDO
                 self._report("fetch_stalled", f"no usable snapshot yet: {advice}", now_us)
-        self._tell_protocol(now_us)
+        self._notify_protocol(now_us)
 
-    def _tell_protocol(self, now_us: int) -> None:
+    def _notify_protocol(self, now_us: int) -> None:
         """Pause the protocol's catch-up, except during a stall: a peer without a snapshot to send may have the log."""
         is_active = self._fetcher.source is not None and not self._fetcher.is_stalled(now_us)
         if is_active != self._is_fetching:
@@ -187,17 +192,17 @@ class SnapshotTransfer:
         self._drop_transfer(now_us)
         checkpoints.snapshots.abandon()
         fetcher.offered_bytes = head.size_bytes
-        if head.size_bytes > checkpoints.room.free_bytes:
+        if head.size_bytes > checkpoints.free_space.free_bytes:
             self._report("fetch_failed", f"the snapshot needs {head.size_bytes / 1e6:.0f} MB of free space", now_us)
             return
         fetcher.source, fetcher.transfer = peer, Transfer(head, offer, now_us)
         self._said_us.clear()
         self._proceed(fetcher.transfer, now_us)
 
-    def _take(self, peer: PeerId, message: Part, now_us: int) -> None:
+    def _on_part(self, peer: PeerId, message: Part, now_us: int) -> None:
         """Store a part that the source has sent, and request the next ones."""
         transfer = self._fetcher.transfer
-        if transfer is not None and peer == self._fetcher.source and transfer.take(message, now_us):
+        if transfer is not None and peer == self._fetcher.source and transfer.on_part(message, now_us):
             if message.part <= transfer.head.parts:
                 self._save(self._checkpoints.snapshots.put(message.number, message.part - 1, message.data))
             self._proceed(transfer, now_us)

@@ -23,4 +23,4 @@ def undo_records(log: LogView) -> WriteBatch:
         raise ConfigError(f"the discarded state had diverged from that of a majority. {remedy}")
     if not all(map(snapshots.is_intact, snapshots.heads)):
         raise ConfigError(f"a fetch has begun to overwrite the discarded snapshot, or it has no checksum. {remedy}")
-    return WriteBatch(puts=(), drops=(CONDITION,), mark=1)
+    return WriteBatch(puts=(), drops=(CONDITION,), write_seq=1)

@@ -40,9 +40,9 @@ def xclaim(call: Call) -> bytes:
     require(call)
     now_ms = call.store.now_ms
     idle_ms = max(call.integer(2, b"Invalid min-idle-time argument for XCLAIM"), 0)
-    ids = list(_leading_ids(call.words[3:]))
+    ids = list(_leading_ids(call.args[3:]))
     options = _claim_options(call, 3 + len(ids))
-    stream, group = change(call.store, call.key, call.words[0])
+    stream, group = change(call.store, call.key, call.args[0])
     charge(call, (None if options.just_id else stream.entries.get(id_) for id_ in ids))
     group.last_id = max(group.last_id, options.last_id)
     delivered_ms = options.delivered_ms if 0 <= options.delivered_ms <= now_ms else now_ms
@@ -54,16 +54,16 @@ def xclaim(call: Call) -> bytes:
         elif is_idle(before, idle_ms, now_ms) if before else options.force:
             deliveries = (before.deliveries if before else 1) + (not options.just_id)
             deliveries = options.deliveries if options.deliveries >= 0 else deliveries
-            group.see(call.words[1], now_ms)
-            group.deliver(id_, Pending(call.words[1], delivered_ms, deliveries))
+            group.see(call.args[1], now_ms)
+            group.deliver(id_, Pending(call.args[1], delivered_ms, deliveries))
             found.append(stream_ids.reply(id_) if options.just_id else entry(id_, fields))
     return replies.array(found)
 
 
-def _leading_ids(words: Sequence[bytes]) -> Iterator[int]:
-    for word in words:
+def _leading_ids(args: Sequence[bytes]) -> Iterator[int]:
+    for arg in args:
         try:
-            yield stream_ids.parse(word)
+            yield stream_ids.parse(arg)
         except Refusal:
             return
 
@@ -71,8 +71,8 @@ def _leading_ids(words: Sequence[bytes]) -> Iterator[int]:
 def _claim_options(call: Call, at: int) -> _Claim:
     """Return the options from this word on. Raises Refusal."""
     found = _Claim()
-    while at < len(call.words):
-        option, more = call.words[at].lower(), at + 1 < len(call.words)
+    while at < len(call.args):
+        option, more = call.args[at].lower(), at + 1 < len(call.args)
         at += 1
         if option == b"force":
             found = found._replace(force=True)
@@ -81,9 +81,9 @@ def _claim_options(call: Call, at: int) -> _Claim:
             found = found._replace(just_id=True)
             continue
         if not more or option not in (b"idle", b"time", b"retrycount", b"lastid"):
-            raise refuse(b"Unrecognized XCLAIM option '%b'" % shown(call.words[at - 1]))
+            raise refuse(b"Unrecognized XCLAIM option '%b'" % shown(call.args[at - 1]))
         if option == b"lastid":
-            found = found._replace(last_id=stream_ids.parse(call.words[at]))
+            found = found._replace(last_id=stream_ids.parse(call.args[at]))
         else:
             number = call.integer(at, b"Invalid %b option argument for XCLAIM" % option.upper())
             if option == b"retrycount":
@@ -102,10 +102,10 @@ def xautoclaim(call: Call) -> bytes:
     """
     now_ms = call.store.now_ms
     idle_ms = max(call.integer(2, b"Invalid min-idle-time argument for XAUTOCLAIM"), 0)
-    first_id = stream_ids.parse_first(call.words[3])
+    first_id = stream_ids.parse_first(call.args[3])
     count, just_id = _autoclaim_options(call)
     require(call)
-    stream, group = change(call.store, call.key, call.words[0])
+    stream, group = change(call.store, call.key, call.args[0])
     looked_at = islice(group.pending.walk(first_id, MAX_ID), count * _LOOKED_AT + 1)
     next_id = 0
     claimed: list[tuple[int, int]] = []
@@ -123,9 +123,9 @@ def xautoclaim(call: Call) -> bytes:
     for id_ in deleted:
         group.settle(id_)
     if claimed:
-        group.see(call.words[1], now_ms)
+        group.see(call.args[1], now_ms)
     for id_, deliveries in claimed:
-        group.deliver(id_, Pending(call.words[1], now_ms, deliveries))
+        group.deliver(id_, Pending(call.args[1], now_ms, deliveries))
     shown_ = map(stream_ids.reply, ids) if just_id else (entry(id_, stream.entries.get(id_) or b"") for id_ in ids)
     return replies.array(
         (stream_ids.reply(next_id), replies.array(shown_), replies.array(map(stream_ids.reply, deleted)))
@@ -134,9 +134,9 @@ def xautoclaim(call: Call) -> bytes:
 
 def _autoclaim_options(call: Call) -> tuple[int, bool]:
     count, just_id, at = _CLAIMED, False, 4
-    while at < len(call.words):
-        option = call.words[at].lower()
-        if option == b"count" and at + 1 < len(call.words):
+    while at < len(call.args):
+        option = call.args[at].lower()
+        if option == b"count" and at + 1 < len(call.args):
             at += 1
             count = call.integer(at, b"COUNT must be > 0")
             if not 0 < count <= _CLAIMED_MAX:

@@ -46,13 +46,13 @@ def invalid(name: bytes) -> Refusal:
     return refuse(b"invalid expire time in '%b' command" % name)
 
 
-def end_of(name: bytes, clock: Clock, number: int, now_ms: int) -> int:
+def expiry_of(name: bytes, clock: Clock, number: int, now_ms: int) -> int:
     """Return the end that `number` means. Raises Refusal beyond 64 bits."""
     count_ms = number * clock.unit_ms
-    end_ms = count_ms + now_ms if clock.from_now else count_ms
-    if count_ms < I64_MIN or end_ms > I64_MAX:
+    expires_at_ms = count_ms + now_ms if clock.from_now else count_ms
+    if count_ms < I64_MIN or expires_at_ms > I64_MAX:
         raise invalid(name)
-    return end_ms
+    return expires_at_ms
 
 
 # ------------------------------------------------------------------------------------------------------ EXPIRE and kin
@@ -84,28 +84,28 @@ def pexpireat(call: Call) -> bytes:
 
 def _expire(call: Call, name: bytes, clock: Clock) -> bytes:
     """Return whether the key has a new end."""
-    conditions = _conditions(call.words[1:])
-    end_ms = end_of(name, clock, call.integer(0), call.store.now_ms)
-    if call.key not in call.store.values or not _allows(conditions, call.store.ends.get(call.key), end_ms):
+    conditions = _conditions(call.args[1:])
+    expires_at_ms = expiry_of(name, clock, call.integer(0), call.store.now_ms)
+    if call.key not in call.store.values or not _allows(conditions, call.store.expires.get(call.key), expires_at_ms):
         return replies.integer(0)
-    _end(call, end_ms)
+    _set_expiry(call, expires_at_ms)
     return replies.integer(1)
 
 
-def _end(call: Call, end_ms: int) -> None:
+def _set_expiry(call: Call, expires_at_ms: int) -> None:
     """Let the key end. As in Redis, it goes at once if that is now. One that is set goes a millisecond later."""
-    if end_ms <= call.store.now_ms:
+    if expires_at_ms <= call.store.now_ms:
         call.store.drop(call.key)
     else:
-        call.store.end_at(call.key, end_ms)
+        call.store.end_at(call.key, expires_at_ms)
 
 
-def _conditions(words: list[bytes]) -> set[bytes]:
+def _conditions(args: list[bytes]) -> set[bytes]:
     """Return the options in lower case. Raises Refusal."""
-    found = {word.lower() for word in words}
-    for word in words:
-        if word.lower() not in (b"nx", b"xx", b"gt", b"lt"):
-            shown = word.partition(b"\0")[0].rstrip(b"\r\n")  # as Redis does
+    found = {arg.lower() for arg in args}
+    for arg in args:
+        if arg.lower() not in (b"nx", b"xx", b"gt", b"lt"):
+            shown = arg.partition(b"\0")[0].rstrip(b"\r\n")  # as Redis does
             raise refuse(b"Unsupported option %b" % shown)
     if b"nx" in found and len(found) > 1:
         raise refuse(b"NX and XX, GT or LT options at the same time are not compatible")
@@ -114,14 +114,14 @@ def _conditions(words: list[bytes]) -> set[bytes]:
     return found
 
 
-def _allows(conditions: set[bytes], before_ms: int | None, end_ms: int) -> bool:
+def _allows(conditions: set[bytes], before_ms: int | None, expires_at_ms: int) -> bool:
     """True if a key with this end may get the new one. A key without an end counts as one that ends last."""
     if before_ms is None:
         return not conditions & {b"xx", b"gt"}
     return not (
         b"nx" in conditions
-        or (b"gt" in conditions and end_ms <= before_ms)
-        or (b"lt" in conditions and end_ms >= before_ms)
+        or (b"gt" in conditions and expires_at_ms <= before_ms)
+        or (b"lt" in conditions and expires_at_ms >= before_ms)
     )
 
 
@@ -162,10 +162,10 @@ def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
     """Return the time from `since_ms` to the end of the key, to the nearest unit."""
     if call.key not in call.store.values:
         return replies.integer(_NO_KEY)
-    end_ms = call.store.ends.get(call.key)
-    if end_ms is None:
+    expires_at_ms = call.store.expires.get(call.key)
+    if expires_at_ms is None:
         return replies.integer(_NO_END)
-    return replies.integer((max(end_ms - since_ms, 0) + unit_ms // 2) // unit_ms)
+    return replies.integer((max(expires_at_ms - since_ms, 0) + unit_ms // 2) // unit_ms)
 
 
 # ------------------------------------------------------------------------------------------------- strings with an end
@@ -174,23 +174,23 @@ def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
 @operation(0x69, -2, since=2, timed=True, event=b"expire")
 def getex(call: Call) -> bytes:
     """GETEX with an option: `persist`, or one of `CLOCKS` and its number."""
-    if call.words != [b"persist"] and (len(call.words) != 2 or call.words[0] not in CLOCKS):
+    if call.args != [b"persist"] and (len(call.args) != 2 or call.args[0] not in CLOCKS):
         raise Misfit
     value = call.store.get(call.key, bytes)
     if value is None:
         return replies.NIL
     reply = call.bulk(value)
-    if len(call.words) == 1:
+    if len(call.args) == 1:
         call.store.keep(call.key)
     else:
-        _end(call, _positive_end(call, b"getex", CLOCKS[call.words[0]], call.integer(1)))
+        _set_expiry(call, _positive_expiry(call, b"getex", CLOCKS[call.args[0]], call.integer(1)))
     return reply
 
 
-def _positive_end(call: Call, name: bytes, clock: Clock, number: int) -> int:
+def _positive_expiry(call: Call, name: bytes, clock: Clock, number: int) -> int:
     if number <= 0:
         raise invalid(name)
-    return end_of(name, clock, number, call.store.now_ms)
+    return expiry_of(name, clock, number, call.store.now_ms)
 
 
 NX: Final = 1
@@ -209,20 +209,20 @@ AT: Final = KEEP + 1
 @operation(Op.SETEX, 2, grows=True, since=2, timed=True, event=b"set")
 def setex(call: Call) -> bytes:
     """SET with EX, PX, EXAT, PXAT or KEEPTTL, SETEX, PSETEX."""
-    value, form = call.words
+    value, form = call.args
     options, how, number = SET_FORM.unpack(form) if len(form) == SET_FORM.size else (0, AT + 1, 0)
     if how > AT or options > NX | XX | GET:
         raise Misfit
     store, key = call.store, call.key
-    end_ms = number
+    expires_at_ms = number
     if how < KEEP:
-        end_ms = end_of(SET_NAMES[how], CLOCKS[b"px"], number, store.now_ms)
+        expires_at_ms = expiry_of(SET_NAMES[how], CLOCKS[b"px"], number, store.now_ms)
     before = call.bulk(store.get(key, bytes)) if options & GET else None
     refused = bool(options & (NX if key in store.values else XX))
     if not refused:
         store.put(key, value)
         if how != KEEP:
-            store.end_at(key, end_ms)
+            store.end_at(key, expires_at_ms)
     return before or (replies.NIL if refused else replies.OK)
 
 

@@ -18,9 +18,9 @@ from epaxos.kv.keyspace.store import Refusal, Store, refuse
 from epaxos.kv.keyspace.stream import MAX_ID, Group, Pending, Stream
 
 
-def shown(word: bytes) -> bytes:
+def shown(arg: bytes) -> bytes:
     """Return the part of a word that an error repeats. As in Redis it ends at a NUL."""
-    return word.partition(b"\0")[0]
+    return arg.partition(b"\0")[0]
 
 
 def no_group(why: bytes) -> Refusal:
@@ -39,7 +39,7 @@ def counter(value: int) -> bytes:
 @operation(0x78, -3, grows=True, since=2, timed=True)
 def xgroup(call: Call) -> bytes:
     """XGROUP: the words are its subcommand as the client wrote it, the group, and the others."""
-    function = _SUBCOMMANDS.get(call.words[0].lower())
+    function = _SUBCOMMANDS.get(call.args[0].lower())
     if function is None:
         raise Misfit
     return function(call)
@@ -47,9 +47,9 @@ def xgroup(call: Call) -> bytes:
 
 def _create(call: Call) -> bytes:
     creates, entries_read = _group_options(call, b"mkstream")
-    name = call.words[1]
+    name = call.args[1]
     stream = call.store.get(call.key, Stream) if creates else _stream(call)
-    if len(call.words) > 6:
+    if len(call.args) > 6:
         raise _miscalled(call)
     last_id = _position(call, stream, stream_ids.parse)
     if stream is not None and name in stream.groups:
@@ -63,7 +63,7 @@ def _create(call: Call) -> bytes:
 def _set_id(call: Call) -> bytes:
     _, entries_read = _group_options(call)
     stream, group = _group_to_change(call)
-    if len(call.words) > 5:
+    if len(call.args) > 5:
         raise _miscalled(call)
     group.last_id, group.entries_read = _position(call, stream, stream_ids.parse_any), entries_read
     return replies.OK
@@ -71,22 +71,22 @@ def _set_id(call: Call) -> bytes:
 
 def _destroy(call: Call) -> bytes:
     _stream(call)
-    gone = call.store.need(call.key, Stream).groups.pop(call.words[1], None)
-    call.store.news.tell(call.key)
+    gone = call.store.need(call.key, Stream).groups.pop(call.args[1], None)
+    call.store.notifications.notify(call.key)
     return replies.integer(gone is not None)
 
 
 def _create_consumer(call: Call) -> bytes:
     _, group = _group_to_change(call)
-    if call.words[2] in group.consumers:
+    if call.args[2] in group.consumers:
         return replies.integer(0)
-    group.see(call.words[2], call.store.now_ms)
+    group.see(call.args[2], call.store.now_ms)
     return replies.integer(1)
 
 
 def _delete_consumer(call: Call) -> bytes:
     _, group = _group_to_change(call)
-    return replies.integer(group.dismiss(call.words[2]))
+    return replies.integer(group.dismiss(call.args[2]))
 
 
 _SUBCOMMANDS: Final[dict[bytes, Callable[[Call], bytes]]] = {
@@ -101,11 +101,11 @@ _SUBCOMMANDS: Final[dict[bytes, Callable[[Call], bytes]]] = {
 def _group_options(call: Call, flag: bytes | None = None) -> tuple[bool, int | None]:
     """Return whether the flag is there, and the number behind ENTRIESREAD. Raises Refusal."""
     found, entries_read, at = False, -1, 3
-    while at < len(call.words):
-        option = call.words[at].lower()
+    while at < len(call.args):
+        option = call.args[at].lower()
         if option == flag:
             found = True
-        elif option == b"entriesread" and at + 1 < len(call.words):
+        elif option == b"entriesread" and at + 1 < len(call.args):
             at += 1
             entries_read = call.integer(at)
             if entries_read < -1:
@@ -118,15 +118,15 @@ def _group_options(call: Call, flag: bytes | None = None) -> tuple[bool, int | N
 
 def _miscalled(call: Call) -> Refusal:
     return refuse(
-        b"unknown subcommand or wrong number of arguments for '%b'. Try XGROUP HELP." % shown(call.words[0])[:128]
+        b"unknown subcommand or wrong number of arguments for '%b'. Try XGROUP HELP." % shown(call.args[0])[:128]
     )
 
 
 def _position(call: Call, stream: Stream | None, parse: Callable[[bytes], int]) -> int:
     """Return the id behind which the group begins."""
-    if call.words[2] == LAST:
+    if call.args[2] == LAST:
         return stream.last_id if stream else 0
-    return parse(call.words[2])
+    return parse(call.args[2])
 
 
 def _stream(call: Call) -> Stream:
@@ -141,7 +141,7 @@ def _stream(call: Call) -> Stream:
 
 
 def _group_to_change(call: Call) -> tuple[Stream, Group]:
-    name = call.words[1]
+    name = call.args[1]
     if name not in _stream(call).groups:
         raise no_group(b"No such consumer group '%b' for key name '%b'" % (shown(name), shown(call.key)))
     return change(call.store, call.key, name)
@@ -162,10 +162,10 @@ def change(store: Store, key: bytes, name: bytes) -> tuple[Stream, Group]:
 def xreadgroup(call: Call) -> bytes:
     """XREADGROUP: the words are the most entries of each stream, or 0, `0` for NOACK, the group, the consumer, and the
     ids."""
-    if len(call.words) != 4 + len(call.keys) or call.words[1] not in (b"0", b"1"):
+    if len(call.args) != 4 + len(call.keys) or call.args[1] not in (b"0", b"1"):
         raise Misfit
-    count, name, consumer = call.integer(0) or None, call.words[2], call.words[3]
-    after = [_after(call.store, key, name, text) for key, text in zip(call.keys, call.words[4:], strict=True)]
+    count, name, consumer = call.integer(0) or None, call.args[2], call.args[3]
+    after = [_after(call.store, key, name, text) for key, text in zip(call.keys, call.args[4:], strict=True)]
     _charge_reading(call, after, count)
     found: list[tuple[bytes, bytes]] = []
     for key, id_ in zip(call.keys, after, strict=True):
@@ -174,7 +174,7 @@ def xreadgroup(call: Call) -> bytes:
         stream, group = change(call.store, key, name)
         group.see(consumer, call.store.now_ms)
         if id_ == MAX_ID:
-            to = Pending(consumer, call.store.now_ms, 1) if call.words[1] == b"1" else None
+            to = Pending(consumer, call.store.now_ms, 1) if call.args[1] == b"1" else None
             found.append((key, _read_new(stream, group, count, to)))
         else:
             found.append((key, _read_again(stream, group, consumer, id_, count, call.store.now_ms)))
@@ -188,7 +188,7 @@ def xreadgroup_again(call: Call) -> bytes:
         stream = call.store.values.get(key)
         if not isinstance(stream, Stream):
             raise Refusal(replies.error(b"UNBLOCKED the stream key no longer exists"))
-        if call.words[2] not in stream.groups:
+        if call.args[2] not in stream.groups:
             raise no_group(b"the consumer group this client was blocked on no longer exists")
     return xreadgroup(call)
 
@@ -199,13 +199,13 @@ def _charge_reading(call: Call, after: list[int], count: int | None) -> None:
     for key, id_ in zip(call.keys, after, strict=True):
         stream = call.store.get(key, Stream)
         assert stream is not None, key
-        group = stream.groups[call.words[2]]
+        group = stream.groups[call.args[2]]
         if key in seen:  # the earlier read changes what this one finds, so it counts as a read of everything
             charge(call, (fields for _, fields in stream.entries.walk(0, MAX_ID)))
             charge(call, (None for _ in range(len(group.pending))))
         elif id_ == MAX_ID:
             charge(call, (fields for _, fields in islice(stream.entries.walk(group.last_id + 1, MAX_ID), count)))
-        elif consumer := group.consumers.get(call.words[3]):
+        elif consumer := group.consumers.get(call.args[3]):
             pending = islice(consumer.pending.walk(id_ + 1, MAX_ID), count)
             charge(call, (stream.entries.get(each) for each, _ in pending))
         seen.add(key)
@@ -257,11 +257,11 @@ def _read_again(stream: Stream, group: Group, name: bytes, after: int, count: in
 @STREAM.command(0x7A, "xack -4 5.0.0 write fast", since=2)
 def xack(call: Call) -> bytes:
     """Acknowledge entries, which are no longer pending then. Return how many entries were pending."""
-    name = call.words[0]
+    name = call.args[0]
     stream = call.store.get(call.key, Stream)
     if stream is None or name not in stream.groups:
         return replies.integer(0)
-    ids = list(map(stream_ids.parse, call.words[1:]))
+    ids = list(map(stream_ids.parse, call.args[1:]))
     _, group = change(call.store, call.key, name)
     return replies.integer(sum(map(group.settle, ids)))
 
@@ -272,20 +272,20 @@ def xack(call: Call) -> bytes:
 @STREAM.command(0x7D, "xpending -3 5.0.0 readonly", since=2, timed=True)
 def xpending(call: Call) -> bytes:
     """Count or list the pending entries of a group (IDLE)."""
-    words = call.words[1:]
-    if not words:
+    args = call.args[1:]
+    if not args:
         return _pending_summary(call, require(call))
-    if not 3 <= len(words) <= 6:
+    if not 3 <= len(args) <= 6:
         raise refuse(SYNTAX_ERROR)
     idle_ms, at = 0, 1
-    if words[0].lower() == b"idle":
+    if args[0].lower() == b"idle":
         idle_ms, at = call.integer(2), 3
-        if len(words) < 5:
+        if len(args) < 5:
             raise refuse(SYNTAX_ERROR)
     count = max(call.integer(at + 2), 0)
-    between = stream_ids.parse_range(*call.words[at : at + 2])
+    between = stream_ids.parse_range(*call.args[at : at + 2])
     group, now_ms = require(call), call.store.now_ms
-    name = call.words[at + 3] if at + 3 < len(call.words) else None
+    name = call.args[at + 3] if at + 3 < len(call.args) else None
     if name is None:
         walk = group.pending.walk(*between)
     else:
@@ -326,6 +326,6 @@ def is_idle(pending: Pending, idle_ms: int, now_ms: int) -> bool:
 def require(call: Call) -> Group:
     """Return the group that the first word names, to look at. Raises Refusal if there is none."""
     stream = call.store.get(call.key, Stream)
-    if stream is None or call.words[0] not in stream.groups:
-        raise no_group(b"No such key '%b' or consumer group '%b'" % (shown(call.key), shown(call.words[0])))
-    return stream.groups[call.words[0]]
+    if stream is None or call.args[0] not in stream.groups:
+        raise no_group(b"No such key '%b' or consumer group '%b'" % (shown(call.key), shown(call.args[0])))
+    return stream.groups[call.args[0]]

@@ -24,11 +24,11 @@ def hmset(call: Call) -> bytes:
 
 
 def _put(call: Call, name: str) -> int:
-    if len(call.words) % 2:
+    if len(call.args) % 2:
         raise wrong_arity(name)
     found = call.store.need(call.key, Hash)
     before = len(found)
-    found.update(dict(zip(call.words[::2], call.words[1::2], strict=True)))
+    found.update(dict(zip(call.args[::2], call.args[1::2], strict=True)))
     call.store.touch(call.key)
     return len(found) - before
 
@@ -37,7 +37,7 @@ def _put(call: Call, name: str) -> int:
 def hsetnx(call: Call) -> bytes:
     """Set a field of a hash that does not exist."""
     found = call.store.need(call.key, Hash)
-    field, value = call.words
+    field, value = call.args
     if field in found:
         return replies.integer(0)
     found[field] = value
@@ -48,14 +48,14 @@ def hsetnx(call: Call) -> bytes:
 @HASH.command(0x23, "hget 3 2.0.0 readonly fast")
 def hget(call: Call) -> bytes:
     """Get a field of a hash."""
-    return call.bulk(call.value(Hash).get(call.words[0]))
+    return call.bulk(call.value(Hash).get(call.args[0]))
 
 
 @HASH.command(0x24, "hmget -3 2.0.0 readonly fast")
 def hmget(call: Call) -> bytes:
     """Get fields of a hash."""
     found = call.value(Hash)
-    return call.bulks([found.get(field) for field in call.words])
+    return call.bulks([found.get(field) for field in call.args])
 
 
 @HASH.command(0x25, "hgetall 2 2.0.0 readonly", typed=True)
@@ -88,20 +88,20 @@ def hlen(call: Call) -> bytes:
 @HASH.command(0x29, "hexists 3 2.0.0 readonly fast")
 def hexists(call: Call) -> bytes:
     """Check whether a field of a hash exists."""
-    return replies.integer(call.words[0] in call.value(Hash))
+    return replies.integer(call.args[0] in call.value(Hash))
 
 
 @HASH.command(0x2A, "hstrlen 3 3.2.0 readonly fast")
 def hstrlen(call: Call) -> bytes:
     """Get the length of a field of a hash."""
-    return replies.integer(len(call.value(Hash).get(call.words[0], b"")))
+    return replies.integer(len(call.value(Hash).get(call.args[0], b"")))
 
 
 @HASH.command(0x2B, "hdel -3 2.0.0 write fast", undo=Undo.MEMBERS)
 def hdel(call: Call) -> bytes:
     """Delete fields of a hash. Return how many fields went."""
     found = call.change(Hash)
-    gone = sum(found.pop(field, None) is not None for field in call.words)
+    gone = sum(found.pop(field, None) is not None for field in call.args)
     if gone:
         call.store.shrunk(call.key, found)
     return replies.integer(gone)
@@ -110,7 +110,7 @@ def hdel(call: Call) -> bytes:
 @HASH.command(0x2C, "hincrby 4 2.0.0 write denyoom fast", undo=Undo.MEMBERS)
 def hincrby(call: Call) -> bytes:
     """Increment the integer value of a field of a hash."""
-    field, increment = call.words[0], call.integer(1)
+    field, increment = call.args[0], call.integer(1)
     before = parse_i64(call.value(Hash).get(field, b"0"))
     if before is None:
         raise refuse(b"hash value is not an integer")
@@ -125,7 +125,7 @@ def hincrby(call: Call) -> bytes:
 @HASH.command(0x2E, "hincrbyfloat 4 2.6.0 write denyoom fast", since=2, undo=Undo.MEMBERS)
 def hincrbyfloat(call: Call) -> bytes:
     """Increment a field of a hash by a decimal number."""
-    field, increment = call.words[0], parse_decimal(call, call.words[1])
+    field, increment = call.args[0], parse_decimal(call, call.args[1])
     if increment is None:
         raise refuse(b"value is NaN or Infinity")
     before = parse_decimal(call, call.value(Hash).get(field, b"0"), b"hash value is not a float")

@@ -67,12 +67,12 @@ def _move(call: Call, *, replace: bool) -> bool:
         return replace
     if not replace and target in call.store.values:
         return False
-    end_ms = call.store.ends.get(source)
+    expires_at_ms = call.store.expires.get(source)
     call.store.drop(target)
     call.store.drop(source)
     call.store.put(target, value)
-    if end_ms is not None:
-        call.store.end_at(target, end_ms)
+    if expires_at_ms is not None:
+        call.store.end_at(target, expires_at_ms)
     return True
 
 
@@ -85,21 +85,21 @@ def copy(call: Call) -> bytes:
     value = store.values.get(source)
     if value is None or (target in store.values and not replace):
         return replies.integer(0)
-    for words in _contents(call, value):
-        call.budget.store(words)
+    for args in _contents(call, value):
+        call.budget.store(args)
     store.put_new(target, value)
     if not isinstance(value, bytes):
         store.renew(target, value)
     if isinstance(value, Stream):  # its copy shares blocks that the original would change in place
         store.renew(source, value)
-    if (end_ms := store.ends.get(source)) is not None:
-        store.ends[target] = end_ms
+    if (expires_at_ms := store.expires.get(source)) is not None:
+        store.expires[target] = expires_at_ms
     return replies.integer(1)
 
 
 def _copy_options(call: Call) -> bool:
     """Return whether REPLACE is given. Raises Refusal."""
-    replace, options = False, enumerate(call.words, 1)
+    replace, options = False, enumerate(call.args, 1)
     for after, option in options:
         if option.lower() == b"replace":
             replace = True
@@ -134,7 +134,7 @@ def dbsize(call: Call) -> bytes:
 @GENERIC.command(Op.KEYS, "keys 2 1.0.0 readonly", NONE)
 def keys(call: Call) -> bytes:
     """List the keys that match a pattern."""
-    found = matching(call.budget, call.words[0], call.store.values)
+    found = matching(call.budget, call.args[0], call.store.values)
     live = call.budget.reply(call.store.listed(found))
     return replies.array(map(replies.bulk, sorted(live)))
 
@@ -165,7 +165,7 @@ def first_live(call: Call) -> bytes | None:
 @SERVER.command(0x17, "flushall -1 1.0.0 write", NONE)
 def flush(call: Call) -> bytes:
     """Delete all keys."""
-    if call.words and (len(call.words) > 1 or call.words[0].lower() not in (b"async", b"sync")):
+    if call.args and (len(call.args) > 1 or call.args[0].lower() not in (b"async", b"sync")):
         raise refuse(SYNTAX_ERROR)
     if call.store.values:
         call.store.clear()

@@ -52,7 +52,7 @@ def lowest_members(call: Call) -> bytes:
 
 def _in_turn(call: Call, first: list[Item], count: int, *, scores: bool) -> bytes:
     """Return the items as a reply, again and again if the count is negative."""
-    if not call.words:
+    if not call.args:
         return call.bulk(first[0][1] if first else None)
     if 0 < len(first) < -count:
         if -count * (max(len(member) for _, member in first) + 32) > MAX_VALUE_BYTES:

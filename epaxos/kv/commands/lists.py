@@ -31,7 +31,7 @@ _NO_RANK: Final = (
 def lpush(call: Call) -> bytes:
     """Add elements at the left of a list. Return the new length."""
     found = call.store.need(call.key, List)
-    found.extendleft(call.words)
+    found.extendleft(call.args)
     return _grown(call, found)
 
 
@@ -39,7 +39,7 @@ def lpush(call: Call) -> bytes:
 def rpush(call: Call) -> bytes:
     """Add elements at the right of a list. Return the new length."""
     found = call.store.need(call.key, List)
-    found.extend(call.words)
+    found.extend(call.args)
     return _grown(call, found)
 
 
@@ -73,16 +73,16 @@ def rpop(call: Call) -> bytes:
 
 
 def _pop(call: Call, name: str) -> bytes:
-    if len(call.words) > 1:
+    if len(call.args) > 1:
         raise wrong_arity(name)
     count = call.count_to_pop()
     found = call.change(List)
     if not found:
-        return replies.NIL_ARRAY if call.words else replies.NIL
+        return replies.NIL_ARRAY if call.args else replies.NIL
     gone = _take(call, found, left=name == "lpop", count=count)
     if gone:
         call.store.shrunk(call.key, found)
-    return replies.array(map(replies.bulk, gone)) if call.words else replies.bulk(gone[0])
+    return replies.array(map(replies.bulk, gone)) if call.args else replies.bulk(gone[0])
 
 
 @LIST.command(0x46, "llen 2 1.0.0 readonly fast")
@@ -117,15 +117,15 @@ def lindex(call: Call) -> bytes:
 @LIST.command(0x4D, "lpos -3 6.0.6 readonly", since=2)
 def lpos(call: Call) -> bytes:
     """Find a value in a list (RANK, COUNT, MAXLEN)."""
-    options = _lpos_options(call.words[1:])
+    options = _lpos_options(call.args[1:])
     rank, count = options.get(b"rank", 1), options.get(b"count")
     most = 1 if count is None else count  # 0: all
     found = call.value(List)
-    _charge_search(call, min(len(found), options.get(b"maxlen") or len(found)), call.words[0])
+    _charge_search(call, min(len(found), options.get(b"maxlen") or len(found)), call.args[0])
     places: list[int] = []
     skipped = 0 if rank == I64_MIN else abs(rank) - 1  # Redis cannot negate that one
     for at, element in enumerate(islice(found if rank > 0 else reversed(found), options.get(b"maxlen") or None)):
-        if element != call.words[0]:
+        if element != call.args[0]:
             continue
         if skipped:
             skipped -= 1
@@ -139,14 +139,14 @@ def lpos(call: Call) -> bytes:
     return replies.integer(places[0]) if places else replies.NIL
 
 
-def _lpos_options(words: list[bytes]) -> dict[bytes, int]:
+def _lpos_options(args: list[bytes]) -> dict[bytes, int]:
     """Return the options of LPOS. Raises Refusal."""
     found: dict[bytes, int] = {}
-    for at in range(0, len(words), 2):
-        option = words[at].lower()
-        if option not in (b"rank", b"count", b"maxlen") or at + 1 == len(words):
+    for at in range(0, len(args), 2):
+        option = args[at].lower()
+        if option not in (b"rank", b"count", b"maxlen") or at + 1 == len(args):
             raise refuse(SYNTAX_ERROR)
-        value = parse_i64(words[at + 1])
+        value = parse_i64(args[at + 1])
         if option != b"rank" and (value is None or value < 0):
             raise refuse(b"%b can't be negative" % option.upper())
         if value is None:
@@ -167,7 +167,7 @@ def lset(call: Call) -> bytes:
     if not -len(found) <= at < len(found):
         raise refuse(b"index out of range")
     call.budget.work(abs(at) // _SKIPPED_A_STEP)
-    found[at] = call.words[1]
+    found[at] = call.args[1]
     call.store.touch(call.key)
     return replies.OK
 
@@ -196,10 +196,10 @@ def lrem(call: Call) -> bytes:
     """
     count = call.integer(0)
     found, left = call.change(List), abs(count)
-    _charge_search(call, len(found), call.words[1])
+    _charge_search(call, len(found), call.args[1])
     kept: list[bytes] = []
     for element in reversed(found) if count < 0 else found:
-        if element != call.words[1] or (count and not left):
+        if element != call.args[1] or (count and not left):
             kept.append(element)
         else:
             left -= 1
@@ -214,7 +214,7 @@ def lrem(call: Call) -> bytes:
 @operation(0x4E, 3, grows=True, since=2)
 def linsert(call: Call) -> bytes:
     """LINSERT: the new length, -1 without the other element, or 0 without a list."""
-    place, pivot, element = call.words
+    place, pivot, element = call.args
     if place not in (BEFORE, AFTER):
         raise Misfit
     found = call.change(List)
@@ -231,7 +231,7 @@ def linsert(call: Call) -> bytes:
 def lmove(call: Call) -> bytes:
     """LMOVE, RPOPLPUSH: the element."""
     source, target = call.keys
-    where_from, where_to = map(_is_left, call.words)
+    where_from, where_to = map(_is_left, call.args)
     found = call.store.change(source, List)
     if not found:
         return replies.NIL
@@ -282,7 +282,7 @@ def blpop_again(call: Call) -> bytes:
 
 def _pop_first(call: Call, count: int) -> tuple[bytes, list[bytes]]:
     """Take elements out of the first of the keys that has any, at the side that the first word says."""
-    left = _is_left(call.words[0])
+    left = _is_left(call.args[0])
     for key in call.keys:
         found = call.store.change(key, List)
         if found:

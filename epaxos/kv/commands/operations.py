@@ -37,14 +37,14 @@ TARGET_AND_ANY: Final = -2
 _LENGTH: Final = struct.Struct("<I")
 
 
-def py_pack_words(words: Iterable[bytes]) -> bytes:
+def py_pack_args(args: Iterable[bytes]) -> bytes:
     """Return words as one, each behind its length (u32)."""
-    return b"".join(part for word in words for part in (_LENGTH.pack(len(word)), word))
+    return b"".join(part for arg in args for part in (_LENGTH.pack(len(arg)), arg))
 
 
-def py_unpack_words(packed: bytes) -> list[bytes] | None:
-    """Return the words of `pack_words`, or None for anything else."""
-    words: list[bytes] = []
+def py_unpack_args(packed: bytes) -> list[bytes] | None:
+    """Return the words of `pack_args`, or None for anything else."""
+    args: list[bytes] = []
     at = 0
     while at < len(packed):
         if at + _LENGTH.size > len(packed):
@@ -52,13 +52,13 @@ def py_unpack_words(packed: bytes) -> list[bytes] | None:
         end = at + _LENGTH.size + int(_LENGTH.unpack_from(packed, at)[0])
         if end > len(packed):
             return None
-        words.append(packed[at + _LENGTH.size : end])
+        args.append(packed[at + _LENGTH.size : end])
         at = end
-    return words
+    return args
 
 
-pack_words = choose("words", "pack_words", py_pack_words)
-unpack_words = choose("words", "unpack_words", py_unpack_words)
+pack_args = choose("args", "pack_args", py_pack_args)
+unpack_args = choose("args", "unpack_args", py_unpack_args)
 
 
 def unreadable(entry: Entry) -> MachineError:
@@ -80,7 +80,7 @@ class Call(NamedTuple):
 
     store: Store
     keys: list[bytes]
-    words: list[bytes]
+    args: list[bytes]
     """The words behind the name that are not keys."""
     command: Command
 
@@ -140,24 +140,24 @@ class Call(NamedTuple):
 
     def count_to_pop(self) -> int:
         """Return the only argument as a count, or 1 without any. Raises Refusal."""
-        if len(self.words) > 1:
+        if len(self.args) > 1:
             raise refuse(SYNTAX_ERROR)
         outside = b"value is out of range, must be positive"
-        count = self.integer(0, outside) if self.words else 1
+        count = self.integer(0, outside) if self.args else 1
         if count < 0:
             raise refuse(outside)
         return count
 
     def positive(self, at: int) -> int:
         """Return the word at that place as a number above zero. Raises Misfit."""
-        value = parse_i64(self.words[at])
+        value = parse_i64(self.args[at])
         if value is None or value < 1:
             raise Misfit
         return value
 
     def integer(self, at: int, otherwise: bytes = NOT_AN_INTEGER) -> int:
         """Return the word at that place as an integer. Raises Refusal."""
-        value = parse_i64(self.words[at])
+        value = parse_i64(self.args[at])
         if value is None:
             raise refuse(otherwise)
         return value

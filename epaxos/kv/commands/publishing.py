@@ -21,18 +21,18 @@ def publish(call: Call) -> bytes:
 @operation(Op.TELL, 2, since=2, tells=True)
 def tell(call: Call) -> bytes:
     """PUBLISH with a token, for the replica that counts the subscribers."""
-    return _publish(call, call.words[1])
+    return _publish(call, call.args[1])
 
 
 def _publish(call: Call, token: bytes) -> bytes:
     if not call.key.startswith((CHANNEL, SHARD)):
         raise Misfit
-    call.store.channels.publish(call.key, call.words[0], token)
+    call.store.channels.publish(call.key, call.args[0], token)
     return replies.integer(0)
 
 
 @operation(Op.SUBSCRIBE, 1, keys=ANY, since=2)
 def subscribe(call: Call) -> bytes:
     """SUBSCRIBE: its keys only place it in the order."""
-    call.store.channels.executed(call.words[0])
+    call.store.channels.executed(call.args[0])
     return replies.OK

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar, Unpack
 
 from epaxos.command import OPTIONS, READ, Command
-from epaxos.kv.commands.operations import TYPED, Call, Misfit, unpack_words, unreadable
+from epaxos.kv.commands.operations import TYPED, Call, Misfit, unpack_args, unreadable
 from epaxos.kv.keyspace.store import Refusal, Store
 from epaxos.storage.identity import FIRST_VERSION
 
@@ -44,7 +44,7 @@ class Operation:
     code: int
     """It stands in every log, so it is never changed or reused."""
     run: Function
-    words: int = 0
+    args: int = 0
     """The number of arguments, or one less than a negative minimum: -1 allows any number, -2 one or more."""
     keys: int = 1
     """The exact number, or the negative of the least."""
@@ -76,14 +76,14 @@ class Operation:
         """Return the arguments of a command. Raises Misfit for one of another form."""
         if self.raw:
             return [entry.payload for entry in command]
-        words = unpack_words(command[0].payload)
+        args = unpack_args(command[0].payload)
         if (
-            words is None
-            or (len(words) != self.words if self.words >= 0 else len(words) < -self.words - 1)
+            args is None
+            or (len(args) != self.args if self.args >= 0 else len(args) < -self.args - 1)
             or (len(command) != self.keys if self.keys > 0 else len(command) < -self.keys)
         ):
             raise Misfit
-        return words
+        return args
 
 
 class Traits(TypedDict, total=False):
@@ -103,7 +103,7 @@ OPERATIONS: Final[dict[int, Operation]] = {}
 
 
 def operation(
-    code: int, words: int = 0, keys: int = 1, *, grows: bool = False, **traits: Unpack[Traits]
+    code: int, args: int = 0, keys: int = 1, *, grows: bool = False, **traits: Unpack[Traits]
 ) -> Callable[[Function], Operation]:
     """Declare a function as an operation. Raises ValueError if another function has the code."""
 
@@ -112,7 +112,7 @@ def operation(
             raise ValueError(f"0x{code:02x} is the code of {OPERATIONS[code].name}: choose another")
         traits.setdefault("event", run.__name__.rstrip("_").encode())
         traits.setdefault("options", 0 if traits.get("raw") else TYPED)
-        OPERATIONS[code] = Operation(code, run, words, keys, grows, **traits)
+        OPERATIONS[code] = Operation(code, run, args, keys, grows, **traits)
         return OPERATIONS[code]
 
     return declare
@@ -163,7 +163,7 @@ class Shape(enum.IntEnum):
     """One or more keys, each with its payload."""
     CUSTOM = 5
     """The entries that the function `encode` returns."""
-    WORDS = 6
+    ARGS = 6
     """The keys. The payload of the first is the other words, packed."""
     WHOLE = 7
     """The whole state instead of a key. The payload is the words, packed."""
@@ -282,7 +282,7 @@ def _shape(spec: Spec, of: Operation) -> Shape:
         return Shape.WHOLE
     if spec.arity == 2 and not spec.typed:
         return Shape.KEY
-    return {ONE: Shape.KEY_VALUE, ALL: Shape.KEYS, EVERY_OTHER: Shape.PAIRS}[spec.keys] if of.raw else Shape.WORDS
+    return {ONE: Shape.KEY_VALUE, ALL: Shape.KEYS, EVERY_OTHER: Shape.PAIRS}[spec.keys] if of.raw else Shape.ARGS
 
 
 STRING: Final = Family("string")

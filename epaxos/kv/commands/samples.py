@@ -45,8 +45,8 @@ def hrandfield(call: Call) -> bytes:
     chosen = _choose(call, found, count)
     if not with_values:
         return _reply(call, chosen)
-    words = map(replies.bulk, call.budget.reply([word for field in chosen for word in (field, found[field])]))
-    return replies.array(map(replies.array, zip(words, words, strict=True)) if call.typed else words)
+    args = map(replies.bulk, call.budget.reply([arg for field in chosen for arg in (field, found[field])]))
+    return replies.array(map(replies.array, zip(args, args, strict=True)) if call.typed else args)
 
 
 @SET.command(0x36, "spop -2 1.0.0 write fast", typed=True)
@@ -58,7 +58,7 @@ def spop(call: Call) -> bytes:
 
 def pop_members(call: Call, gone: list[bytes]) -> bytes:
     """Remove these members from the set, and return the reply of SPOP."""
-    reply = call.members(gone) if call.words else _reply(call, gone)
+    reply = call.members(gone) if call.args else _reply(call, gone)
     found = call.change(Set)
     for member in gone:
         del found[member]
@@ -69,12 +69,12 @@ def pop_members(call: Call, gone: list[bytes]) -> bytes:
 
 def sample_options(call: Call, option: bytes | None = None) -> tuple[int, bool]:
     """Return the count, and whether the command's option follows it. Raises Refusal."""
-    if option is None and len(call.words) > 1:
+    if option is None and len(call.args) > 1:
         raise refuse(SYNTAX_ERROR)
-    count = call.integer(0) if call.words else 1
+    count = call.integer(0) if call.args else 1
     if count < -I64_MAX:
         raise refuse(b"value is out of range, value must between %d and %d" % (-I64_MAX, I64_MAX))
-    rest = [word.lower() for word in call.words[1:]]
+    rest = [arg.lower() for arg in call.args[1:]]
     if rest and rest != [option]:
         raise refuse(SYNTAX_ERROR)
     if rest and abs(count) > I64_MAX // 2:
@@ -83,7 +83,7 @@ def sample_options(call: Call, option: bytes | None = None) -> tuple[int, bool]:
 
 
 def _reply(call: Call, chosen: list[bytes]) -> bytes:
-    return call.bulks(chosen) if call.words else call.bulk(chosen[0] if chosen else None)
+    return call.bulks(chosen) if call.args else call.bulk(chosen[0] if chosen else None)
 
 
 def _choose(call: Call, members: Members[V], count: int) -> list[bytes]:

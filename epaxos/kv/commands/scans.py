@@ -39,8 +39,8 @@ class Wanted(NamedTuple):
 @GENERIC.command(Op.SCAN, "scan -2 2.8.0 readonly", NONE)
 def scan(call: Call) -> bytes:
     """List all keys page by page (MATCH, COUNT, TYPE)."""
-    cursor, values = _cursor(call.words[0]), call.store.values
-    wanted = _options(call.words[1:], kinds=True)
+    cursor, values = _cursor(call.args[0]), call.store.values
+    wanted = _options(call.args[1:], kinds=True)
     call.budget.work(min(wanted.keys, len(values)))
     found, next_ = values.order.page(cursor, wanted.keys)
     shown = call.store.listed(matching(call.budget, wanted.match, found))
@@ -69,11 +69,11 @@ def zscan(call: Call) -> bytes:
 
 def scan_value(call: Call, one_page: int = SMALL) -> bytes:
     """Run one of these three commands. A value with at most `one_page` members is returned whole."""
-    cursor, op = _cursor(call.words[0]), call.command[0].op
+    cursor, op = _cursor(call.args[0]), call.command[0].op
     value = call.value(Hash) if op == hscan.code else call.value(Set) if op == sscan.code else call.value(SortedSet)
     if not value:
         return _reply(call, 0, ())
-    wanted = _options(call.words[1:], kinds=False)
+    wanted = _options(call.args[1:], kinds=False)
     if len(value) <= one_page:
         found, next_ = [member for _, member in value] if isinstance(value, SortedSet) else list(value), 0
     else:
@@ -81,9 +81,9 @@ def scan_value(call: Call, one_page: int = SMALL) -> bytes:
         found, next_ = (value.scores if isinstance(value, SortedSet) else value).page(cursor, wanted.keys)
     shown = matching(call.budget, wanted.match, found)
     if isinstance(value, Hash):
-        shown = [word for field in shown for word in (field, value[field])]
+        shown = [arg for field in shown for arg in (field, value[field])]
     elif isinstance(value, SortedSet):
-        shown = [word for member in shown for word in (member, _scanned(value.scores[member]))]
+        shown = [arg for member in shown for arg in (member, _scanned(value.scores[member]))]
     return _reply(call, next_, shown)
 
 
@@ -108,14 +108,14 @@ def _cursor(text: bytes) -> int:
     return (-value if text[:1] == b"-" else value) & _CURSOR_MAX
 
 
-def _options(words: Sequence[bytes], *, kinds: bool) -> Wanted:
+def _options(args: Sequence[bytes], *, kinds: bool) -> Wanted:
     """Return the options after the cursor. TYPE is allowed if there are `kinds`. Raises Refusal."""
     wanted = Wanted(_PAGE, b"*", None)
-    for at in range(0, len(words), 2):
-        option = words[at].lower()
-        if at + 1 == len(words) or option not in (b"count", b"match", b"type") or (option == b"type" and not kinds):
+    for at in range(0, len(args), 2):
+        option = args[at].lower()
+        if at + 1 == len(args) or option not in (b"count", b"match", b"type") or (option == b"type" and not kinds):
             raise refuse(SYNTAX_ERROR)
-        value = words[at + 1]
+        value = args[at + 1]
         if option == b"count":
             count = parse_i64(value)
             if count is None:

@@ -13,7 +13,7 @@ def sadd(call: Call) -> bytes:
     """Add members to a set. Return how many members are new."""
     found = call.store.need(call.key, Set)
     before = len(found)
-    found.update(dict.fromkeys(call.words))
+    found.update(dict.fromkeys(call.args))
     if len(found) > before:
         call.store.touch(call.key)
     return replies.integer(len(found) - before)
@@ -24,7 +24,7 @@ def srem(call: Call) -> bytes:
     """Remove members from a set. Return how many members went."""
     found = call.change(Set)
     before = len(found)
-    for member in call.words:
+    for member in call.args:
         found.pop(member, None)
     if len(found) < before:
         call.store.shrunk(call.key, found)
@@ -34,14 +34,14 @@ def srem(call: Call) -> bytes:
 @SET.command(0x32, "sismember 3 1.0.0 readonly fast")
 def sismember(call: Call) -> bytes:
     """Check whether a set has a member."""
-    return replies.integer(call.words[0] in call.value(Set))
+    return replies.integer(call.args[0] in call.value(Set))
 
 
 @SET.command(0x33, "smismember -3 6.2.0 readonly fast")
 def smismember(call: Call) -> bytes:
     """Check which members a set has."""
     found = call.value(Set)
-    return replies.array(replies.integer(member in found) for member in call.words)
+    return replies.array(replies.integer(member in found) for member in call.args)
 
 
 @SET.command(0x34, "smembers 2 1.0.0 readonly", typed=True)
@@ -63,7 +63,7 @@ def smove(call: Call) -> bytes:
     found = call.change(Set)
     if not found:
         return replies.integer(0)
-    there, member = call.store.get(target, Set), call.words[0]
+    there, member = call.store.get(target, Set), call.args[0]
     if member not in found or source == target:
         return replies.integer(member in found)
     del found[member]

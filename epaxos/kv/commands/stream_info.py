@@ -24,7 +24,7 @@ _SHOWN: Final = 10
 @operation(0x7E, -2, since=2, timed=True)
 def xinfo(call: Call) -> bytes:
     """XINFO: the words are its subcommand as the client wrote it, and the others."""
-    function = _SUBCOMMANDS.get(call.words[0].lower())
+    function = _SUBCOMMANDS.get(call.args[0].lower())
     if function is None:
         raise Misfit
     stream = call.store.get(call.key, Stream)
@@ -60,7 +60,7 @@ def _groups(call: Call, stream: Stream) -> bytes:
 
 
 def _consumers(call: Call, stream: Stream) -> bytes:
-    name = call.words[1]
+    name = call.args[1]
     if name not in stream.groups:
         raise no_group(b"No such consumer group '%b' for key name '%b'" % (shown(name), shown(call.key)))
     charge(call, stream.groups[name].consumers)
@@ -104,7 +104,7 @@ def _stream(call: Call, stream: Stream) -> bytes:
 
 def _full_count(call: Call) -> int | None:
     """Return the most entries of each list, 0 for all, or None without FULL. Raises Refusal."""
-    options = [word.lower() for word in call.words[1:]]
+    options = [arg.lower() for arg in call.args[1:]]
     if not options:
         return None
     if len(options) not in (1, 3) or options[:2] not in ([b"full"], [b"full", b"count"]):
@@ -115,7 +115,7 @@ def _full_count(call: Call) -> int | None:
 
 def _miscalled(call: Call) -> Refusal:
     return refuse(
-        b"unknown subcommand or wrong number of arguments for '%b'. Try XINFO HELP." % shown(call.words[0])[:128]
+        b"unknown subcommand or wrong number of arguments for '%b'. Try XINFO HELP." % shown(call.args[0])[:128]
     )
 
 

@@ -39,10 +39,10 @@ def entries(found: Iterable[tuple[int, bytes]]) -> bytes:
     return replies.array(entry(id_, fields) for id_, fields in found)
 
 
-def charge(call: Call, words: Iterable[bytes | None], rows: int = 1) -> None:
+def charge(call: Call, args: Iterable[bytes | None], rows: int = 1) -> None:
     """Charge for `rows` rows of a reply for each word: the fields of an entry, or a name. Raises Refusal."""
-    for word in call.budget.each(words):
-        call.budget.send(len(word or b"") + _ROW_BYTES * rows)
+    for arg in call.budget.each(args):
+        call.budget.send(len(arg or b"") + _ROW_BYTES * rows)
 
 
 def read_entries(call: Call, walk: Iterable[tuple[int, bytes]], count: int | None) -> bytes:
@@ -94,7 +94,7 @@ class _Options(NamedTuple):
     trim: _Trim | None
     creates: bool
     """False with NOMKSTREAM."""
-    words: int
+    args: int
     """How many words these are."""
 
 
@@ -102,10 +102,10 @@ class _Options(NamedTuple):
 def xadd(call: Call) -> bytes:
     """Add an entry to a stream (NOMKSTREAM, MAXLEN, MINID, LIMIT). Return the new id."""
     options = _options(call, adding=True)
-    pairs = call.words[options.words + 1 :]
+    pairs = call.args[options.args + 1 :]
     if not pairs or len(pairs) % 2:
         raise wrong_arity("xadd")
-    text = call.words[options.words]
+    text = call.args[options.args]
     wanted = None if text == AUTOMATIC else stream_ids.parse_new(text)
     if wanted == (0, 0):
         raise refuse(b"The ID specified in XADD must be greater than 0-0")
@@ -154,24 +154,24 @@ def xtrim(call: Call) -> bytes:
 def _options(call: Call, *, adding: bool) -> _Options:
     """Return the options. With `adding` they end at an id. Raises Refusal."""
     trim, most, creates, at = None, None, True, 0
-    words = call.words
-    while at < len(words) and not (adding and words[at] == AUTOMATIC):
-        option, more = words[at].lower(), len(words) - at - 1
+    args = call.args
+    while at < len(args) and not (adding and args[at] == AUTOMATIC):
+        option, more = args[at].lower(), len(args) - at - 1
         if option in (b"maxlen", b"minid") and more:
             if trim is not None:
                 raise refuse(b"syntax error, MAXLEN and MINID options at the same time are not compatible")
-            marked = more > 1 and words[at + 1] in (b"~", b"=")
-            near = marked and words[at + 1] == b"~"
+            marked = more > 1 and args[at + 1] in (b"~", b"=")
+            near = marked and args[at + 1] == b"~"
             at += 1 + marked
             length = _count(call, at, option) if option == b"maxlen" else None
-            trim = _Trim(length, stream_ids.parse(words[at]) if length is None else 0, near)
+            trim = _Trim(length, stream_ids.parse(args[at]) if length is None else 0, near)
         elif option == b"limit" and more:
             at += 1
             most = _count(call, at, option)
         elif adding and option == b"nomkstream":
             creates = False
         elif adding:
-            stream_ids.parse_new(words[at])
+            stream_ids.parse_new(args[at])
             break
         else:
             raise refuse(SYNTAX_ERROR)
@@ -199,7 +199,7 @@ def xdel(call: Call) -> bytes:
     stream = call.store.change(call.key, Stream)
     if stream is None:
         return replies.integer(0)
-    gone = sum(map(stream.delete, list(map(stream_ids.parse, call.words))))
+    gone = sum(map(stream.delete, list(map(stream_ids.parse, call.args))))
     if gone:
         call.store.touch(call.key)
     return replies.integer(gone)
@@ -208,17 +208,17 @@ def xdel(call: Call) -> bytes:
 @STREAM.command(0x73, "xsetid -3 5.0.0 write denyoom fast", since=2)
 def xsetid(call: Call) -> bytes:
     """Set the last id of a stream (ENTRIESADDED, MAXDELETEDID)."""
-    last_id, added, deleted_id = stream_ids.parse(call.words[0]), None, 0
-    for at in range(1, len(call.words), 2):
-        option = call.words[at].lower()
-        if option not in (b"entriesadded", b"maxdeletedid") or at + 1 == len(call.words):
+    last_id, added, deleted_id = stream_ids.parse(call.args[0]), None, 0
+    for at in range(1, len(call.args), 2):
+        option = call.args[at].lower()
+        if option not in (b"entriesadded", b"maxdeletedid") or at + 1 == len(call.args):
             raise refuse(SYNTAX_ERROR)
         if option == b"entriesadded":
             added = call.integer(at + 1)
             if added < 0:
                 raise refuse(b"entries_added must be positive")
         else:
-            deleted_id = stream_ids.parse(call.words[at + 1])
+            deleted_id = stream_ids.parse(call.args[at + 1])
             if last_id < deleted_id:
                 raise refuse(b"The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
     stream = call.store.change(call.key, Stream)
@@ -247,20 +247,20 @@ def xlen(call: Call) -> bytes:
 @STREAM.command(0x75, "xrange -4 5.0.0 readonly", since=2)
 def xrange(call: Call) -> bytes:
     """Get the entries between two ids (COUNT)."""
-    return _range(call, *call.words[:2], back=False)
+    return _range(call, *call.args[:2], back=False)
 
 
 @STREAM.command(0x76, "xrevrange -4 5.0.0 readonly", since=2)
 def xrevrange(call: Call) -> bytes:
     """Get the entries between two ids, the last one first (COUNT)."""
-    return _range(call, call.words[1], call.words[0], back=True)
+    return _range(call, call.args[1], call.args[0], back=True)
 
 
 def _range(call: Call, first: bytes, last: bytes, *, back: bool) -> bytes:
     between = stream_ids.parse_range(first, last)
     count = None
-    for at in range(2, len(call.words), 2):
-        if call.words[at].lower() != b"count" or at + 1 == len(call.words):
+    for at in range(2, len(call.args), 2):
+        if call.args[at].lower() != b"count" or at + 1 == len(call.args):
             raise refuse(SYNTAX_ERROR)
         count = max(call.integer(at + 1), 0)
     stream = call.store.get(call.key, Stream)
@@ -292,12 +292,12 @@ def xread_first(call: Call) -> bytes:
 @operation(0xB1, -3, keys=ANY, since=2)
 def xread_again(call: Call) -> bytes:
     """XREAD for a client that waits: other values than streams have nothing for it."""
-    if len(call.words) != 1 + len(call.keys):
+    if len(call.args) != 1 + len(call.keys):
         raise Misfit
-    pairs = zip(call.keys, call.words[1:], strict=True)
+    pairs = zip(call.keys, call.args[1:], strict=True)
     streams = [(key, text) for key, text in pairs if isinstance(call.store.values.get(key), Stream)]
-    words = [call.words[0], *(text for _, text in streams)]
-    return xread(call._replace(keys=[key for key, _ in streams], words=words))
+    args = [call.args[0], *(text for _, text in streams)]
+    return xread(call._replace(keys=[key for key, _ in streams], args=args))
 
 
 _Position = tuple[bytes, Stream | None, int]
@@ -305,9 +305,9 @@ _Position = tuple[bytes, Stream | None, int]
 
 
 def _positions(call: Call) -> list[_Position]:
-    if len(call.words) != 1 + len(call.keys):
+    if len(call.args) != 1 + len(call.keys):
         raise Misfit
-    return [(key, *_behind(call.store, key, text)) for key, text in zip(call.keys, call.words[1:], strict=True)]
+    return [(key, *_behind(call.store, key, text)) for key, text in zip(call.keys, call.args[1:], strict=True)]
 
 
 def _read(call: Call, positions: list[_Position]) -> bytes:

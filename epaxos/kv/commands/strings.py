@@ -145,7 +145,7 @@ def setrange(call: Call) -> bytes:
     offset = call.integer(0)
     if offset < 0:
         raise refuse(b"offset is out of range")
-    part = call.words[1]
+    part = call.args[1]
     value = call.value(bytes)
     if not part:
         return replies.integer(len(value))
@@ -169,7 +169,7 @@ def incrbyfloat(call: Call) -> bytes:
     """Increment the value of a key by a decimal number."""
     before = call.store.get(call.key, bytes)
     text = add_decimals(
-        call, parse_decimal(call, b"0" if before is None else before), parse_decimal(call, call.words[0])
+        call, parse_decimal(call, b"0" if before is None else before), parse_decimal(call, call.args[0])
     )
     call.store.put(call.key, text)
     return replies.bulk(text)
@@ -202,11 +202,11 @@ def add_decimals(call: Call, value: Fraction | None, increment: Fraction | None)
 def setbit(call: Call) -> bytes:
     """Set a bit of a string and return the one before."""
     at, mask = _bit(call)
-    if call.words[1] not in (b"0", b"1"):
+    if call.args[1] not in (b"0", b"1"):
         raise refuse(b"bit is not an integer or out of range")
     value = call.value(bytes)
     before = int.from_bytes(value[at : at + 1])
-    after = before | mask if call.words[1] == b"1" else before & ~mask
+    after = before | mask if call.args[1] == b"1" else before & ~mask
     if after != before or at >= len(value):
         _overwrite(call, value, at, after.to_bytes())
     return replies.integer(bool(before & mask))
@@ -221,7 +221,7 @@ def getbit(call: Call) -> bytes:
 
 def _bit(call: Call) -> tuple[int, int]:
     """Return the byte and the mask of the bit offset in the first argument. Raises Refusal."""
-    offset = parse_i64(call.words[0])
+    offset = parse_i64(call.args[0])
     if offset is None or not 0 <= offset < 8 * MAX_VALUE_BYTES:
         raise refuse(b"bit offset is not an integer or out of range")
     return offset // 8, 0x80 >> offset % 8
@@ -233,12 +233,12 @@ def bitcount(call: Call) -> bytes:
     value = call.store.get(call.key, bytes)
     if value is None:
         return replies.integer(0)
-    if len(call.words) not in (0, 2, 3):
+    if len(call.args) not in (0, 2, 3):
         raise refuse(SYNTAX_ERROR)
-    first, last = (call.integer(0), call.integer(1)) if call.words else (0, -1)
+    first, last = (call.integer(0), call.integer(1)) if call.args else (0, -1)
     if last < first < 0:
         return replies.integer(0)
-    unit = {b"byte": 8, b"bit": 1}.get(call.words[2].lower()) if len(call.words) == 3 else 8
+    unit = {b"byte": 8, b"bit": 1}.get(call.args[2].lower()) if len(call.args) == 3 else 8
     if unit is None:
         raise refuse(SYNTAX_ERROR)
     first, last = (max(at + 8 * len(value) // unit, 0) if at < 0 else at for at in (first, last))

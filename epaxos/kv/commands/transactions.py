@@ -72,7 +72,7 @@ def exec_(call: Call) -> bytes:
 def watch(call: Call) -> bytes:
     """WATCH: leave marks."""
     for key in call.keys:
-        call.store.mark(key, call.words[0])
+        call.store.mark(key, call.args[0])
     return replies.OK
 
 
@@ -80,11 +80,11 @@ def watch(call: Call) -> bytes:
 def unwatch(call: Call) -> bytes:
     """UNWATCH: take them away."""
     for key in call.keys:
-        call.store.unmark(key, call.words[0])
+        call.store.unmark(key, call.args[0])
     return replies.OK
 
 
 @operation(Op.SAY, 1)
 def say(call: Call) -> bytes:
     """Return the reply that the command itself contains, for a queued command that needs no state."""
-    return call.words[0]
+    return call.args[0]

@@ -55,17 +55,17 @@ def sdiffstore(call: Call) -> bytes:
 @operation(0x3E, -1, keys=ANY, since=2)
 def sintercard(call: Call) -> bytes:
     """SINTERCARD: the number of members, counted up to LIMIT."""
-    limit = parse_limit(call.words)
+    limit = parse_limit(call.args)
     return count_reply(_intersection(call, _sets(call, call.keys)), limit)
 
 
-def parse_limit(words: list[bytes]) -> int | None:
+def parse_limit(args: list[bytes]) -> int | None:
     """Return the last LIMIT, or None without one. Raises Refusal."""
     limit = 0
-    for at in range(0, len(words), 2):
-        if words[at].lower() != b"limit" or at + 1 == len(words):
+    for at in range(0, len(args), 2):
+        if args[at].lower() != b"limit" or at + 1 == len(args):
             raise refuse(SYNTAX_ERROR)
-        value = parse_i64(words[at + 1])
+        value = parse_i64(args[at + 1])
         if value is None or value < 0:
             raise refuse(b"LIMIT can't be negative")
         limit = value

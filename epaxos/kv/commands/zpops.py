@@ -47,7 +47,7 @@ def bzpop_again(call: Call) -> bytes:
 
 def _pop_first(call: Call, count: int) -> tuple[bytes, list[Item]]:
     """Take members out of the first of the keys that has any, at the end that the first word says."""
-    end = call.words[0]
+    end = call.args[0]
     if end not in (LOWEST, HIGHEST):
         raise Misfit
     for key in call.keys:

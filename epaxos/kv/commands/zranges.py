@@ -40,7 +40,7 @@ def _by_rank(first: bytes, last: bytes, *, reverse: bool = False) -> Find:
 
 def _by_score(low: bytes, high: bytes) -> Find:
     """Return the finder for two scores. One behind `(` is not included. Raises Refusal."""
-    start, stop = (read_double(word.removeprefix(b"(")) for word in (low, high))
+    start, stop = (read_double(arg.removeprefix(b"(")) for arg in (low, high))
     if start is None or stop is None:
         raise refuse(b"min or max is not a float")
 
@@ -54,8 +54,8 @@ def _by_score(low: bytes, high: bytes) -> Find:
 def _by_text(low: bytes, high: bytes) -> Find:
     """Return the finder for two texts behind `[`, or `(` if they are not included. `-` comes before all texts, `+`
     after them. Raises Refusal."""
-    for word in (low, high):
-        if word not in (b"-", b"+") and word[:1] not in (b"(", b"["):
+    for arg in (low, high):
+        if arg not in (b"-", b"+") and arg[:1] not in (b"(", b"["):
             raise refuse(b"min or max not valid string range item")
 
     def find(found: SortedSet) -> range:
@@ -64,10 +64,10 @@ def _by_text(low: bytes, high: bytes) -> Find:
     return find
 
 
-def _cut(found: SortedSet, word: bytes, *, equal: bool) -> int:
-    if word in (b"-", b"+"):
-        return 0 if word == b"-" else len(found)
-    return found.before(word[1:], equal=equal)
+def _cut(found: SortedSet, arg: bytes, *, equal: bool) -> int:
+    if arg in (b"-", b"+"):
+        return 0 if arg == b"-" else len(found)
+    return found.before(arg[1:], equal=equal)
 
 
 # -------------------------------------------------------------------------------------------------------------- ranges
@@ -86,15 +86,15 @@ class _Form(NamedTuple):
     """The largest number of members, or a negative number for all."""
 
 
-def _options(words: list[bytes], form: _Form, *, store: bool = False) -> _Form:
-    """Return the form with the options in `words`. Raises Refusal."""
+def _options(args: list[bytes], form: _Form, *, store: bool = False) -> _Form:
+    """Return the form with the options in `args`. Raises Refusal."""
     at = 0
-    while at < len(words):
-        option = words[at].lower()
+    while at < len(args):
+        option = args[at].lower()
         if option == b"withscores" and not store:
             form = form._replace(scores=True)
-        elif option == b"limit" and at + 2 < len(words):
-            offset, count = parse_i64(words[at + 1]), parse_i64(words[at + 2])
+        elif option == b"limit" and at + 2 < len(args):
+            offset, count = parse_i64(args[at + 1]), parse_i64(args[at + 2])
             if offset is None or count is None:
                 raise refuse(NOT_AN_INTEGER)
             form = form._replace(offset=offset, most=count)
@@ -132,8 +132,8 @@ def _finder(first: bytes, last: bytes, form: _Form) -> Find:
 
 
 def _range(call: Call, form: _Form) -> bytes:
-    form = _options(call.words[2:], form)
-    find = _finder(call.words[0], call.words[1], form)
+    form = _options(call.args[2:], form)
+    find = _finder(call.args[0], call.args[1], form)
     found = call.value(SortedSet)
     return items_reply(call, ranked(call, found, find(found)), scores=form.scores)
 
@@ -180,7 +180,7 @@ def zrangestore(call: Call) -> bytes:
 
     Return the number of members. The first key is the target.
     """
-    find = _finder(call.words[0], call.words[1], _options(call.words[2:], _Form(), store=True))
+    find = _finder(call.args[0], call.args[1], _options(call.args[2:], _Form(), store=True))
     found = call.store.get(call.keys[1], SortedSet) or SortedSet()
     return call.keep(SortedSet((member, score) for score, member in ranked(call, found, find(found))))
 
@@ -188,13 +188,13 @@ def zrangestore(call: Call) -> bytes:
 @SORTED_SET.command(0x8A, "zcount 4 2.0.0 readonly fast", since=2)
 def zcount(call: Call) -> bytes:
     """Count the members between two scores."""
-    return replies.integer(len(_by_score(*call.words)(call.value(SortedSet))))
+    return replies.integer(len(_by_score(*call.args)(call.value(SortedSet))))
 
 
 @SORTED_SET.command(0x8B, "zlexcount 4 2.8.9 readonly fast", since=2)
 def zlexcount(call: Call) -> bytes:
     """Count the members between two lexicographic bounds, if all scores are equal."""
-    return replies.integer(len(_by_text(*call.words)(call.value(SortedSet))))
+    return replies.integer(len(_by_text(*call.args)(call.value(SortedSet))))
 
 
 # ------------------------------------------------------------------------------------------------------------- removal
@@ -212,19 +212,19 @@ def _remove(call: Call, find: Find) -> bytes:
 @SORTED_SET.command(0x93, "zremrangebyrank 4 2.0.0 write", since=2)
 def zremrangebyrank(call: Call) -> bytes:
     """Remove the members between two ranks."""
-    return _remove(call, _by_rank(*call.words))
+    return _remove(call, _by_rank(*call.args))
 
 
 @SORTED_SET.command(0x94, "zremrangebyscore 4 1.2.0 write", since=2)
 def zremrangebyscore(call: Call) -> bytes:
     """Remove the members between two scores."""
-    return _remove(call, _by_score(*call.words))
+    return _remove(call, _by_score(*call.args))
 
 
 @SORTED_SET.command(0x95, "zremrangebylex 4 2.8.9 write", since=2)
 def zremrangebylex(call: Call) -> bytes:
     """Remove the members between two lexicographic bounds, if all scores are equal."""
-    return _remove(call, _by_text(*call.words))
+    return _remove(call, _by_text(*call.args))
 
 
 @SORTED_SET.command(0x96, "zpopmin -2 5.0.0 write fast", typed=True, since=2)
@@ -248,4 +248,4 @@ def _pop(call: Call, *, highest: bool) -> bytes:
     reply = items_reply(call, gone, scores=True)
     if found.take(ranks):
         call.store.shrunk(call.key, found)
-    return item_reply(call, gone[0]) if gone and not call.words else reply
+    return item_reply(call, gone[0]) if gone and not call.args else reply

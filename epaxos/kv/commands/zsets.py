@@ -36,7 +36,7 @@ def items_reply(call: Call, items: list[Item], *, scores: bool) -> bytes:
     call.budget.reply([member for _, member in items], ITEM_FRAMES)
     if call.typed:
         return replies.array(item_reply(call, item) for item in items)
-    return replies.array(word for score, member in items for word in (replies.bulk(member), replies.double(score, 2)))
+    return replies.array(arg for score, member in items for arg in (replies.bulk(member), replies.double(score, 2)))
 
 
 def ranked(call: Call, found: SortedSet, ranks: range) -> list[Item]:
@@ -68,7 +68,7 @@ def zadd(call: Call) -> bytes:
 
     Return how many members are new, or with CH also changed, or the new score with INCR.
     """
-    options, pairs = _parse_zadd(call.words)
+    options, pairs = _parse_zadd(call.args)
     scores = [_double(text) for text in pairs[::2]]
     found = call.change(SortedSet) if b"xx" in options else call.store.need(call.key, SortedSet)
     added = [_put(found, options, member, score) for member, score in zip(pairs[1::2], scores, strict=True)]
@@ -82,21 +82,21 @@ def zadd(call: Call) -> bytes:
 @SORTED_SET.command(0x81, "zincrby 4 1.2.0 write denyoom fast", typed=True, since=2, undo=Undo.MEMBERS, event=b"zincr")
 def zincrby(call: Call) -> bytes:
     """Increment the score of a member. Return the new score."""
-    increment = _double(call.words[0])
-    added = _put(call.store.need(call.key, SortedSet), {b"incr"}, call.words[1], increment)
+    increment = _double(call.args[0])
+    added = _put(call.store.need(call.key, SortedSet), {b"incr"}, call.args[1], increment)
     if added.new or added.changed:
         call.store.touch(call.key)
     return score_reply(call, added.score)
 
 
-def _parse_zadd(words: list[bytes]) -> tuple[set[bytes], list[bytes]]:
+def _parse_zadd(args: list[bytes]) -> tuple[set[bytes], list[bytes]]:
     """Return the options in lower case, and the scores and members behind them. Raises Refusal."""
     options: set[bytes] = set()
     at = 0
-    while at < len(words) and words[at].lower() in _OPTIONS:
-        options.add(words[at].lower())
+    while at < len(args) and args[at].lower() in _OPTIONS:
+        options.add(args[at].lower())
         at += 1
-    pairs = words[at:]
+    pairs = args[at:]
     if not pairs or len(pairs) % 2:
         raise refuse(SYNTAX_ERROR)
     if options >= {b"nx", b"xx"}:
@@ -144,7 +144,7 @@ def _put(found: SortedSet, options: set[bytes], member: bytes, score: float) -> 
 def zrem(call: Call) -> bytes:
     """Remove members from a sorted set. Return how many members went."""
     found = call.change(SortedSet)
-    gone = sum(found.remove(member) for member in call.words)
+    gone = sum(found.remove(member) for member in call.args)
     if gone:
         call.store.shrunk(call.key, found)
     return replies.integer(gone)
@@ -153,14 +153,14 @@ def zrem(call: Call) -> bytes:
 @SORTED_SET.command(0x83, "zscore 3 1.2.0 readonly fast", typed=True, since=2)
 def zscore(call: Call) -> bytes:
     """Get the score of a member."""
-    return score_reply(call, call.value(SortedSet).score(call.words[0]))
+    return score_reply(call, call.value(SortedSet).score(call.args[0]))
 
 
 @SORTED_SET.command(0x84, "zmscore -3 6.2.0 readonly fast", typed=True, since=2)
 def zmscore(call: Call) -> bytes:
     """Get the scores of members."""
     found = call.value(SortedSet)
-    return replies.array(score_reply(call, found.score(member)) for member in call.words)
+    return replies.array(score_reply(call, found.score(member)) for member in call.args)
 
 
 @SORTED_SET.command(0x85, "zcard 2 1.2.0 readonly fast", since=2)
@@ -172,7 +172,7 @@ def zcard(call: Call) -> bytes:
 @SORTED_SET.command(0x86, "zrank 3 2.0.0 readonly fast", since=2)
 def zrank(call: Call) -> bytes:
     """Count the members before this one."""
-    rank = call.value(SortedSet).rank(call.words[0])
+    rank = call.value(SortedSet).rank(call.args[0])
     return replies.NIL if rank is None else replies.integer(rank)
 
 
@@ -180,5 +180,5 @@ def zrank(call: Call) -> bytes:
 def zrevrank(call: Call) -> bytes:
     """Count the members after this one."""
     found = call.value(SortedSet)
-    rank = found.rank(call.words[0])
+    rank = found.rank(call.args[0])
     return replies.NIL if rank is None else replies.integer(len(found) - 1 - rank)

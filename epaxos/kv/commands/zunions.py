@@ -110,16 +110,16 @@ class _Options(NamedTuple):
     scores: bool = False
 
 
-def _parse(words: list[bytes], sources: int, allowed: frozenset[bytes]) -> _Options:
+def _parse(args: list[bytes], sources: int, allowed: frozenset[bytes]) -> _Options:
     """Return the options of a command with this number of sources. Raises Refusal."""
     found, at = _Options([1.0] * sources), 0
-    while at < len(words):
-        option = words[at].lower()
-        rest = words[at + 1 : at + 1 + (sources if option == b"weights" else 1)]
+    while at < len(args):
+        option = args[at].lower()
+        rest = args[at + 1 : at + 1 + (sources if option == b"weights" else 1)]
         if option not in allowed:
             raise refuse(SYNTAX_ERROR)
         if option == b"weights" and len(rest) >= sources:
-            found = found._replace(weights=[_weight(word) for word in rest[:sources]])
+            found = found._replace(weights=[_weight(arg) for arg in rest[:sources]])
             at += 1 + sources
         elif option == b"aggregate" and rest and rest[0].lower() in _AGGREGATES:
             found = found._replace(combine=_AGGREGATES[rest[0].lower()])
@@ -132,8 +132,8 @@ def _parse(words: list[bytes], sources: int, allowed: frozenset[bytes]) -> _Opti
     return found
 
 
-def _weight(word: bytes) -> float:
-    value = parse_double(word)
+def _weight(arg: bytes) -> float:
+    value = parse_double(arg)
     if value is None:
         raise refuse(b"weight value is not a float")
     return value
@@ -185,20 +185,20 @@ def zdiffstore(call: Call) -> bytes:
 def zintercard(call: Call) -> bytes:
     """ZINTERCARD: the number of members, counted up to LIMIT."""
     sources = _sources(call, call.keys)
-    limit = parse_limit(call.words)
+    limit = parse_limit(call.args)
     return count_reply(_intersection(call.budget, sources, min), limit)
 
 
 def _answer(call: Call, calculate: Calculate, allowed: frozenset[bytes]) -> bytes:
     sources = _sources(call, call.keys)
-    options = _parse(call.words, len(sources), allowed)
+    options = _parse(call.args, len(sources), allowed)
     found = calculate(call.budget, _weighted(sources, options), options.combine)
     return items_reply(call, sorted((score, member) for member, score in found), scores=options.scores)
 
 
 def _store(call: Call, calculate: Calculate, allowed: frozenset[bytes]) -> bytes:
     sources = _sources(call, call.keys[1:])
-    options = _parse(call.words, len(sources), allowed)
+    options = _parse(call.args, len(sources), allowed)
     return call.keep(SortedSet(calculate(call.budget, _weighted(sources, options), options.combine)))
 
 

@@ -36,7 +36,7 @@ _UNBOUNDED: Final = 1 << 200
 class Budget:
     """The remaining allowances of the running command and its batch. Methods that charge raise Refusal."""
 
-    __slots__ = ("_bounded", "_growth", "_replied", "_short_growth", "_compiled", "grown", "reply_bytes", "steps")
+    __slots__ = ("_bounded", "_compiled", "_growth", "_replied", "_short_growth", "grown", "reply_bytes", "steps")
 
     def __init__(self, version: int = 0) -> None:
         self.begin_batch(version)
@@ -77,10 +77,10 @@ class Budget:
         self.work(steps)
         self.steps += steps
 
-    def visit(self, words: Collection[bytes], times: int = 1) -> None:
+    def visit(self, args: Collection[bytes], times: int = 1) -> None:
         """Charge for looking up each word `times` times."""
-        self.work(len(words) * times)
-        self.work(sum(map(len, words)) * times // BYTES_A_STEP)
+        self.work(len(args) * times)
+        self.work(sum(map(len, args)) * times // BYTES_A_STEP)
 
     def each(self, items: Iterable[T]) -> Iterator[T]:
         """Yield items whose number is unknown, for a step each."""
@@ -94,11 +94,11 @@ class Budget:
             raise refuse(b"over budget: the reply is too large, not applied. Ask for less at a time")
         self.reply_bytes -= size
 
-    def reply(self, words: W, frames: int = 1) -> W:
+    def reply(self, args: W, frames: int = 1) -> W:
         """Charge for words in the reply and return them. More `frames` stand for the numbers beside each word."""
-        self.work(len(words))
-        self.send(sum(map(len, words)) + FRAME_BYTES * frames * len(words))
-        return words
+        self.work(len(args))
+        self.send(sum(map(len, args)) + FRAME_BYTES * frames * len(args))
+        return args
 
     def grow(self, size: int) -> None:
         """Charge bytes that are stored although no client has sent them."""
@@ -117,10 +117,10 @@ class Budget:
             self.steps = max(self.steps - steps, 0)
             self.work(1)
 
-    def store(self, words: Collection[bytes]) -> None:
+    def store(self, args: Collection[bytes]) -> None:
         """Charge for copies of these elements, with their overhead in memory."""
-        self.work(len(words))
-        self.grow(sum(map(len, words)) + 4 * FRAME_BYTES * len(words))
+        self.work(len(args))
+        self.grow(sum(map(len, args)) + 4 * FRAME_BYTES * len(args))
 
 
 def _only_reads(command: Command) -> bool:

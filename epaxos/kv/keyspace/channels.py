@@ -28,24 +28,24 @@ Executed = Callable[[int], None]
 class Message:
     """A message as subscribers get it. It is encoded once, however many they are."""
 
-    __slots__ = ("_encoded", "words")
+    __slots__ = ("_encoded", "args")
 
-    def __init__(self, *words: bytes) -> None:
-        self.words = words
+    def __init__(self, *args: bytes) -> None:
+        self.args = args
         self._encoded: dict[int, bytes] = {}
 
     def encoded(self, dialect: int) -> bytes:
         """Return the bytes for clients that speak this version of the protocol."""
         data = self._encoded.get(dialect)
         if data is None:
-            data = self._encoded[dialect] = replies.push(map(replies.bulk, self.words), dialect)
+            data = self._encoded[dialect] = replies.push(map(replies.bulk, self.args), dialect)
         return data
 
 
 class Listener(Interface):
     """One subscription of one client."""
 
-    def hear(self, message: Message) -> None:
+    def on_message(self, message: Message) -> None:
         """Take a message, in the middle of a batch. Raises nothing."""
 
 
@@ -140,14 +140,14 @@ class Channels:
             else:
                 message = Message(b"message", key[len(CHANNEL) :], text)
             for listener in tuple(listeners):
-                listener.hear(message)
+                listener.on_message(message)
         for pattern, matching in tuple(self._matching(key)) if self._patterns else ():
             if not pattern.startswith(beginning):
                 continue
             message = Message(b"pmessage", pattern, key[len(CHANNEL) :], text)
             reached += len(matching)
             for listener in tuple(matching):
-                listener.hear(message)
+                listener.on_message(message)
         return reached
 
     def _matching(self, key: bytes) -> Iterator[tuple[bytes, dict[Listener, None]]]:

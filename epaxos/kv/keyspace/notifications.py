@@ -33,7 +33,7 @@ class Notifications:
             if not listeners:
                 self.waiting.pop(key, None)
 
-    def tell(self, key: bytes) -> None:
+    def notify(self, key: bytes) -> None:
         """Tell the listeners of `key` that it has changed."""
         for hear in tuple(self.waiting.get(key, ())):
             hear(key)

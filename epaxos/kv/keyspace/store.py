@@ -19,7 +19,7 @@ from epaxos.kv.keyspace import events
 from epaxos.kv.keyspace.budget import Budget
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.dice import Dice
-from epaxos.kv.keyspace.ends import Ends
+from epaxos.kv.keyspace.expires import Expires
 from epaxos.kv.keyspace.members import Members
 from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.keyspace.refusal import Refusal as Refusal, refuse as refuse
@@ -92,28 +92,28 @@ class Moment:
         count: int,
         values: Iterable[tuple[bytes, Value]],
         marks: Iterable[tuple[bytes, Mark]],
-        ends: Iterable[tuple[bytes, int]],
+        expires: Iterable[tuple[bytes, int]],
         scripts: Iterable[tuple[bytes, Script]],
     ) -> None:
         self.count = count
         """The number of values, marked keys, ends and scripts."""
         self.values = values
         self.marks = marks
-        self.ends = ends
+        self.expires = expires
         self.scripts = scripts
 
 
 class Store:
     """The keys. Every change goes through `put`, `drop` or `touch`, which tell the connections that watch or wait."""
 
-    def __init__(self, values: PyKeys[Value] | None = None, ends: Ends | None = None) -> None:
+    def __init__(self, values: PyKeys[Value] | None = None, expires: Expires | None = None) -> None:
         """Both are empty, and of the same twin."""
         self.values = PyKeys[Value]() if values is None else values
         self.marks = PyTable[Mark]()
         """The watching connections of each key. A change of the key removes them."""
-        self.ends = Ends() if ends is None else ends
+        self.expires = Expires() if expires is None else expires
         """The end of each key that has one, in milliseconds since 1970."""
-        self.ended = 0
+        self.expired = 0
         """The number of ended keys that were removed in this life."""
         self.now_ms = 0
         """The time of the batch that is executed. Nothing has ended at 0, the time of a batch that has none."""
@@ -128,7 +128,7 @@ class Store:
         """The keyspace notification of the running operation."""
         self.scripts = PyTable[Script]()
         """The scripts that clients have loaded, by the hexadecimal SHA1 of their source."""
-        self.news = Notifications(self.values.get)
+        self.notifications = Notifications(self.values.get)
         self._moments = 0
         """The number of the last moment that was frozen."""
         self._moment: Callable[[], Moment | None] = lambda: None
@@ -136,8 +136,8 @@ class Store:
 
     def freeze(self) -> Moment:
         """Return the present state. It ends the moment before, which can be read no further."""
-        count = len(self.values) + len(self.marks) + len(self.ends) + len(self.scripts)
-        parts = self.values.freeze(), self.marks.freeze(), self.ends.freeze(), self.scripts.freeze()
+        count = len(self.values) + len(self.marks) + len(self.expires) + len(self.scripts)
+        parts = self.values.freeze(), self.marks.freeze(), self.expires.freeze(), self.scripts.freeze()
         moment = Moment(count, *parts)
         self._moment = ref(moment)
         self._moments += 1
@@ -177,16 +177,16 @@ class Store:
 
     def put_new(self, key: bytes, value: Value) -> None:
         """Set the value of `key`, which has no end then."""
-        if self.ends:
-            self.ends.pop(key, None)
+        if self.expires:
+            self.expires.pop(key, None)
         self.put(key, value)
 
     def drop(self, key: bytes) -> bool:
         """Remove `key`. Return False if it did not exist."""
         if self.values.pop(key, None) is None:
             return False
-        if self.ends:
-            self.ends.pop(key, None)
+        if self.expires:
+            self.expires.pop(key, None)
         self.touch(key)
         return True
 
@@ -194,8 +194,8 @@ class Store:
         """Take note that the value of `key` was changed, or must count as changed."""
         if self.marks:
             self.marks.pop(key, None)
-        if self.news.waiting:
-            self.news.tell(key)
+        if self.notifications.waiting:
+            self.notifications.notify(key)
         if self.channels.followed:
             events.tell(self.channels, key, self.event, exists=key in self.values)
 
@@ -210,7 +210,7 @@ class Store:
         """Remove everything."""
         watched = [key for key in (self.values if self.channels.followed else self.marks) if key in self.values]
         self.values.clear()
-        self.ends.clear()
+        self.expires.clear()
         for key in watched:
             self.touch(key)
 
@@ -218,7 +218,7 @@ class Store:
         self,
         values: dict[bytes, Value],
         marks: dict[bytes, Mark],
-        ends: dict[bytes, int],
+        expires: dict[bytes, int],
         scripts: dict[bytes, Script],
     ) -> None:
         """Replace all values, marks, ends and scripts."""
@@ -226,8 +226,8 @@ class Store:
         self.values.update(values)
         self.marks.clear()
         self.marks.update(marks)
-        self.ends.clear()
-        self.ends.update(ends)
+        self.expires.clear()
+        self.expires.update(expires)
         self.scripts.clear()
         self.scripts.update(scripts)
 
@@ -235,30 +235,30 @@ class Store:
         """Let later commands change a copy of `value`, which is the value of `key`."""
         self._own(key, type(value)(value))  # type: ignore[arg-type, type-var]  # each type copies itself
 
-    def restore(self, key: bytes, value: Value | None, end_ms: int | None, marks: Mark | None) -> None:
+    def restore(self, key: bytes, value: Value | None, expires_at_ms: int | None, marks: Mark | None) -> None:
         """Give `key` back what it had before a change that is undone."""
         if value is None:
             self.drop(key)
         else:
             self.put_new(key, value)
-            if end_ms is not None:
-                self.ends[key] = end_ms
+            if expires_at_ms is not None:
+                self.expires[key] = expires_at_ms
         if marks is not None:
             self.marks[key] = marks
 
     # -- the ends of keys
 
-    def end_at(self, key: bytes, end_ms: int) -> None:
+    def end_at(self, key: bytes, expires_at_ms: int) -> None:
         """Let `key`, which exists, end at this time. It is removed if that has passed."""
-        if end_ms < self.now_ms:
+        if expires_at_ms < self.now_ms:
             self.drop(key)
         else:
-            self.ends[key] = end_ms
+            self.expires[key] = expires_at_ms
             self.touch(key)
 
     def keep(self, key: bytes) -> bool:
         """Remove the expiry of `key`. Return False if it had none."""
-        if self.ends.pop(key, None) is None:
+        if self.expires.pop(key, None) is None:
             return False
         self.touch(key)
         return True
@@ -271,7 +271,7 @@ class Store:
 
     def has_ended(self, key: bytes) -> bool:
         """True if the end of `key` has passed, and no write has removed it yet."""
-        return self.ends.get(key, self.now_ms) < self.now_ms
+        return self.expires.get(key, self.now_ms) < self.now_ms
 
     # -- watching
 

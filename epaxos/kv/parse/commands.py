@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from epaxos.command import ENTRY, MAX_ENTRIES, RUN_HEADER, WHOLE, Command, Entry
+from epaxos.command import ENTRY, MAX_ENTRIES, PACKED_HEADER, WHOLE, Command, Entry
 from epaxos.errors import Rejected
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import TYPED, pack_words
+from epaxos.kv.commands.operations import TYPED, pack_args
 from epaxos.kv.commands.registry import ALL, ONE
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.kv.parse.numkeys import on_keys
@@ -31,7 +31,7 @@ EXEC_MISCALLED: Final = Refused(
 )
 """The reply to EXEC with arguments. It ends the transaction."""
 
-_OF_SUBSCRIBERS: Final = frozenset(f"{word}subscribe" for word in ("", "un", "p", "pun", "s", "sun")) | {
+_OF_SUBSCRIBERS: Final = frozenset(f"{arg}subscribe" for arg in ("", "un", "p", "pun", "s", "sun")) | {
     "ping",
     "quit",
     "reset",
@@ -42,9 +42,9 @@ _FOREIGN: Final = frozenset({b"post", b"host:"})
 """The first words of an HTTP request. A web page can make a browser send commands to a local port behind them."""
 
 
-def _shown(word: bytes, limit: int = _SHOWN_BYTES) -> bytes:
+def _shown(arg: bytes, limit: int = _SHOWN_BYTES) -> bytes:
     """Return the part of a word that an error repeats. As in Redis it ends at a NUL."""
-    return word.partition(b"\0")[0][:limit]
+    return arg.partition(b"\0")[0][:limit]
 
 
 def unknown_command(args: Sequence[bytes]) -> bytes:
@@ -67,9 +67,9 @@ def wrong_arity(name: str) -> bytes:
     return replies.error(b"ERR wrong number of arguments for '%b' command" % name.encode())
 
 
-def arity_fits(arity: int, words: int) -> bool:
+def arity_fits(arity: int, args: int) -> bool:
     """True if `arity` allows this number of words."""
-    return words == arity if arity > 0 else words >= -arity
+    return args == arity if arity > 0 else args >= -arity
 
 
 # ---------------------------------------------------------------------------------------------------------- the plan
@@ -101,11 +101,11 @@ def plan(args: Sequence[bytes], limits: ParseLimits) -> Command | Blocking | Loc
 
 def _subcommand_fault(spec: Spec, args: Sequence[bytes]) -> bytes:
     """Return the reply to an unknown second word or to a wrong number of words, or nothing if both fit."""
-    word = args[1].lower()
-    if word == b"help":
+    arg = args[1].lower()
+    if arg == b"help":
         return b"" if len(args) == 2 else wrong_arity(f"{spec.name}|help")
     for known in spec.subcommands:
-        if word == known.name.encode():
+        if arg == known.name.encode():
             return b"" if arity_fits(known.arity, len(args)) else wrong_arity(f"{spec.name}|{known.name}")
     return unknown_subcommand(spec.name, args[1])
 
@@ -127,13 +127,13 @@ def encode(spec: Spec, args: Sequence[bytes], dialect: int) -> Command | Blockin
     if spec.encode is not None:
         encoded: Command | Blocking | Refused = spec.encode(op, flags, args)
         return encoded
-    if spec.shape is Shape.WORDS:
+    if spec.shape is Shape.ARGS:
         if spec.keys == ONE:
-            return (Entry(op, flags, args[1], pack_words(args[2:])),)
+            return (Entry(op, flags, args[1], pack_args(args[2:])),)
         end = len(args) if spec.keys == ALL else spec.keys[1] + 1
         return on_keys(op, flags, args[1:end], args[end:])
     if spec.shape is Shape.WHOLE:
-        return (Entry(op, flags | WHOLE, b"", pack_words(args[1:])),)
+        return (Entry(op, flags | WHOLE, b"", pack_args(args[1:])),)
     if spec.shape is Shape.KEY:
         return (Entry(op, flags, args[1], spec.payload),)
     if spec.shape is Shape.KEY_VALUE:
@@ -162,8 +162,8 @@ def too_large(command: Command, limits: ParseLimits) -> Refused | None:
             return _over(f"a value of {len(entry.payload)} bytes", limits.value_bytes)
     if len(command) > MAX_ENTRIES:
         return _over(f"a command of {len(command)} keys", MAX_ENTRIES)
-    size = RUN_HEADER.size + packed_bytes(command)
-    return _over(f"a command of {size} bytes", limits.run_bytes) if size > limits.run_bytes else None
+    size = PACKED_HEADER.size + packed_bytes(command)
+    return _over(f"a command of {size} bytes", limits.packed_bytes) if size > limits.packed_bytes else None
 
 
 def _over(what: str, limit: int) -> Refused:

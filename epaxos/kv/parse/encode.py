@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from epaxos.command import READ, Command, Entry
 from epaxos.kv import replies
 from epaxos.kv.commands import expiry, operations, publishing, strings
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.registry import NONE, PUBSUB, STRING, Shape
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
@@ -61,8 +61,8 @@ def getex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
         return Refused(SYNTAX_ERROR)
     if found.clock is None:
         return (Entry(Op.GET, READ, args[1], b""),)
-    words = [found.clock] if found.clock == b"persist" else [found.clock, found.number]
-    return (Entry(op, flags, args[1], pack_words(words)),)
+    arguments = [found.clock] if found.clock == b"persist" else [found.clock, found.number]
+    return (Entry(op, flags, args[1], pack_args(arguments)),)
 
 
 class _EndOptions(NamedTuple):
@@ -72,12 +72,12 @@ class _EndOptions(NamedTuple):
     others: set[bytes]
 
 
-def _end_options(words: Sequence[bytes], alone: bytes, others: Container[bytes]) -> _EndOptions | None:
+def _end_options(args: Sequence[bytes], alone: bytes, others: Container[bytes]) -> _EndOptions | None:
     """Return the options of SET or GETEX, or None for a syntax error. `alone` is the one without a number."""
     clock, number, found = None, b"", set()
-    each = iter(words)
-    for word in each:
-        option = word.lower()
+    each = iter(args)
+    for arg in each:
+        option = arg.lower()
         if option in others:
             found.add(option)
             continue
@@ -105,7 +105,7 @@ def _set_until(name: bytes, key: bytes, value: bytes, clock: bytes, number: byte
 
 
 def _ending(key: bytes, value: bytes, form: bytes) -> Command:
-    return (Entry(Op.SETEX, 0, key, pack_words((value, form))),)
+    return (Entry(Op.SETEX, 0, key, pack_args((value, form))),)
 
 
 @STRING.encoder(strings.incrby, "incrby 3 1.0.0 write denyoom fast")
@@ -131,10 +131,10 @@ def decrby(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
 @PUBSUB.encoder(publishing.publish, "publish 3 2.0.0 pubsub loading stale fast", NONE)
 def publish(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """Send a message to the subscribers of a channel, at all sites."""
-    return (Entry(op, flags, CHANNEL + args[1], pack_words(args[2:])),)
+    return (Entry(op, flags, CHANNEL + args[1], pack_args(args[2:])),)
 
 
 @PUBSUB.encoder(publishing.publish, "spublish 3 7.0.0 pubsub loading stale fast")
 def spublish(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """PUBLISH for channels that no pattern matches."""
-    return (Entry(op, flags, SHARD + args[1], pack_words(args[2:])),)
+    return (Entry(op, flags, SHARD + args[1], pack_args(args[2:])),)

@@ -11,7 +11,7 @@ from epaxos.command import Command, Entry
 from epaxos.kv import replies
 from epaxos.kv.commands import lists, zpops, zsets
 from epaxos.kv.commands.lists import LEFT, RIGHT
-from epaxos.kv.commands.operations import pack_words, unpack_words
+from epaxos.kv.commands.operations import pack_args, unpack_args
 from epaxos.kv.commands.registry import LIST, NONE, SORTED_SET, TWO
 from epaxos.kv.commands.zpops import HIGHEST, LOWEST
 from epaxos.kv.keyspace.numbers import I64_MAX, is_infinite, parse_float, round_float
@@ -119,7 +119,7 @@ def _blocking(command: Command | Refused, timeout: bytes) -> Blocking | Refused:
         after=partial(_after, tuple(entry._replace(op=ways.again) for entry in command)),
         stock=Elements(ways.kind),
         keys=[entry.key for entry in command[: ways.keys]],
-        how=pack_words((b"%d %d" % (ways.again, first.flags), first.payload, *others)),
+        how=pack_args((b"%d %d" % (ways.again, first.flags), first.payload, *others)),
         back=partial(_put_back, first),
         timeout_ms=timeout_ms,
     )
@@ -133,24 +133,22 @@ def _put_back(first: Entry, reply: bytes) -> Sequence[Command]:
     """Return the commands that put elements back where they were, the last one first."""
     if first.op == lists.lmove.code:  # it stays where it was moved to: such lists are kept for clients that go
         return ()
-    key, *words = replies.strings(reply)
+    key, *args = replies.strings(reply)
     if first.op in (zpops.bzpop.code, zpops.zmpop.code):
-        return [
-            _one(zsets.zadd.code, key, score, member) for member, score in zip(words[::2], words[1::2], strict=True)
-        ]
-    (end, *_) = unpack_words(first.payload) or (b"",)
-    return [_one(lists.lpush.code if end == LEFT else lists.rpush.code, key, word) for word in reversed(words)]
+        return [_one(zsets.zadd.code, key, score, member) for member, score in zip(args[::2], args[1::2], strict=True)]
+    (end, *_) = unpack_args(first.payload) or (b"",)
+    return [_one(lists.lpush.code if end == LEFT else lists.rpush.code, key, arg) for arg in reversed(args)]
 
 
-def _one(op: int, key: bytes, *words: bytes) -> Command:
-    return (Entry(op, 0, key, pack_words(words)),)
+def _one(op: int, key: bytes, *args: bytes) -> Command:
+    return (Entry(op, 0, key, pack_args(args)),)
 
 
-def _parse_timeout(word: bytes) -> int | Refused:
+def _parse_timeout(arg: bytes) -> int | Refused:
     """Return a timeout in seconds as milliseconds, rounded up."""
-    value = parse_float(word)
+    value = parse_float(arg)
     if value is None:
-        return _NEGATIVE if is_infinite(word) else _NO_FLOAT
+        return _NEGATIVE if is_infinite(arg) else _NO_FLOAT
     product = round_float(value * 1_000)
     timeout_ms = I64_MAX + 1 if product is None else math.ceil(product)
     return timeout_ms if 0 <= timeout_ms <= I64_MAX else _NEGATIVE

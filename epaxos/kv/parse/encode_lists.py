@@ -8,7 +8,7 @@ from typing import Final
 from epaxos.command import Command, Entry
 from epaxos.kv.commands import lists
 from epaxos.kv.commands.lists import AFTER, BEFORE, LEFT, RIGHT
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.registry import LIST, TWO
 from epaxos.kv.parse.encode import SYNTAX_ERROR
 from epaxos.kv.parse.items import Refused
@@ -23,16 +23,16 @@ def linsert(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     place = args[2].lower()
     if place not in _PLACES:
         return Refused(SYNTAX_ERROR)
-    return (Entry(op, flags, args[1], pack_words((place, *args[3:]))),)
+    return (Entry(op, flags, args[1], pack_args((place, *args[3:]))),)
 
 
 @LIST.encoder(lists.lmove, "lmove 5 6.2.0 write denyoom", TWO)
 def lmove(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """Move an element from one end of a list to an end of another."""
-    sides = [word.lower() for word in args[3:5]]
+    sides = [arg.lower() for arg in args[3:5]]
     if not all(side in _SIDES for side in sides):
         return Refused(SYNTAX_ERROR)
-    return (Entry(op, flags, args[1], pack_words(sides)), Entry(op, flags, args[2], b""))
+    return (Entry(op, flags, args[1], pack_args(sides)), Entry(op, flags, args[2], b""))
 
 
 @LIST.encoder(lists.lmove, "rpoplpush 3 1.2.0 write denyoom", TWO)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from epaxos.command import READ, Command, Entry
 from epaxos.kv import replies
 from epaxos.kv.commands import groups, stream_info, streams
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.registry import NONE, STREAM, Subcommand
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.numbers import parse_i64
@@ -29,7 +29,7 @@ _MOST_LATER: Final = 1000
 
 def subcommand(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
     """Encode XGROUP or XINFO: the key stands behind the second word."""
-    return (Entry(op, flags, args[2], pack_words((args[1], *args[3:]))),)
+    return (Entry(op, flags, args[2], pack_args((args[1], *args[3:]))),)
 
 
 STREAM.alias(
@@ -84,12 +84,12 @@ def xreadgroup(op: int, flags: int, args: Sequence[bytes]) -> Command | Blocking
         return options
     if options.group is None:
         return _NO_GROUP
-    words = (options.acknowledged, *options.group)
-    command = _reading(op, flags, options, [b"%d" % options.most, *words])
+    arguments = (options.acknowledged, *options.group)
+    command = _reading(op, flags, options, [b"%d" % options.most, *arguments])
     if options.timeout_ms is None:
         return command
     most = options.most or _MOST_LATER
-    again = _reading(groups.xreadgroup_again.code, flags, options, [b"%d" % most, *words])
+    again = _reading(groups.xreadgroup_again.code, flags, options, [b"%d" % most, *arguments])
     return _blocking(
         options, command, lambda reply: again if reply == replies.NIL_ARRAY else None, _Unread(options.group[0], most)
     )
@@ -166,9 +166,9 @@ class _Options(NamedTuple):
     """How long the client waits, 0 for ever, or None if it does not."""
 
 
-def _reading(op: int, flags: int, options: _Options, words: Sequence[bytes]) -> Command:
+def _reading(op: int, flags: int, options: _Options, args: Sequence[bytes]) -> Command:
     """Return a command with an entry for each key. The first one has the words, and the ids behind them."""
-    packed = pack_words((*words, *options.ids))
+    packed = pack_args((*args, *options.ids))
     return tuple(Entry(op, flags, key, b"" if at else packed) for at, key in enumerate(options.keys))
 
 
@@ -202,10 +202,10 @@ def _options(args: Sequence[bytes]) -> _Options | Refused:
             at += 1
         else:
             return Refused(SYNTAX_ERROR)
-    words = args[at + 1 :]
-    if not words:
+    arguments = args[at + 1 :]
+    if not arguments:
         return Refused(SYNTAX_ERROR)
-    if len(words) % 2:
+    if len(arguments) % 2:
         return _UNBALANCED
-    half = len(words) // 2
-    return _Options(words[:half], words[half:], count, acknowledged, group, timeout_ms)
+    half = len(arguments) // 2
+    return _Options(arguments[:half], arguments[half:], count, acknowledged, group, timeout_ms)

@@ -19,23 +19,23 @@ def split_inline(line: bytes) -> list[bytes] | None:
     In double quotes a backslash begins an escape: hexadecimal as in `\\x41`, or n r t b a. In single quotes only `\\'`
     is an escape. A quote may begin in the middle of a word. Its end is the end of the word.
     """
-    words: list[bytes] = []
+    args: list[bytes] = []
     at = 0
     while True:
         while at < len(line) and line[at] in _SPACE:
             at += 1
         if at == len(line):
-            return words
-        word = b""
+            return args
+        arg = b""
         if plain := _PLAIN.match(line, at):
-            word, at = plain[0], plain.end()
+            arg, at = plain[0], plain.end()
         if line[at : at + 1] in (b'"', b"'"):
             quoted = (_DOUBLE if line[at] == ord('"') else _SINGLE).match(line, at)
             if quoted is None or not (quoted.end() == len(line) or line[quoted.end()] in _SPACE):
                 return None
-            word += _unescaped(quoted[1]) if line[at] == ord('"') else quoted[1].replace(b"\\'", b"'")
+            arg += _unescaped(quoted[1]) if line[at] == ord('"') else quoted[1].replace(b"\\'", b"'")
             at = quoted.end()
-        words.append(word)
+        args.append(arg)
 
 
 def _unescaped(text: bytes) -> bytes:

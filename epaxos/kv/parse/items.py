@@ -11,10 +11,10 @@ from epaxos.config.limits import LimitsConfig
 
 
 @quick
-class Run(NamedTuple):
+class Packed(NamedTuple):
     """Consecutive commands to be replicated, packed together (see `command.py`)."""
 
-    run: bytes
+    packed: bytes
     commands: int
     """The number of commands."""
 
@@ -43,7 +43,7 @@ class Broken(NamedTuple):
 class Foreign(NamedTuple):
     """The beginning of an HTTP request. The connection is closed at once, without a reply, and the rest is ignored."""
 
-    word: bytes
+    arg: bytes
 
 
 class Stock(Interface):
@@ -73,13 +73,13 @@ class Blocking(NamedTuple):
     """The first attempt, if it differs from `first` where the client can wait."""
 
 
-Item = Run | Local | Refused | Broken | Foreign | Blocking
+Item = Packed | Local | Refused | Broken | Foreign | Blocking
 
 
 class Unheard(NamedTuple):
     """A command to be replicated whose reply is dropped."""
 
-    run: bytes
+    packed: bytes
 
 
 Step = Item | Unheard
@@ -93,9 +93,9 @@ class ParseLimits(NamedTuple):
     """The longest key. A command with a longer one is refused."""
     value_bytes: int
     """The longest value. A command with a longer one is refused. At least 8, the size of an increment."""
-    run_commands: int
+    packed_commands: int
     """The most commands in a run."""
-    run_bytes: int
+    packed_bytes: int
     """The packed size of the largest run, and so of the largest command."""
     dialect: int = 2
     """The version of the protocol, RESP2 or RESP3. Some replies have types of their own in RESP3."""
@@ -110,6 +110,6 @@ class ParseLimits(NamedTuple):
         return cls(
             key_bytes=limits.key_bytes,
             value_bytes=max(limits.value_bytes, 8),
-            run_commands=min(limits.pipeline_commands, limits.batch_commands),
-            run_bytes=limits.batch_bytes - HEADER.size,
+            packed_commands=min(limits.pipeline_commands, limits.batch_commands),
+            packed_bytes=limits.batch_bytes - HEADER.size,
         )

@@ -9,7 +9,7 @@ from epaxos.command import Command, Entry
 from epaxos.kv import replies
 from epaxos.kv.commands import lists, unions, zpops, zunions
 from epaxos.kv.commands.lists import LEFT, RIGHT
-from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, pack_words
+from epaxos.kv.commands.operations import NOT_AN_INTEGER, SYNTAX_ERROR, pack_args
 from epaxos.kv.commands.registry import LIST, NONE, SET, SORTED_SET
 from epaxos.kv.commands.zpops import HIGHEST, LOWEST
 from epaxos.kv.keyspace.numbers import parse_i64
@@ -101,7 +101,7 @@ def _pop(op: int, flags: int, args: Sequence[bytes], ends: Container[bytes]) -> 
     keys = parse_i64(args[1])
     if keys is None or keys < 1:
         return _refused(_NO_KEYS)
-    end, *options = (word.lower() for word in args[2 + keys :]) if 2 + keys < len(args) else (b"",)
+    end, *options = (arg.lower() for arg in args[2 + keys :]) if 2 + keys < len(args) else (b"",)
     if end not in ends or (options and (options[0] != b"count" or len(options) == 1)):
         return _refused(SYNTAX_ERROR)
     count = options[1] if options else b"1"
@@ -117,4 +117,4 @@ def _refused(why: bytes) -> Refused:
 def on_keys(op: int, flags: int, keys: Sequence[bytes], options: Sequence[bytes]) -> Command:
     """Return a command on these keys."""
     first, *others = keys
-    return (Entry(op, flags, first, pack_words(options)), *(Entry(op, flags, key, b"") for key in others))
+    return (Entry(op, flags, first, pack_args(options)), *(Entry(op, flags, key, b"") for key in others))

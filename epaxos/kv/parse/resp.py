@@ -13,14 +13,14 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.accel import choose
-from epaxos.command import MAX_ENTRIES, MAX_KEY_BYTES, RUN_HEADER, Command
+from epaxos.command import MAX_ENTRIES, MAX_KEY_BYTES, PACKED_HEADER, Command
 from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.parse.commands import packed_bytes, plan
 from epaxos.kv.parse.inline import split_inline
-from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run
-from epaxos.packing import SECRET_BYTES, encode_run
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, Packed, ParseLimits, Refused
+from epaxos.packing import SECRET_BYTES, pack_commands
 
 LINE_BYTES: Final = 64 * 1024
 """The longest line of an inline command or of a length."""
@@ -31,14 +31,14 @@ MAX_ARGS: Final = (1 << 31) - 1
 MAX_BULK_BYTES: Final = 1 << 29
 """The longest word that a client may announce. As in Redis, a longer one is a breach of the protocol."""
 
-STRANGER_WORDS: Final = 10
+STRANGER_ARGS: Final = 10
 STRANGER_BULK_BYTES: Final = 16 * 1024
 """The limits of a command before the client has shown the password, as in Redis."""
 
 
 def command_bytes(limits: ParseLimits) -> int:
     """Return the largest size of a command on the wire. A command that fits a run is smaller, however it is framed."""
-    return 2 * limits.run_bytes
+    return 2 * limits.packed_bytes
 
 
 def bulk_bytes(limits: ParseLimits) -> int:
@@ -66,11 +66,11 @@ def halts(outcome: Command | Item) -> bool:
 
 
 _HALTING: Final = frozenset({b"auth", b"hello", b"reset"}) | {
-    word + b"subscribe" for word in (b"", b"un", b"p", b"pun", b"s", b"sun")
+    arg + b"subscribe" for arg in (b"", b"un", b"p", b"pun", b"s", b"sun")
 }
 
 
-class _Runs:
+class _Packer:
     """Gathers consecutive replicated commands into runs, between the other items."""
 
     def __init__(self, secret: bytes, limits: ParseLimits) -> None:
@@ -82,7 +82,7 @@ class _Runs:
     def _clear(self) -> None:
         self._commands: list[Command] = []
         self._entries = 0
-        self._bytes = RUN_HEADER.size
+        self._bytes = PACKED_HEADER.size
 
     def add(self, outcome: Command | Blocking | Local | Refused | Broken | Foreign) -> None:
         """Add the next item."""
@@ -91,18 +91,18 @@ class _Runs:
             self.items.append(outcome)
             return
         size = packed_bytes(outcome)
-        if self._bytes + size > self._limits.run_bytes or self._entries + len(outcome) > MAX_ENTRIES:
+        if self._bytes + size > self._limits.packed_bytes or self._entries + len(outcome) > MAX_ENTRIES:
             self.flush()
         self._commands.append(outcome)
         self._entries += len(outcome)
         self._bytes += size
-        if len(self._commands) == self._limits.run_commands:
+        if len(self._commands) == self._limits.packed_commands:
             self.flush()
 
     def flush(self) -> None:
         """Close the current run."""
         if self._commands:
-            self.items.append(Run(encode_run(self._secret, self._commands), len(self._commands)))
+            self.items.append(Packed(pack_commands(self._secret, self._commands), len(self._commands)))
             self._clear()
 
 
@@ -120,12 +120,12 @@ class PyParser:
         """The position in the buffer up to which the current command is parsed."""
         self._looked = 0
         """The position in the buffer up to which the current line has no end."""
-        self._words: list[bytes] = []
+        self._args: list[bytes] = []
         self._announced: int | None = None
         """The number of words of the current command, or None before it is known."""
         self._oversized: Refused | None = None
         """The reply to the current command if it exceeds a limit."""
-        self._words_left = 0
+        self._args_left = 0
         """The number of words behind the current one that such a command still has."""
         self._bytes_left = 0
         """The number of bytes that the current word of such a command still has."""
@@ -141,7 +141,7 @@ class PyParser:
         The last item may be one that `halts`. Call this again for the rest, with the limits that hold then.
         """
         self._buffer += data
-        runs = _Runs(self._secret, limits)
+        packer = _Packer(self._secret, limits)
         begin = 0
         while begin < len(self._buffer):
             args: list[bytes] | Refused | Broken | None = None
@@ -153,33 +153,33 @@ class PyParser:
             if args is None:
                 break
             if isinstance(args, Broken):
-                runs.add(args)
+                packer.add(args)
                 break
             begin = self._at
-            self._words, self._announced = [], None
+            self._args, self._announced = [], None
             if isinstance(args, Refused):
-                runs.add(args)
+                packer.add(args)
             elif args:
                 outcome = plan(args, limits)
-                runs.add(outcome)
+                packer.add(outcome)
                 if halts(outcome):
                     break
-        runs.flush()
+        packer.flush()
         del self._buffer[:begin]
         self._at -= begin
         self._looked -= begin
-        return runs.items
+        return packer.items
 
     def _inline(self) -> list[bytes] | Broken | None:
         """Return the words of a line, or None if it has not ended yet."""
         end = self._find(b"\n")
         if end < 0:
             return broken(b"too big inline request") if self._exceeds_a_line() else None
-        words = split_inline(bytes(self._buffer[self._at : end]).removesuffix(b"\r"))
-        if words is None:
+        args = split_inline(bytes(self._buffer[self._at : end]).removesuffix(b"\r"))
+        if args is None:
             return broken(b"unbalanced quotes in request")
         self._at = end + 1
-        return words
+        return args
 
     def _multibulk(self, begin: int, limits: ParseLimits) -> list[bytes] | Broken | None:
         """Return the words of an array of bulk strings, or None if it is not complete."""
@@ -192,23 +192,23 @@ class PyParser:
             if count is None or count > MAX_ARGS:
                 self._at = begin
                 return broken(b"invalid multibulk length")
-            if limits.stranger and count > STRANGER_WORDS:
+            if limits.stranger and count > STRANGER_ARGS:
                 return broken(b"unauthenticated multibulk length")
             self._announced = count
-        while len(self._words) < self._announced:
+        while len(self._args) < self._announced:
             bulk = self._bulk(limits)
             if bulk is None or isinstance(bulk, Broken):
                 return bulk
             size, at = bulk
             if size > bulk_bytes(limits) or at + size + 2 - begin > command_bytes(limits):
                 self._oversized = oversized(size, limits)
-                self._words_left, self._bytes_left, self._at = self._announced - len(self._words) - 1, size + 2, at
+                self._args_left, self._bytes_left, self._at = self._announced - len(self._args) - 1, size + 2, at
                 return None
             if at + size + 2 > len(self._buffer):
                 return None
-            self._words.append(bytes(self._buffer[at : at + size]))
+            self._args.append(bytes(self._buffer[at : at + size]))
             self._at = at + size + 2
-        return self._words
+        return self._args
 
     def _pass_over(self, limits: ParseLimits) -> Refused | Broken | None:
         """Drop the bytes of a command that exceeds a limit. Return its reply if it has ended, else None."""
@@ -218,13 +218,13 @@ class PyParser:
             self._bytes_left -= dropped
             if self._bytes_left:
                 return None
-            if not self._words_left:
+            if not self._args_left:
                 reply, self._oversized = self._oversized, None
                 return reply
             bulk = self._bulk(limits)
             if bulk is None or isinstance(bulk, Broken):
                 return bulk
-            self._words_left -= 1
+            self._args_left -= 1
             self._bytes_left, self._at = bulk[0] + 2, bulk[1]
 
     def _bulk(self, limits: ParseLimits) -> tuple[int, int] | Broken | None:

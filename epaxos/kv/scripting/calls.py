@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from epaxos.command import MAX_KEY_BYTES, MAX_RUN_BYTES, READ, WHOLE, Command
+from epaxos.command import MAX_KEY_BYTES, MAX_PACKED_BYTES, READ, WHOLE, Command
 from epaxos.kv import replies
 from epaxos.kv.commands.registry import OPERATIONS, apply
 from epaxos.kv.keyspace.budget import OVER
@@ -28,7 +28,9 @@ SINCE: Final = 2
 REDIS_VERSION: Final = b"7.0.0"
 
 _LIMITS: Final = {
-    dialect: ParseLimits(MAX_KEY_BYTES, MAX_VALUE_BYTES, run_commands=1, run_bytes=MAX_RUN_BYTES, dialect=dialect)
+    dialect: ParseLimits(
+        MAX_KEY_BYTES, MAX_VALUE_BYTES, packed_commands=1, packed_bytes=MAX_PACKED_BYTES, dialect=dialect
+    )
     for dialect in (2, 3)
 }
 """The limits of commands. They are those of the format, since replicas may be configured differently."""
@@ -142,7 +144,7 @@ class Host:
         """Remove a key whose end has passed. Those of a footprint are removed before the batch."""
         if self._store.has_ended(key):
             self._store.drop(key)
-            self._store.ended += 1
+            self._store.expired += 1
 
 
 def sha1(text: bytes) -> bytes:
@@ -167,26 +169,26 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
     if not arguments:
         return fault(b"ERR Please specify at least one argument for this redis lib call")
     run.surcharge(_WORD_STEPS * len(arguments))
-    words: list[bytes] = []
+    args: list[bytes] = []
     for argument in arguments:
-        word = to_word(argument)
-        if word is None:
+        arg = to_word(argument)
+        if arg is None:
             return fault(b"ERR Lua redis lib command arguments must be strings or integers")
-        words.append(word)
-    run.surcharge(2 * _CALL_STEPS, sum(map(len, words)))
-    name = words[0].lower()
+        args.append(arg)
+    run.surcharge(2 * _CALL_STEPS, sum(map(len, args)))
+    name = args[0].lower()
     spec = TABLE.get(name)
     if spec is None or (spec.op and OPERATIONS[spec.op].since > host.version):
         return fault(b"ERR Unknown Redis command called from script")
-    if not arity_fits(spec.arity, len(words)):
+    if not arity_fits(spec.arity, len(args)):
         return fault(b"ERR Wrong number of args calling Redis command from script")
     if spec.shape is Shape.LOCAL or "noscript" in spec.flags:
-        return _local(run, name, words)
-    command = plan(words, _LIMITS[host.dialect])  # with every check that a command of a client passes
+        return _local(run, name, args)
+    command = plan(args, _LIMITS[host.dialect])  # with every check that a command of a client passes
     if isinstance(command, Refused):
         return from_reply(run, command.reply)
     if isinstance(command, Local | Foreign):
-        return _local(run, name, words)
+        return _local(run, name, args)
     if isinstance(command, Blocking):
         command = command.first
     if OPERATIONS[command[0].op].since > host.version:
@@ -194,15 +196,15 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
     return host.perform(run, command, spec)
 
 
-def _local(run: Run, name: bytes, words: Sequence[bytes]) -> Value:
+def _local(run: Run, name: bytes, args: Sequence[bytes]) -> Value:
     """Return the reply to a command that a replica answers alone. Few of them have a meaning in a script."""
     if name == b"time":
         seconds, ms = divmod(run.host.now_ms, 1000)
         return Table([b"%d" % seconds, b"%d" % (ms * 1000)])
     if name == b"echo":
-        return words[1]
-    if name == b"ping" and len(words) < 3:
-        return words[1] if len(words) > 1 else from_reply(run, replies.status(b"PONG"))
+        return args[1]
+    if name == b"ping" and len(args) < 3:
+        return args[1] if len(args) > 1 else from_reply(run, replies.status(b"PONG"))
     return fault(b"ERR This Redis command is not allowed from script")
 
 

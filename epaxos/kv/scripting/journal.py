@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
-from epaxos.kv.commands.operations import unpack_words
+from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.registry import OPERATIONS, Undo
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
@@ -117,16 +117,16 @@ class Journal:
         if value is None or isinstance(value, bytes):
             self._keep_whole(key, value)
             return 0
-        words, undo = unpack_words(payload) or [], OPERATIONS[op].undo
+        args, undo = unpack_args(payload) or [], OPERATIONS[op].undo
         if undo is Undo.MEMBERS and isinstance(value, Hash | Set):
-            there = {word: value[word] for word in words if word in value}
-            self._steps.append(_Fields(key, type(value), there, [word for word in words if word not in there]))
-            return len(words)
+            there = {arg: value[arg] for arg in args if arg in value}
+            self._steps.append(_Fields(key, type(value), there, [arg for arg in args if arg not in there]))
+            return len(args)
         if undo is Undo.MEMBERS and isinstance(value, SortedSet):
-            self._steps.append(_Scores(key, {word: value.score(word) for word in words}))
-            return len(words)
+            self._steps.append(_Scores(key, {arg: value.score(arg) for arg in args}))
+            return len(args)
         if undo in _OF_AN_END and isinstance(value, List):
-            count = 0 if undo not in _POPS else max(parse_i64(words[0]) or 0, 0) if words else 1
+            count = 0 if undo not in _POPS else max(parse_i64(args[0]) or 0, 0) if args else 1
             outermost: Iterable[bytes] = value if undo in _OF_THE_LEFT else reversed(value)
             last = list(islice(outermost, min(count, len(value))))
             self._steps.append(_End(key, undo in _OF_THE_LEFT, len(value), last))
@@ -148,7 +148,7 @@ class Journal:
 
     def _keep_rest(self, key: bytes) -> None:
         if key not in self._rest:
-            self._rest[key] = self._store.ends.get(key), self._store.marks.get(key)
+            self._rest[key] = self._store.expires.get(key), self._store.marks.get(key)
 
     def _keep_whole(self, key: bytes, value: Value | None) -> None:
         self._whole.add(key)
@@ -158,5 +158,5 @@ class Journal:
         """Give all keys back what they had."""
         for step in reversed(self._steps):
             step.undo(self._store)
-        for key, (end_ms, marks) in self._rest.items():
-            self._store.restore(key, self._store.values.get(key), end_ms, marks)
+        for key, (expires_at_ms, marks) in self._rest.items():
+            self._store.restore(key, self._store.values.get(key), expires_at_ms, marks)

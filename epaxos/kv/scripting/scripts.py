@@ -57,7 +57,7 @@ stop them at every start. Exceptions that depend on the machine, like MemoryErro
 @operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True)
 def eval_(call: Call) -> bytes:
     """EVAL: run a script and return its reply."""
-    return _evaluate(call, call.words[0])
+    return _evaluate(call, call.args[0])
 
 
 @operation(Op.EVAL_RO, -3, keys=ANY, since=2, timed=True)
@@ -72,11 +72,11 @@ def evalsha(call: Call) -> bytes:
     flags = call.command[0].flags
     is_whole = flags & (WHOLE | READ) == WHOLE
     if not flags & WITH_SOURCE:
-        source = stored.find(call.store, call.words[0], is_whole=is_whole)
+        source = stored.find(call.store, call.args[0], is_whole=is_whole)
         return NO_SCRIPT if source is None else _evaluate(call, source)
-    if not is_whole or len(call.words[0]) > MAX_SOURCE_BYTES:
+    if not is_whole or len(call.args[0]) > MAX_SOURCE_BYTES:
         raise Misfit
-    stored.cache(call.store, sha1(call.words[0]), call.words[0])
+    stored.cache(call.store, sha1(call.args[0]), call.args[0])
     return eval_.run(call)
 
 
@@ -87,15 +87,15 @@ def evalsha_ro(call: Call) -> bytes:
 
 
 def _evaluate(call: Call, source: bytes) -> bytes:
-    store, _, words, command = call
-    count = parse_i64(words[1])
-    if count is None or not 0 <= count <= len(words) - 2:
+    store, _, args, command = call
+    count = parse_i64(args[1])
+    if count is None or not 0 <= count <= len(args) - 2:
         raise Misfit
     store.budget.work(_START_STEPS)
     script = _compile(store, source)
     host = Host(store, command)
     host.may_write = host.may_write and not script.only_reads
-    globals_ = {b"KEYS": Table(words[2 : 2 + count]), b"ARGV": Table(words[2 + count :])}
+    globals_ = {b"KEYS": Table(args[2 : 2 + count]), b"ARGV": Table(args[2 + count :])}
     run = Run(globals_, host, _scripts(store.version).rules)
     run.steps = steps = min(run.steps, store.budget.steps)
     reply = PROCESS.contain(run, lambda: _run(call, script, source, run))
@@ -153,7 +153,7 @@ def _failed(run: Run, error: LuaError, source: bytes) -> bytes:
 @operation(Op.SCRIPT_LOAD, 1, since=2)
 def script_load(call: Call) -> bytes:
     """SCRIPT LOAD."""
-    source = call.words[0]
+    source = call.args[0]
     _compile(call.store, source)
     name = sha1(source)
     stored.load(call.store, name, source)
@@ -167,7 +167,7 @@ def script_flush(call: Call) -> bytes:
     return replies.OK
 
 
-def key_places(name: bytes, words: int) -> Sequence[int] | None:
+def key_places(name: bytes, args: int) -> Sequence[int] | None:
     """Return the places of the keys of a command, or None if it may touch others. See `lua.keys`."""
     spec = TABLE.get(name.lower())
     if spec is None or spec.shape is Shape.LOCAL:
@@ -175,7 +175,7 @@ def key_places(name: bytes, words: int) -> Sequence[int] | None:
     first_, last, step = spec.keys
     if spec.shape is Shape.WHOLE or not first_ or "movablekeys" in spec.flags or "pubsub" in spec.flags:
         return None
-    return range(first_, last + 1 if last > 0 else words, step)
+    return range(first_, last + 1 if last > 0 else args, step)
 
 
 _CURRENT, _VERSION_2 = (

@@ -30,7 +30,7 @@ from epaxos.kv import replies
 from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.parse.items import Blocking, Stock
 from epaxos.kv.server.pending import Canceller, Outlet, Pending
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.runtime.signal import Signal
 
 RETRY_US: Final = 1_000_000
@@ -47,10 +47,10 @@ class Dispatcher(Interface):
     def secret(self) -> bytes:
         """The key of the hash of keys."""
 
-    def new_stream(self) -> int:
+    def new_connection_id(self) -> int:
         """See `connection.Dispatcher`."""
 
-    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+    def submit(self, waiter: Waiter, connection_id: int, packed: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`."""
 
     def now_us(self) -> int:
@@ -63,25 +63,31 @@ class Waiting(Pending):
     says_state = False  # messages do not wait as well
     __slots__ = (
         "attempt",
+        "blocked_clients",
         "client",
         "command",
+        "connection_id",
         "end",
         "found",
         "item",
         "queues",
-        "blocked_clients",
-        "stream",
         "was_empty",
     )
 
     def __init__(
-        self, blocked_clients: BlockedClients, item: Blocking, outlet: Outlet, client: int, dialect: int, stream: int
+        self,
+        blocked_clients: BlockedClients,
+        item: Blocking,
+        outlet: Outlet,
+        client: int,
+        dialect: int,
+        connection_id: int,
     ) -> None:
         super().__init__(outlet, 1, dialect)
         self.blocked_clients = blocked_clients
         self.item = item
         self.client = client
-        self.stream = stream
+        self.connection_id = connection_id
         self.queues: tuple[Queue, ...] = ()
         """The queues in which it stands. It has its reply when there are none."""
         self.attempt: Attempt | None = None
@@ -120,7 +126,7 @@ class Queue:
 class Attempt:
     """The `Waiter` of one attempt."""
 
-    __slots__ = ("item", "owner", "queues", "_blocked_clients")
+    __slots__ = ("_blocked_clients", "item", "owner", "queues")
 
     def __init__(self, blocked_clients: BlockedClients, owner: Waiting) -> None:
         self.owner: Waiting | None = owner
@@ -159,12 +165,12 @@ class _Return:
 class BlockedClients:
     """The waiting clients of one replica. `run` wakes them."""
 
-    def __init__(self, dispatcher: Dispatcher, timeout_us: int, news: Notifications) -> None:
+    def __init__(self, dispatcher: Dispatcher, timeout_us: int, notifications: Notifications) -> None:
         """`timeout_us` is that of each attempt."""
         self._dispatcher = dispatcher
         self._timeout_us = timeout_us
-        self._news = news
-        self._stream = dispatcher.new_stream()
+        self._notifications = notifications
+        self._connection_id = dispatcher.new_connection_id()
         self._queues: dict[tuple[Stock, bytes], Queue] = {}
         self._clients: dict[int, Waiting] = {}
         self._alarms: list[tuple[int, int, Waiting]] = []
@@ -234,7 +240,7 @@ class BlockedClients:
         queue = self._queues.get((stock, key))
         if queue is None:
             queue = self._queues[stock, key] = Queue(stock, key, self._heard)
-            self._news.listen([key], queue.hear)
+            self._notifications.listen([key], queue.hear)
         return queue
 
     def _forget(self, waiting: Waiting) -> None:
@@ -247,7 +253,7 @@ class BlockedClients:
             queue.idle.pop(waiting, None)
             if not queue.waiting:
                 del self._queues[queue.stock, queue.key]
-                self._news.leave([queue.key], queue.hear)
+                self._notifications.leave([queue.key], queue.hear)
         waiting.queues = ()
 
     def _answer(self, waiting: Waiting, reply: bytes) -> None:
@@ -264,12 +270,12 @@ class BlockedClients:
         for queue in waiting.queues:
             queue.idle.pop(waiting, None)
             queue.busy += 1
-        self._submit(attempt, waiting.stream, waiting.command)
+        self._submit(attempt, waiting.connection_id, waiting.command)
 
-    def _submit(self, waiter: Waiter, stream: int, command: Command) -> None:
-        run = encode_run(self._dispatcher.secret, [command])
+    def _submit(self, waiter: Waiter, connection_id: int, command: Command) -> None:
+        packed = pack_commands(self._dispatcher.secret, [command])
         self.in_flight += 1
-        self._dispatcher.submit(waiter, stream, run, 1, self._dispatcher.now_us() + self._timeout_us)
+        self._dispatcher.submit(waiter, connection_id, packed, 1, self._dispatcher.now_us() + self._timeout_us)
 
     def attempted(self, attempt: Attempt, reply: bytes) -> None:
         """Take the outcome of an attempt. This may be called in the middle of a turn, so it proposes nothing."""
@@ -352,7 +358,7 @@ class BlockedClients:
         if self._owed and self._owed_us <= self._dispatcher.now_us():
             owed, self._owed = self._owed, []
             for command in owed:
-                self._submit(_Return(self, command), self._stream, command)
+                self._submit(_Return(self, command), self._connection_id, command)
         again, self._again = self._again, []
         for waiting in again:
             self._attempt(waiting)
@@ -363,7 +369,7 @@ class BlockedClients:
 
     def _fill(self, queue: Queue) -> None:
         """Begin as many attempts as there are elements without one."""
-        lacking = queue.stock.attempts(queue.key, self._news.look(queue.key)) - queue.busy
+        lacking = queue.stock.attempts(queue.key, self._notifications.look(queue.key)) - queue.busy
         for waiting in list(islice(queue.idle, max(lacking, 0))):
             self._attempt(waiting)
 

@@ -32,7 +32,7 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, Packed, ParseLimits, Refused, Step, Unheard
 from epaxos.kv.parse.resp import Parser, halts
 from epaxos.kv.server import context, local, permissions, sessions, stale
 from epaxos.kv.server.blocking import BlockedClients, Waiting
@@ -50,20 +50,20 @@ _PUBLISH: Final = int(Op.PUBLISH)
 class Dispatcher(sessions.Namer, Keeper, Interface):
     """The part of `shell.dispatcher.Dispatcher` that a front end uses."""
 
-    def new_stream(self) -> int:
+    def new_connection_id(self) -> int:
         """Return a number for a connection. Conflicting commands of one stream take effect in order."""
 
-    def submit(self, waiter: Waiter, stream: int, run: bytes, count: int, deadline_us: int) -> None:
+    def submit(self, waiter: Waiter, connection_id: int, packed: bytes, count: int, deadline_us: int) -> None:
         """See `submission.Submit`."""
 
-    def pool(self, waiter: Waiter, run: bytes) -> int:
+    def pool(self, waiter: Waiter, packed: bytes) -> int:
         """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
 
     def read_here(
         self,
         waiter: Waiter,
-        stream: int,
-        run: bytes,
+        connection_id: int,
+        packed: bytes,
         count: int,
         deadline_us: int,
         aged: Callable[[int | None], None] = lambda age_ms: None,
@@ -120,7 +120,7 @@ class Shared(Interface):
 
     def unread(self, client: context.Client, unsent_bytes: int) -> None: ...
 
-    def foreign(self, client: context.Client, word: bytes) -> None: ...
+    def foreign(self, client: context.Client, arg: bytes) -> None: ...
 
 
 class Connection(Endpoint):
@@ -131,7 +131,7 @@ class Connection(Endpoint):
         self._limits, self._traffic = gateway.limits, gateway.traffic
         self._dispatcher = gateway.replica.dispatcher
         self._client = client
-        self._stream = self._own_stream = self._dispatcher.new_stream()
+        self._connection_id = self._own_connection_id = self._dispatcher.new_connection_id()
         """A pool's stream replaces its own from a pooled command until nothing is in flight, which keeps the order."""
         self._has_strays = False
         """True if a command may be in flight without a place in `_queue`. The stream never changes again."""
@@ -148,7 +148,7 @@ class Connection(Endpoint):
         self._items: deque[Item] = deque()
         """Parsed commands that wait until the client may have more in flight."""
         self._queue: deque[Pending] = deque()
-        self._pooled_dialect = 0
+        self._coalesced_dialect = 0
         """The dialect of a pooled command in flight, or 0.
 
         That command comes before `_queue`, and this connection is its waiter.
@@ -208,14 +208,14 @@ class Connection(Endpoint):
         now_us = self._client.active_us = self._dispatcher.now_us()
         is_idle = not (self._outstanding or self.unsent or self._items or self._ending)
         if len(items) == 1 and is_idle and self._is_plain(items[0]):
-            self._take_run(items[0], now_us)  # most clients send one command at a time
+            self._take_packed(items[0], now_us)  # most clients send one command at a time
         else:
             self._items.extend(items)
             self._take_items(now_us)
 
-    def _is_plain(self, item: Item) -> TypeGuard[Run]:
+    def _is_plain(self, item: Item) -> TypeGuard[Packed]:
         """True for commands that need nothing but to be submitted."""
-        return type(item) is Run and self._client.is_free and not self._transactions.is_open
+        return type(item) is Packed and self._client.is_free and not self._transactions.is_open
 
     @property
     def _is_blocked(self) -> bool:
@@ -230,7 +230,7 @@ class Connection(Endpoint):
                 return
             item = self._items.popleft()
             if self._is_plain(item):
-                self._take_run(item, now_us)
+                self._take_packed(item, now_us)
                 continue
             if self._client.is_free and (whole := self._transactions.take_whole(item, self._items)):
                 reply, commands, steps = whole
@@ -257,10 +257,12 @@ class Connection(Endpoint):
             return
         if isinstance(item, Local) and user and stale.is_stale_read(item):
             found = stale.ask(item.args, self._dispatcher.secret, self._gateway.parse_limits(self._client), user)
-            if isinstance(found, Run):
+            if isinstance(found, Packed):
                 reader = stale.Aged(self, 1, self._client.dialect)
                 self._pend(now_us, reader)
-                self._dispatcher.read_here(reader, self._stream, found.run, 1, self._deadline_us(now_us), reader.aged)
+                self._dispatcher.read_here(
+                    reader, self._connection_id, found.packed, 1, self._deadline_us(now_us), reader.aged
+                )
                 return
             item = found
         elif isinstance(item, Local):
@@ -269,23 +271,23 @@ class Connection(Endpoint):
                 self._order(taken, now_us)
                 return
             item = taken
-        if isinstance(item, Run):
-            self._take_run(item, now_us)
+        if isinstance(item, Packed):
+            self._take_packed(item, now_us)
             return
         if isinstance(item, Blocking):
             blocked_clients, client = self._gateway.blocked_clients, self._client
-            self._blocking = Waiting(blocked_clients, item, self, client.id, client.dialect, self._stream)
+            self._blocking = Waiting(blocked_clients, item, self, client.id, client.dialect, self._connection_id)
             self._pend(now_us, self._blocking)
             self.strayed()
             blocked_clients.enter(self._blocking)
             return
         if isinstance(item, Unheard):
-            self._submit(item.run, 1, NO_CLIENT, now_us)
+            self._submit(item.packed, 1, NO_CLIENT, now_us)
             return
         if isinstance(item, Foreign):
             self._ending = True
             self.carrier.end()
-            self._gateway.foreign(self._client, item.word)
+            self._gateway.foreign(self._client, item.arg)
             return
         pending = self._pend(now_us, Pending(self, 1, self._client.dialect))
         self._ending = isinstance(item, Broken) or (isinstance(item, Local) and item.args[0].lower() == b"quit")
@@ -296,7 +298,7 @@ class Connection(Endpoint):
     def _take_sessions(self, item: Local, user: UserConfig, now_us: int) -> None:
         """Take a command of sessions. Calls that follow a call share its submission."""
         limits, items = self._gateway.parse_limits(self._client), [item]
-        while sessions.is_call(item) and self._items and len(items) < limits.run_commands:
+        while sessions.is_call(item) and self._items and len(items) < limits.packed_commands:
             if not sessions.is_call(following := self._items[0]):
                 break
             items.append(following)
@@ -305,33 +307,37 @@ class Connection(Endpoint):
             if isinstance(asked, Refused):
                 self._take(asked, now_us)
             else:
-                self._order([(asked.run, sessions.Call(self, asked, self._client.dialect))], now_us)
+                self._order([(asked.packed, sessions.Call(self, asked, self._client.dialect))], now_us)
 
-    def _take_run(self, item: Run, now_us: int) -> None:
+    def _take_packed(self, item: Packed, now_us: int) -> None:
         client = self._client
         is_idle = not (self._outstanding or self._pushed or self._items or self._has_strays or client.reads_here)
         is_lone = is_idle and item.commands == 1
-        if is_lone and first_operation(item.run) != _PUBLISH and (stream := self._dispatcher.pool(self, item.run)):
-            self._stream, self._pooled_dialect, self._outstanding = stream, client.dialect, 1
+        if (
+            is_lone
+            and first_operation(item.packed) != _PUBLISH
+            and (connection_id := self._dispatcher.pool(self, item.packed))
+        ):
+            self._connection_id, self._coalesced_dialect, self._outstanding = connection_id, client.dialect, 1
             self._traffic.count(1, now_us)
             return
         for part, reads_here in stale.parts(item) if client.reads_here else ((item, False),):
-            run, commands = part
-            if _PUBLISH in operations(run):
+            packed, commands = part
+            if _PUBLISH in operations(packed):
                 self._order(self._subscriptions.waiters(part), now_us)
             else:
                 pending = self._pend(now_us, Pending(self, commands, client.dialect))
                 submit = self._dispatcher.read_here if reads_here else self._dispatcher.submit
-                submit(pending, self._stream, run, commands, self._deadline_us(now_us))
+                submit(pending, self._connection_id, packed, commands, self._deadline_us(now_us))
 
-    def _order(self, runs: Iterable[tuple[bytes, Pending]], now_us: int) -> None:
+    def _order(self, packer: Iterable[tuple[bytes, Pending]], now_us: int) -> None:
         """Submit these runs, each with its waiter."""
-        for run, pending in runs:
-            self._submit(run, pending.commands, self._pend(now_us, pending), now_us)
+        for packed, pending in packer:
+            self._submit(packed, pending.commands, self._pend(now_us, pending), now_us)
 
-    def _submit(self, run: bytes, commands: int, waiter: Waiter, now_us: int) -> None:
+    def _submit(self, packed: bytes, commands: int, waiter: Waiter, now_us: int) -> None:
         self.strayed()
-        self._dispatcher.submit(waiter, self._stream, run, commands, self._deadline_us(now_us))
+        self._dispatcher.submit(waiter, self._connection_id, packed, commands, self._deadline_us(now_us))
 
     def strayed(self) -> None:
         """See `pending.Outlet`."""
@@ -351,9 +357,9 @@ class Connection(Endpoint):
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """Take the reply to the pooled command. See `submission.Waiter`."""
-        if self._pooled_dialect == 3:
+        if self._coalesced_dialect == 3:
             data = replies.to_resp3(data)
-        self._pooled_dialect = 0
+        self._coalesced_dialect = 0
         self._outstanding -= 1
         if self._owe(len(data), 1):
             self._pushed.append(data)
@@ -393,7 +399,7 @@ class Connection(Endpoint):
 
     def outgoing(self) -> bytes:
         """Return all messages and replies that can be sent, in order."""
-        if self._pooled_dialect:
+        if self._coalesced_dialect:
             return b""
         if not self._queue and not self._pushed:
             if self._ending:
@@ -407,7 +413,7 @@ class Connection(Endpoint):
                 break
             self._queue.popleft()
         if not self._queue and not self._has_strays:
-            self._stream = self._own_stream
+            self._connection_id = self._own_connection_id
         return b"".join(parts)
 
     def sent(self, size_bytes: int) -> None:

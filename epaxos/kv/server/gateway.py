@@ -52,7 +52,7 @@ class Publisher(Interface):
     """A state machine that notifies subscribers and blocked clients."""
 
     channels: Channels
-    news: Notifications
+    notifications: Notifications
 
     def script(self, name: bytes) -> bytes | None:
         """Return a stored script."""
@@ -137,8 +137,8 @@ class Gateway:
         self.traffic = context.Traffic()
         machine = replica.machine
         self.channels = machine.channels if isinstance(machine, Publisher) else Channels()
-        news = machine.news if isinstance(machine, Publisher) else Notifications(lambda key: None)
-        self.blocked_clients = BlockedClients(dispatcher, limits.request_timeout_ms * 1_000, news)
+        notifications = machine.notifications if isinstance(machine, Publisher) else Notifications(lambda key: None)
+        self.blocked_clients = BlockedClients(dispatcher, limits.request_timeout_ms * 1_000, notifications)
         """The clients that wait for an element."""
         if isinstance(machine, KeyCounter):
             count_keys = machine.__len__ if count_keys is _no_keys else count_keys
@@ -252,10 +252,10 @@ class Gateway:
         if self._log is not None:
             self._log.event("client_closed", "too many replies unread", client=client.id, unsent_bytes=unsent_bytes)
 
-    def foreign(self, client: context.Client, word: bytes) -> None:
+    def foreign(self, client: context.Client, arg: bytes) -> None:
         """Log that a connection was closed because it speaks HTTP."""
         if self._log is not None:
-            self._log.event("client_closed", "it speaks HTTP: a web page?", client=client.id, word=word.decode("ascii"))
+            self._log.event("client_closed", "it speaks HTTP: a web page?", client=client.id, arg=arg.decode("ascii"))
 
     def answer(self, client: context.Client, item: Local) -> bytes:
         """Return the reply to a command that needs no other replica."""

@@ -28,7 +28,7 @@ Lines = list[tuple[str, object]]
 
 def info(context: Context) -> bytes:
     """Return the requested sections, or all."""
-    wanted = {word.lower() for word in context.args[1:]}
+    wanted = {arg.lower() for arg in context.args[1:]}
     every = not wanted or wanted & _ALL
     shown = [
         f"# {name}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in lines)

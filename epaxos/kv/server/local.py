@@ -17,7 +17,7 @@ from epaxos.kv.keyspace.glob import matcher
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.parse.commands import arity_fits, plan, wrong_arity
 from epaxos.kv.parse.encode import NOT_AN_INTEGER, SYNTAX_ERROR
-from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, Packed, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE, Spec
 from epaxos.kv.server import permissions, subscriptions
 from epaxos.kv.server.blocking import UNBLOCKED
@@ -49,7 +49,7 @@ def admit(client: Client, item: Item) -> Sequence[Item]:
         return ((isinstance(item, Local) and permissions.refusal(client.user, item.args)) or item,)
     if isinstance(item, Broken | Foreign) or (isinstance(item, Refused) and item.fatal):
         return (item,)
-    if isinstance(item, Run):
+    if isinstance(item, Packed):
         return [_LOCKED] * item.commands
     name = item.args[0].lower() if isinstance(item, Local) else b""
     return (item if name in _FREE else _LOCKED_EXEC if name == b"exec" else _LOCKED,)
@@ -288,10 +288,10 @@ _NOTIFY: Final = b"notify-keyspace-events"
 
 def _config_set(context: Context) -> bytes:
     """Accept the setting that programs set before they subscribe to changes of keys."""
-    for word in context.args[2::2]:
-        if word.lower() != _NOTIFY:
+    for arg in context.args[2::2]:
+        if arg.lower() != _NOTIFY:
             text = b"ERR Unknown option or number of arguments for CONFIG SET - '%b'"
-            return replies.error(text % word)
+            return replies.error(text % arg)
     return replies.OK
 
 
@@ -313,10 +313,10 @@ def _settings(context: Context) -> dict[bytes, bytes]:
 def _config_get(context: Context) -> bytes:
     settings = _settings(context)
     found: dict[bytes, bytes] = {}
-    for word in context.args[2:]:
-        pattern = word.lower()
+    for arg in context.args[2:]:
+        pattern = arg.lower()
         if pattern in settings:
-            found[word] = settings[pattern]
+            found[arg] = settings[pattern]
         else:
             matches = matcher(pattern)
             found |= {name: value for name, value in settings.items() if matches(name)}
@@ -350,33 +350,33 @@ def _command_list(context: Context) -> bytes:
 
 def _command_info(context: Context) -> bytes:
     dialect = context.client.dialect
-    found = [TABLE.get(word.lower()) for word in context.args[2:] or TABLE]
+    found = [TABLE.get(arg.lower()) for arg in context.args[2:] or TABLE]
     return replies.array(_described(spec, dialect) if spec else replies.null(dialect) for spec in found)
 
 
 def _command_docs(context: Context) -> bytes:
     dialect = context.client.dialect
-    found = [spec for word in context.args[2:] or TABLE if (spec := TABLE.get(word.lower()))]
+    found = [spec for arg in context.args[2:] or TABLE if (spec := TABLE.get(arg.lower()))]
     return replies.mapping([(replies.bulk(spec.name.encode()), _documented(spec, dialect)) for spec in found], dialect)
 
 
 def _command_getkeys(context: Context) -> bytes:
-    words = context.args[2:]
-    spec = TABLE.get(words[0].lower())
+    args = context.args[2:]
+    spec = TABLE.get(args[0].lower())
     if spec is None:
         return replies.error(b"ERR Invalid command specified")
     first, last, step = spec.keys
     runs_script = spec.name.startswith("eval")
     if spec.group == "pubsub" or (not first and spec.encode is None and not runs_script):  # a channel is no key
         return _NO_KEYS
-    if not arity_fits(spec.arity, len(words)):
+    if not arity_fits(spec.arity, len(args)):
         return replies.error(b"ERR Invalid number of arguments specified for command")
     if runs_script:
-        count = parse_i64(words[2]) or 0
-        return replies.array(map(replies.bulk, words[3 : 3 + count] if 0 < count <= len(words) - 3 else ()))
+        count = parse_i64(args[2]) or 0
+        return replies.array(map(replies.bulk, args[3 : 3 + count] if 0 < count <= len(args) - 3 else ()))
     if first and "movablekeys" not in spec.flags:
-        return replies.array(map(replies.bulk, words[first : last + 1 or None : step]))
-    planned = plan(words, _SIZES)
+        return replies.array(map(replies.bulk, args[first : last + 1 or None : step]))
+    planned = plan(args, _SIZES)
     if isinstance(planned, Blocking):
         planned = planned.first
     if isinstance(planned, Refused):
@@ -395,8 +395,8 @@ def _documented(spec: Spec, dialect: int) -> bytes:
 @cache
 def _described(spec: Spec, dialect: int) -> bytes:
     """Return one row of `COMMAND INFO`. Its categories, tips, key specifications and subcommands are empty."""
-    words = replies.array(replies.status(flag.encode()) for flag in spec.flags)
-    flags = b"~" + words[1:] if dialect == 3 else words
+    args = replies.array(replies.status(flag.encode()) for flag in spec.flags)
+    flags = b"~" + args[1:] if dialect == 3 else args
     keys = [replies.integer(position) for position in spec.keys]
     empty = b"~0\r\n" if dialect == 3 else b"*0\r\n"
     name, arity = replies.bulk(spec.name.encode()), replies.integer(spec.arity)
@@ -405,8 +405,8 @@ def _described(spec: Spec, dialect: int) -> bytes:
 
 def _container(context: Context) -> bytes:
     """Answer a command with subcommands. `plan` has checked the second word."""
-    name, word = (each.lower() for each in context.args[:2])
-    return _help(TABLE[name]) if word == b"help" else _ANSWERS[name + b"|" + word](context)
+    name, arg = (each.lower() for each in context.args[:2])
+    return _help(TABLE[name]) if arg == b"help" else _ANSWERS[name + b"|" + arg](context)
 
 
 def _help(spec: Spec) -> bytes:

@@ -14,14 +14,14 @@ from typing import Final
 from epaxos.command import READ, WHOLE, Command, Entry
 from epaxos.config.security import PREFIX_BYTES_MAX, UserConfig
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import unpack_words
+from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.within import confined
 from epaxos.kv.keyspace import prefixes
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.events import OF_EVENT, OF_KEY
 from epaxos.kv.parse.commands import too_large
-from epaxos.kv.parse.items import Blocking, Item, ParseLimits, Refused, Run
-from epaxos.packing import decode_run, encode_run
+from epaxos.kv.parse.items import Blocking, Item, Packed, ParseLimits, Refused
+from epaxos.packing import pack_commands, unpack_commands
 from epaxos.security.users import needs_admin, no_permission
 
 _SUBCOMMANDS: Final = {
@@ -38,7 +38,7 @@ _FOR_ALL: Final = frozenset(
         *b"auth hello reset quit ping echo select readonly readwrite command info time wait epaxos".split(),
         *b"multi exec discard watch unwatch eval evalsha eval_ro evalsha_ro".split(),
         *b"subscribe unsubscribe psubscribe punsubscribe ssubscribe sunsubscribe".split(),
-        *(b"%b %b" % (name, word) for name, words in _SUBCOMMANDS.items() for word in (b"help", *words.split())),
+        *(b"%b %b" % (name, arg) for name, args in _SUBCOMMANDS.items() for arg in (b"help", *args.split())),
     )
 )
 """The local commands of every role. `needs_admin` judges those of EPAXOS."""
@@ -109,8 +109,8 @@ def permit(user: UserConfig, command: Command, limits: ParseLimits) -> Command |
     if not user.prefixes:
         return command
     if is_script:  # unless it touches the whole state, it is undone at any other key than these
-        _, count, *words = unpack_words(command[0].payload) or []
-        if not all(key.startswith(user.prefixes) for key in words[: int(count)]):
+        _, count, *args = unpack_args(command[0].payload) or []
+        if not all(key.startswith(user.prefixes) for key in args[: int(count)]):
             return _refused(prefixes.NO_KEY)
     elif error := prefixes.refusal_reason(user.prefixes, command):
         return _refused(error)
@@ -127,17 +127,19 @@ def permitted(user: UserConfig | None, item: Item, secret: bytes, limits: ParseL
     if isinstance(item, Blocking):
         verdict = permit(user, item.first, limits)
         return (verdict if isinstance(verdict, Refused) else item,)
-    if not isinstance(item, Run):
+    if not isinstance(item, Packed):
         return (item,)
-    judged = [(command, permit(user, command, limits)) for command in decode_run(item.run)]
+    judged = [(command, permit(user, command, limits)) for command in unpack_commands(item.packed)]
     items: list[Item] = []
     for is_unchanged, group in groupby(judged, lambda pair: pair[0] is pair[1]):
         if not is_unchanged:
-            items += (each if isinstance(each, Refused) else Run(encode_run(secret, [each]), 1) for _, each in group)
+            items += (
+                each if isinstance(each, Refused) else Packed(pack_commands(secret, [each]), 1) for _, each in group
+            )
         elif len(commands := [command for command, _ in group]) == item.commands:
             items.append(item)
         else:
-            items.append(Run(encode_run(secret, commands), len(commands)))
+            items.append(Packed(pack_commands(secret, commands), len(commands)))
     return items
 
 

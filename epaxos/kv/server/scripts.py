@@ -19,18 +19,18 @@ from typing import Final
 from epaxos.command import READ, Command, Entry, whole
 from epaxos.config.security import UserConfig
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import TYPED, pack_words
+from epaxos.kv.commands.operations import TYPED, pack_args
 from epaxos.kv.fencing import fenced
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.encode import NOT_AN_INTEGER
-from epaxos.kv.parse.items import Item, Local, ParseLimits, Refused, Run
+from epaxos.kv.parse.items import Item, Local, Packed, ParseLimits, Refused
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.scripting.scripts import NO_SCRIPT, WITH_SOURCE, compiled
 from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES, LOADED_BYTES, MAX_LOADED
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 
 KNOWN_BYTES: Final = 1 << 24
 MAX_KNOWN: Final = 10_000
@@ -129,7 +129,7 @@ class Scripts:
         found = self.command(item.args, limits, queued, stale=stale, user=user)
         if found is None:
             return item
-        return found if isinstance(found, Refused) else Run(encode_run(self._secret, [found]), 1)
+        return found if isinstance(found, Refused) else Packed(pack_commands(self._secret, [found]), 1)
 
     def command(
         self,
@@ -169,7 +169,7 @@ class Scripts:
         by_source, by_name = (Op.EVAL_RO, Op.EVALSHA_RO) if only_reads else (Op.EVAL, Op.EVALSHA)
 
         def packed(op: int, script: bytes, option: int = 0) -> Command:
-            payload = pack_words((script, *args[2:]))
+            payload = pack_args((script, *args[2:]))
             keys = args[3 : 3 + count] or [b""]  # without keys it reads one that does not exist
             return tuple(Entry(op, flags | option, key, b"" if i else payload) for i, key in enumerate(keys))
 
@@ -217,7 +217,7 @@ class Scripts:
         name = sha1(source)
         if owner and not (self._known[owner].charge(name, source) and self._loaded_share() < RESTRICTED_SHARE):
             return Refused(replies.bulk(name))
-        return (Entry(Op.SCRIPT_LOAD, 0, _SCRIPTS_KEY, pack_words((source,))),)
+        return (Entry(Op.SCRIPT_LOAD, 0, _SCRIPTS_KEY, pack_args((source,))),)
 
     def _source(self, name: bytes, owner: str) -> bytes | None:
         if not _SHA1.fullmatch(name):

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol as Interface, TypeGuard
 
-from epaxos.command import ENTRY, MAX_ENTRIES, RUN_HEADER, Command, writing
+from epaxos.command import ENTRY, MAX_ENTRIES, PACKED_HEADER, Command, writing
 from epaxos.config.security import UserConfig
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
@@ -30,8 +30,8 @@ from epaxos.kv.server import permissions
 from epaxos.kv.server.pending import Outlet, Pending
 from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.shares import Shares
-from epaxos.packing import encode_run
-from epaxos.sessions.stamps import Ended, SessionId, Stamp, end_run, open_run, stamped
+from epaxos.packing import pack_commands
+from epaxos.sessions.stamps import Ended, SessionId, Stamp, pack_end, pack_open, stamped
 
 _FIFO: Final = "f"
 _HANDLE_BYTES_MAX: Final = 64
@@ -54,7 +54,7 @@ class Namer(Interface):
 class Asked(NamedTuple):
     """Commands to be replicated."""
 
-    run: bytes
+    packed: bytes
     commands: int = 1
     reply: bytes | None = None
     """The reply after the command was applied, or None for the command's own."""
@@ -96,14 +96,14 @@ def ask(
     if not is_call(items[0]):
         yield _session(items[0].args, dispatcher, shares, user)
         return
-    bytes_max = min(limits.run_bytes - RUN_HEADER.size, MAX_ENTRIES * ENTRY.size)
+    bytes_max = min(limits.packed_bytes - PACKED_HEADER.size, MAX_ENTRIES * ENTRY.size)
     commands: list[Command] = []
     size = 0
     for item in items:
         found = _call(item.args, limits, scripts, user)
         its_bytes = bytes_max if isinstance(found, Refused) else packed_bytes(found)  # a refusal ends the run
         if commands and size + its_bytes > bytes_max:
-            yield Asked(encode_run(dispatcher.secret, commands), len(commands))
+            yield Asked(pack_commands(dispatcher.secret, commands), len(commands))
             commands, size = [], 0
         if isinstance(found, Refused):
             yield found
@@ -111,7 +111,7 @@ def ask(
             commands.append(found)
             size += its_bytes
     if commands:
-        yield Asked(encode_run(dispatcher.secret, commands), len(commands))
+        yield Asked(pack_commands(dispatcher.secret, commands), len(commands))
 
 
 def handle_of(session: SessionId, *, fifo: bool) -> str:
@@ -122,21 +122,21 @@ def handle_of(session: SessionId, *, fifo: bool) -> str:
 def _session(args: Sequence[bytes], dispatcher: Namer, shares: Shares, user: UserConfig) -> Asked | Refused:
     if len(args) not in (3, 4):
         return Refused(wrong_arity("epaxos|session"))
-    what, word = args[2].lower(), args[3] if len(args) == 4 else None
-    if what == b"open" and (word is None or word.lower() == b"fifo"):
+    what, arg = args[2].lower(), args[3] if len(args) == 4 else None
+    if what == b"open" and (arg is None or arg.lower() == b"fifo"):
         session = dispatcher.new_session()
         if not user.is_free:
             session = session.with_tag(user.tag)
             if refused := shares.open_session(user, session):
                 return refused
-        handle = handle_of(session, fifo=word is not None)
-        return Asked(open_run(dispatcher.secret, session, fifo=word is not None), 1, replies.bulk(handle.encode()))
-    if what == b"close" and word is not None:
-        found = _parse_handle(word, user)
+        handle = handle_of(session, fifo=arg is not None)
+        return Asked(pack_open(dispatcher.secret, session, fifo=arg is not None), 1, replies.bulk(handle.encode()))
+    if what == b"close" and arg is not None:
+        found = _parse_handle(arg, user)
         if isinstance(found, Refused):
             return found
         shares.close_session(found[0])
-        return Asked(end_run([Ended(found[0], None)]), 1, replies.OK)
+        return Asked(pack_end([Ended(found[0], None)]), 1, replies.OK)
     return Refused(SYNTAX_ERROR)
 
 
@@ -146,8 +146,8 @@ def _call(args: Sequence[bytes], limits: ParseLimits, scripts: Scripts, user: Us
     found = _parse_handle(args[2], user)
     if isinstance(found, Refused):
         return found
-    number, floor = parse_i64(args[3]), parse_i64(args[4])
-    if number is None or floor is None or number < 0 or floor < 0:
+    number, low_watermark = parse_i64(args[3]), parse_i64(args[4])
+    if number is None or low_watermark is None or number < 0 or low_watermark < 0:
         return Refused(NOT_AN_INTEGER)
     limits = limits if limits.dialect == 2 else limits._replace(dialect=2)
     planned = plan(args[5:], limits)
@@ -162,16 +162,16 @@ def _call(args: Sequence[bytes], limits: ParseLimits, scripts: Scripts, user: Us
         return planned
     try:
         # A read that finds an ended key is proposed again. A numbered command cannot be, so it writes what it reads.
-        command = stamped(writing(planned), Stamp(found[0], number, floor, fifo=found[1]))
+        command = stamped(writing(planned), Stamp(found[0], number, low_watermark, fifo=found[1]))
     except Rejected as error:
         return Refused(replies.failure(error))
     return too_large(command, limits) or command
 
 
-def _parse_handle(word: bytes, user: UserConfig) -> tuple[SessionId, bool] | Refused:
-    if len(word) > _HANDLE_BYTES_MAX:
+def _parse_handle(arg: bytes, user: UserConfig) -> tuple[SessionId, bool] | Refused:
+    if len(arg) > _HANDLE_BYTES_MAX:
         return _NO_SESSION
-    text = word.decode("latin-1")
+    text = arg.decode("latin-1")
     try:
         session = _session_of(text.removesuffix(_FIFO))
     except ValueError:

@@ -14,10 +14,10 @@ from epaxos.command import READ
 from epaxos.config.security import UserConfig
 from epaxos.kv import replies
 from epaxos.kv.parse.commands import plan
-from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused, Run
+from epaxos.kv.parse.items import Blocking, Foreign, Local, Packed, ParseLimits, Refused
 from epaxos.kv.server.pending import Pending
 from epaxos.kv.server.permissions import permit
-from epaxos.packing import cut_run, encode_run, read_mask
+from epaxos.packing import cut_packed, pack_commands, read_mask
 
 
 class Aged(Pending):
@@ -44,7 +44,7 @@ def is_stale_read(item: Local) -> bool:
     return len(args) > 2 and args[0].lower() == b"epaxos" and args[1].lower() == b"stale"
 
 
-def ask(args: Sequence[bytes], secret: bytes, limits: ParseLimits, user: UserConfig) -> Run | Refused:
+def ask(args: Sequence[bytes], secret: bytes, limits: ParseLimits, user: UserConfig) -> Packed | Refused:
     """Return the command to read, or the reply to a wrong one."""
     planned = plan(args[2:], limits)
     if isinstance(planned, Refused):
@@ -52,13 +52,13 @@ def ask(args: Sequence[bytes], secret: bytes, limits: ParseLimits, user: UserCon
     if isinstance(planned, Blocking | Local | Foreign) or not all(entry.flags & READ for entry in planned):
         return Refused(replies.error(b"ERR '%b' does not only read keys" % args[2].lower()), fatal=True)
     command = permit(user, planned, limits)
-    return command if isinstance(command, Refused) else Run(encode_run(secret, [command]), 1)
+    return command if isinstance(command, Refused) else Packed(pack_commands(secret, [command]), 1)
 
 
-def parts(item: Run) -> Iterator[tuple[Run, bool]]:
+def parts(item: Packed) -> Iterator[tuple[Packed, bool]]:
     """Yield the commands in order, with True for those that only read."""
     first = 0
-    for reads, each in groupby(read_mask(item.run)):
+    for reads, each in groupby(read_mask(item.packed)):
         count = len(list(each))
-        yield Run(cut_run(item.run, first, count), count), bool(reads)
+        yield Packed(cut_packed(item.packed, first, count), count), bool(reads)
         first += count

@@ -21,18 +21,18 @@ from typing import Final, Protocol as Interface
 from epaxos.command import LAST_VERSION, READ, WHOLE, Command, Entry
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.budget import Budget
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD, Channels, Message
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.glob import Glob, matching
 from epaxos.kv.keyspace.refusal import Refusal
 from epaxos.kv.parse.commands import too_large
-from epaxos.kv.parse.items import Local, ParseLimits, Refused, Run
+from epaxos.kv.parse.items import Local, Packed, ParseLimits, Refused
 from epaxos.kv.server.context import Answer, Client, Context
 from epaxos.kv.server.pending import Outlet, Pending
 from epaxos.kv.server.permissions import may_hear
-from epaxos.packing import decode_run, encode_run
+from epaxos.packing import pack_commands, unpack_commands
 
 MAX_CHANNELS: Final = 1 << 16
 """The most channels to which one connection subscribes."""
@@ -80,10 +80,10 @@ class Subscription(Pending):
         self._names = names
         self._text = b""
 
-    def run(self, text: bytes) -> bytes:
+    def packed(self, text: bytes) -> bytes:
         """Return the command to submit. `text` is its reply for the client."""
         self._text = text
-        return encode_run(self._owner.secret, [_placing(self._kind, self._names, self._token)])
+        return pack_commands(self._owner.secret, [_placing(self._kind, self._names, self._token)])
 
     def executed(self, reached: int) -> None:
         """See `channels.Executed`."""
@@ -105,10 +105,10 @@ class Subscription(Pending):
         """See `Pending.drop`."""
         self._owner.channels.forget(self._token)
 
-    def hear(self, message: Message) -> None:
+    def on_message(self, message: Message) -> None:
         """See `channels.Listener`."""
         client = self._owner.client
-        if client.is_free or may_hear(client.user, *message.words[-2:]):
+        if client.is_free or may_hear(client.user, *message.args[-2:]):
             self._owner.output.push(message.encoded(client.dialect), self)
 
 
@@ -128,11 +128,11 @@ class Publications(Pending):
         for at, token in enumerate(self._tokens):
             owner.channels.expect(token, partial(self._reached.__setitem__, at))
 
-    def run(self, publishes: Sequence[Command]) -> bytes:
+    def packed(self, publishes: Sequence[Command]) -> bytes:
         """Return the commands to submit."""
         tell, pairs = Op.TELL, zip(publishes, self._tokens, strict=True)
-        told = [(Entry(tell, flags, key, text + pack_words([token])),) for ((_, flags, key, text),), token in pairs]
-        return encode_run(self._owner.secret, told)
+        told = [(Entry(tell, flags, key, text + pack_args([token])),) for ((_, flags, key, text),), token in pairs]
+        return pack_commands(self._owner.secret, told)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
@@ -192,18 +192,18 @@ class Subscriptions:
             else:
                 self.channels.listen(_KEYS[kind] + name, subscription)
 
-    def waiters(self, item: Run) -> Iterator[tuple[bytes, Pending]]:
+    def waiters(self, item: Packed) -> Iterator[tuple[bytes, Pending]]:
         """Yield a run in parts: PUBLISH commands have waiters of their own."""
         dialect, publish = self.client.dialect, Op.PUBLISH
-        tokens_fit = len(item.run) + 2 * _TOKEN_BYTES * item.commands <= self._limits.run_bytes
-        for publishes, group in groupby(decode_run(item.run), lambda command: command[0].op == publish):
+        tokens_fit = len(item.packed) + 2 * _TOKEN_BYTES * item.commands <= self._limits.packed_bytes
+        for publishes, group in groupby(unpack_commands(item.packed), lambda command: command[0].op == publish):
             commands = list(group)
             if publishes:
                 for some in [commands] if tokens_fit else [[command] for command in commands]:
                     publications = Publications(self, len(some))
-                    yield publications.run(some), publications
+                    yield publications.packed(some), publications
             else:
-                yield encode_run(self.secret, commands), Pending(self.output, len(commands), dialect)
+                yield pack_commands(self.secret, commands), Pending(self.output, len(commands), dialect)
 
     def _subscribe(self, kind: bytes, names: Sequence[bytes]) -> Refused | Ordered:
         of = self._of.setdefault(kind, {})
@@ -225,15 +225,15 @@ class Subscriptions:
         for name in names:
             of.setdefault(name, subscription)
             text.append(self._told(kind + b"subscribe", kind, name))
-        return [(subscription.run(b"".join(text)), subscription)]
+        return [(subscription.packed(b"".join(text)), subscription)]
 
     def _unsubscribe(self, kind: bytes, names: Sequence[bytes]) -> Iterator[bytes]:
         """End these subscriptions, or all of this kind. Yield the replies."""
-        word = kind + b"unsubscribe"
+        arg = kind + b"unsubscribe"
         for name in names or tuple(self._of.get(kind, ())) or (None,):
             if name is not None:
                 self._leave(kind, name)
-            yield self._told(word, kind, name)
+            yield self._told(arg, kind, name)
 
     def _leave(self, kind: bytes, name: bytes) -> None:
         subscription = self._of.get(kind, {}).pop(name, None)
@@ -245,14 +245,14 @@ class Subscriptions:
             self.channels.leave(_KEYS[kind] + name, subscription)
         self._count()
 
-    def _told(self, word: bytes, kind: bytes, name: bytes | None) -> bytes:
+    def _told(self, arg: bytes, kind: bytes, name: bytes | None) -> bytes:
         """Return the reply for one name, with the number of subscriptions that are left."""
         self._count()
         shards = len(self._of.get(_SHARDS, ()))
         count = shards if kind == _SHARDS else self.client.subscriptions - shards
         dialect = self.client.dialect
         shown = replies.null(dialect) if name is None else replies.bulk(name)
-        return replies.push((replies.bulk(word), shown, replies.integer(count)), dialect)
+        return replies.push((replies.bulk(arg), shown, replies.integer(count)), dialect)
 
     def _count(self) -> None:
         self.client.subscriptions = sum(map(len, self._of.values()))
@@ -261,7 +261,7 @@ class Subscriptions:
 def _placing(kind: bytes, names: Sequence[bytes], token: bytes) -> Command:
     """Return the command that places a subscription in the order. Patterns may match any channel, so theirs conflicts
     with every write."""
-    payload = pack_words([token])
+    payload = pack_args([token])
     if kind == _PATTERNS:
         return (Entry(Op.SUBSCRIBE, READ | WHOLE, b"", payload),)
     if len(names) == 1:  # with two keys EPaxos logs it: it is the heartbeat by which watchers notice a hung disk

@@ -15,12 +15,12 @@ from typing import Final, TypeGuard
 from epaxos.command import MAX_ENTRIES, READ, WHOLE, Command, Entry, count_entries
 from epaxos.errors import Rejected
 from epaxos.kv import replies
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.parse.commands import EXEC_MISCALLED, packed_bytes, too_large
-from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, ParseLimits, Refused, Run, Step, Unheard
-from epaxos.packing import decode_run, encode_run
+from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, Packed, ParseLimits, Refused, Step, Unheard
+from epaxos.packing import pack_commands, unpack_commands
 
 MAX_WATCHED: Final = 1024
 """The most keys that one connection can watch."""
@@ -38,7 +38,7 @@ _ABORTED: Final = Refused(replies.error(b"EXECABORT Transaction discarded becaus
 _ALONE: Final = frozenset(
     {
         *(b"auth", b"hello", b"client setinfo", b"client setname", b"config resetstat"),
-        *(word + b"subscribe" for word in (b"", b"un", b"p", b"pun", b"s", b"sun")),
+        *(arg + b"subscribe" for arg in (b"", b"un", b"p", b"pun", b"s", b"sun")),
         b"epaxos change",
         *(b"epaxos call", b"epaxos finishupgrade", b"epaxos resetstats", b"epaxos session", b"epaxos stale"),
         *(b"readonly", b"readwrite"),
@@ -96,7 +96,7 @@ class Transactions:
                 return verb(item)
             if self._queue is None or name == b"quit":
                 return (item,)
-            if name in _ALONE or b" ".join(word.lower() for word in item.args[:2]) in _ALONE:
+            if name in _ALONE or b" ".join(arg.lower() for arg in item.args[:2]) in _ALONE:
                 self._lost = True
                 return (_ALONE_INSIDE,)
             return (self._keep(item),)
@@ -104,8 +104,8 @@ class Transactions:
             return [*self.forget(), item]
         if self._queue is None or isinstance(item, (Broken, Foreign)):
             return (item,)
-        if isinstance(item, Run):
-            return [self._keep(command) for command in decode_run(item.run)]
+        if isinstance(item, Packed):
+            return [self._keep(command) for command in unpack_commands(item.packed)]
         if isinstance(item, Blocking):
             return (self._keep(item.first),)
         if item.fatal:
@@ -120,13 +120,13 @@ class Transactions:
         """
         if len(following) < 2 or not _says(item, b"multi") or self._queue is not None:
             return None
-        run, last = following[0], following[1]
-        if type(run) is not Run or not _says(last, b"exec") or count_entries(run.run) > MAX_QUEUED:
+        packed, last = following[0], following[1]
+        if type(packed) is not Packed or not _says(last, b"exec") or count_entries(packed.packed) > MAX_QUEUED:
             return None
         following.popleft()
         following.popleft()
-        self._queue, self._lost = [*decode_run(run.run)], False
-        return _OK.reply + _QUEUED.reply * run.commands, 1 + run.commands, self._exec(last)
+        self._queue, self._lost = [*unpack_commands(packed.packed)], False
+        return _OK.reply + _QUEUED.reply * packed.commands, 1 + packed.commands, self._exec(last)
 
     def forget(self) -> list[Step]:
         """Drop the transaction and the watched keys. Return the step that removes the marks of the keys."""
@@ -135,7 +135,7 @@ class Transactions:
         self._watched.clear()
         if not keys:
             return []
-        return [Unheard(encode_run(self._secret, [_marking(Op.UNWATCH, keys, watcher)]))]
+        return [Unheard(pack_commands(self._secret, [_marking(Op.UNWATCH, keys, watcher)]))]
 
     # -- the verbs
 
@@ -154,7 +154,7 @@ class Transactions:
             return [*self.forget(), _ABORTED]
         answered = self._answered(queue)
         if answered is None:
-            detail = f"replies of more than {self._limits.run_bytes} bytes that need no state, in one transaction"
+            detail = f"replies of more than {self._limits.packed_bytes} bytes that need no state, in one transaction"
             return [*self.forget(), Refused(replies.failure(Rejected("too_large", detail)))]
         first = next((each[0] for each in answered if not isinstance(each, bytes)), None)
         if not self._watched and first is None:
@@ -167,14 +167,14 @@ class Transactions:
         else:
             place = Entry(Op.SAY, READ | first.flags & WHOLE, first.key, b"")
         commands = [
-            (place._replace(payload=pack_words([each])),) if isinstance(each, bytes) else each for each in answered
+            (place._replace(payload=pack_args([each])),) if isinstance(each, bytes) else each for each in answered
         ]
         command = exec_command(Op.EXEC, Op.WATCH, self._watcher if watched else _NO_WATCHER, watched, commands)
         if refused := too_large(command, self._limits):
             return [*self.forget(), refused]
         self._queue = None
         self._watched.clear()
-        return [Run(encode_run(self._secret, [command]), 1)]
+        return [Packed(pack_commands(self._secret, [command]), 1)]
 
     def _discard(self, item: Local) -> list[Step]:
         return [_DISCARD_ALONE] if self._queue is None else [*self.forget(), _OK]
@@ -193,7 +193,7 @@ class Transactions:
         if refused := too_large(command, self._limits):
             return [refused]
         self._watched |= dict.fromkeys(keys)
-        return [Run(encode_run(self._secret, [command]), 1)]
+        return [Packed(pack_commands(self._secret, [command]), 1)]
 
     def _unwatch(self, item: Local) -> list[Step]:
         return [*self.forget(), _OK]
@@ -205,19 +205,19 @@ class Transactions:
         assert self._queue is not None
         self._bytes += len(item.reply) if isinstance(item, Refused) else _size(item)
         self._entries += 1 if isinstance(item, (Local, Refused)) else len(item)
-        if self._bytes > self._limits.run_bytes or self._entries > MAX_QUEUED:
+        if self._bytes > self._limits.packed_bytes or self._entries > MAX_QUEUED:
             self._lost = True
             self._queue.clear()
-            detail = f"a transaction of more than {self._limits.run_bytes} bytes or {MAX_QUEUED} keys"
+            detail = f"a transaction of more than {self._limits.packed_bytes} bytes or {MAX_QUEUED} keys"
             return Refused(replies.failure(Rejected("too_large", detail)))
         self._queue.append(item)
         return _QUEUED
 
     def _answered(self, queue: Sequence[Command | Local | Refused]) -> list[Command | bytes] | None:
         """Return the queue with the replies of items that need no state in their place, or None if these replies
-        exceed `run_bytes`."""
+        exceed `packed_bytes`."""
         answered: list[Command | bytes] = []
-        left = self._limits.run_bytes
+        left = self._limits.packed_bytes
         for item in queue:
             if not isinstance(item, (Local, Refused)):
                 answered.append(item)
@@ -243,4 +243,4 @@ def _size(item: Command | Local) -> int:
 
 def _marking(op: int, keys: Sequence[bytes], watcher: bytes) -> Command:
     """Return the command that marks keys, or the one that removes the marks."""
-    return tuple(Entry(op, 0, key, b"" if i else pack_words([watcher])) for i, key in enumerate(keys))
+    return tuple(Entry(op, 0, key, b"" if i else pack_args([watcher])) for i, key in enumerate(keys))

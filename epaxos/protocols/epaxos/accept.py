@@ -21,7 +21,7 @@ def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
     if message.id.lane != peer:
         state.note("wrong_owner", instance, f"PreAccept from {peer}")
     elif instance.phase is Phase.COM:
-        state.tell((peer,), instance)
+        state.send_commit((peer,), instance)
     elif instance.ack_dep is not None:
         state.send((peer,), PreAcceptOK(id=instance.id, dep=instance.ack_dep))
     elif instance.bal == 0 and instance.phase is Phase.INIT:
@@ -30,7 +30,7 @@ def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
         state.know(instance, message.payload)
         found = state.index.preaccept(instance.id, message.payload, message.init_dep)
         state.note_overlap(message, found)
-        instance.dep = instance.ack_dep = with_floor(state, found, peer)
+        instance.dep = instance.ack_dep = with_low_watermark(state, found, peer)
         state.save(instance)
         state.send((peer,), PreAcceptOK(id=instance.id, dep=instance.ack_dep))
     else:
@@ -39,12 +39,12 @@ def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
         state.send((peer,), Nack(id=instance.id, ballot=instance.bal))
 
 
-def with_floor(state: State, dep: Vector, lane: Lane) -> Vector:
+def with_low_watermark(state: State, dep: Vector, lane: Lane) -> Vector:
     """Return the answer `dep` to a PreAccept, joined with the low watermark of the last checkpoint.
 
     The entry of the id's own `lane` stays as its coordinator set it (D2).
     """
-    joined = join(dep, state.floor)
+    joined = join(dep, state.low_watermark)
     return dep if joined is dep else (*joined[:lane], dep[lane], *joined[lane + 1 :])
 
 
@@ -85,7 +85,7 @@ def on_recover(state: State, peer: ReplicaId, message: Recover) -> None:
 def _join(state: State, peer: ReplicaId, instance: Instance, ballot: int) -> None:
     """Answer Recover for one instance: with its decision, with a Nack, or with this replica's evidence."""
     if instance.phase is Phase.COM:
-        state.tell((peer,), instance)
+        state.send_commit((peer,), instance)
     elif ballot < instance.bal:
         state.send((peer,), Nack(id=instance.id, ballot=instance.bal))
     elif ballot > instance.bal:

@@ -63,13 +63,13 @@ class Coordinator:
 
     def copy(self, state: State) -> Coordinator:
         """Return an independent copy that works on `state`. Measurements start anew."""
-        twin = Coordinator(state)
-        twin.next_slot, twin.open = self.next_slot, self.open.copy()
-        twin.fast, twin.slow, twin.resubmitted = self.fast, self.slow, self.resubmitted
-        twin._unexecuted, twin._granted, twin._held_us = self._unexecuted.copy(), self._granted, self._held_us
-        twin._again, twin._deadlines = self._again.copy(), self._deadlines.copy()
-        twin._replanned = self._replanned.copy()
-        return twin
+        clone = Coordinator(state)
+        clone.next_slot, clone.open = self.next_slot, self.open.copy()
+        clone.fast, clone.slow, clone.resubmitted = self.fast, self.slow, self.resubmitted
+        clone._unexecuted, clone._granted, clone._held_us = self._unexecuted.copy(), self._granted, self._held_us
+        clone._again, clone._deadlines = self._again.copy(), self._deadlines.copy()
+        clone._replanned = self._replanned.copy()
+        return clone
 
     # -- submit
 
@@ -130,14 +130,14 @@ class Coordinator:
         else:
             message = leading.unsent = self._schedule(id_, batch, plan)
         self.contention.saw(message)
-        mark = state.save(instance)
-        state.due.append((mark, id_, Own.ACK, 0))
+        write_seq = state.save(instance)
+        state.due.append((write_seq, id_, Own.ACK, 0))
         if plan.kind == IMMEDIATE:
             state.send(self._addressees(leading), message)
 
     def _init_dep(self, batch: Batch, registered: Vector) -> Vector:
         """Return `initDep`: the registered conflicts, joined with the unregistered ones (L1) and the floor (D6)."""
-        return join(join(registered, self.state.unregistered.conflicts(batch)), self.state.floor)
+        return join(join(registered, self.state.unregistered.conflicts(batch)), self.state.low_watermark)
 
     def _schedule(self, id_: InstanceId, batch: Batch, plan: Plan) -> PreAccept:
         """Return the PreAccept of a scheduled batch. Only later ones of this lane know of it until its time (L1)."""
@@ -275,8 +275,8 @@ class Coordinator:
     def spread(self, instance: Instance, *, piggybacked: bool = False) -> None:
         """Send the decision to all peers, without the payload to those that hold it."""
         holders = self._holders(instance)
-        self.state.tell(holders, instance, short=True, piggybacked=piggybacked)
-        self.state.tell(self.state.others_than(holders), instance, piggybacked=piggybacked)
+        self.state.send_commit(holders, instance, short=True, piggybacked=piggybacked)
+        self.state.send_commit(self.state.others_than(holders), instance, piggybacked=piggybacked)
 
     def _holders(self, instance: Instance) -> tuple[ReplicaId, ...]:
         """Return the peers that have the batch of an instance, or will have a large one before the next message."""
@@ -391,4 +391,4 @@ class Coordinator:
             vote.ask_again(self.state, instance, peers)
         else:
             peers = tuple(p for p in peers if p not in leading.acks)
-            self.state.send(peers, self._preaccept(instance), after=instance.mark)
+            self.state.send(peers, self._preaccept(instance), after=instance.write_seq)

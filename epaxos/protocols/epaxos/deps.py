@@ -7,8 +7,8 @@ newest conflicting instance alone is not enough (D5).
 
 **An instance stays in the index after it executes or becomes a NOP** (D3). Recovery concludes from "the coordinator of
 y answered without naming y" that y had not been submitted yet. An index that dropped such an id by itself would make
-two replicas decide differently. Only `forget` removes ids: those up to a floor, which the caller names in their place.
-The memory is 2n words for every key named since.
+two replicas decide differently. Only `garbage_collect` removes ids: those up to a floor, which the caller names in
+their place. The memory is 2n words for every key named since.
 
 `PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
 """
@@ -34,7 +34,7 @@ class PyConflictIndex:
     ProtocolError if it holds no valid packed commands. Both do so before they change anything.
     """
 
-    __slots__ = ("_all", "_floor", "_keys", "_n", "_unswept", "_whole")
+    __slots__ = ("_all", "_keys", "_low_watermark", "_n", "_unswept", "_whole")
 
     def __init__(self, n: int) -> None:
         if n < 1:
@@ -46,7 +46,7 @@ class PyConflictIndex:
         """The highest slots over all instances. A command that touches the whole state conflicts with these."""
         self._whole: tuple[list[int], list[int]] = ([0] * n, [0] * n)
         """The highest slots of the commands that touch the whole state. Every command is checked against these."""
-        self._floor: Vector = (0,) * n
+        self._low_watermark: Vector = (0,) * n
         """The low watermark of garbage collection. No answer names an id up to it."""
         self._unswept: dict[int, tuple[list[int], list[int]]] = {}
         """The former entries of `_keys` that `tidy` has yet to check. A key is in only one of the two maps."""
@@ -58,7 +58,7 @@ class PyConflictIndex:
         (D2).
         """
         self._check(id_)
-        if id_.slot <= max(self._all[0][id_.lane], self._all[READ][id_.lane], self._floor[id_.lane]):
+        if id_.slot <= max(self._all[0][id_.lane], self._all[READ][id_.lane], self._low_watermark[id_.lane]):
             raise ValueError(f"{id_} is not above the ids of its lane registered before")
         deps = self.conflicts(batch)
         self._add(id_, batch)
@@ -86,19 +86,22 @@ class PyConflictIndex:
         for hash_, _, _, _, flags in walk(batch.data, HEADER.size):
             slots = self._all if flags & WHOLE else self._slots(hash_) or self._whole
             columns += slots[:1] if flags & READ else (*slots, self._whole[READ])
-        deps = [slot if slot > floor else 0 for slot, floor in zip(map(max, *columns), self._floor, strict=True)]
+        deps = [
+            slot if slot > low_watermark else 0
+            for slot, low_watermark in zip(map(max, *columns), self._low_watermark, strict=True)
+        ]
         if 0 <= skip_lane < self._n:
             deps[skip_lane] = 0
         return tuple(deps)
 
-    def forget(self, floor: Vector) -> None:
-        """Answer from now on as if no id up to `floor` were registered, now or later. A floor never falls.
+    def garbage_collect(self, low_watermark: Vector) -> None:
+        """Answer from now on as if no id up to `low_watermark` were registered, now or later. A floor never falls.
 
         This takes no time. Keys without other ids leave memory later, a few with each registration. Raises ValueError
         for a vector of another shape.
         """
-        self._check_vector(floor)
-        self._floor = join(self._floor, floor)
+        self._check_vector(low_watermark)
+        self._low_watermark = join(self._low_watermark, low_watermark)
         if not self._unswept:
             self._unswept, self._keys = self._keys, {}
 
@@ -109,18 +112,18 @@ class PyConflictIndex:
         """
         for _ in range(min(count, len(self._unswept))):
             key_hash, slots = self._unswept.popitem()
-            if tuple(map(max, self._floor, *slots)) != self._floor:
+            if tuple(map(max, self._low_watermark, *slots)) != self._low_watermark:
                 self._keys[key_hash] = slots
 
     def copy(self) -> PyConflictIndex:
         """Return an independent copy."""
-        twin = PyConflictIndex(self._n)
-        twin._keys = {key_hash: (writes[:], reads[:]) for key_hash, (writes, reads) in self._keys.items()}
-        twin._unswept = {key_hash: (writes[:], reads[:]) for key_hash, (writes, reads) in self._unswept.items()}
-        twin._all = (self._all[0][:], self._all[1][:])
-        twin._whole = (self._whole[0][:], self._whole[1][:])
-        twin._floor = self._floor
-        return twin
+        clone = PyConflictIndex(self._n)
+        clone._keys = {key_hash: (writes[:], reads[:]) for key_hash, (writes, reads) in self._keys.items()}
+        clone._unswept = {key_hash: (writes[:], reads[:]) for key_hash, (writes, reads) in self._unswept.items()}
+        clone._all = (self._all[0][:], self._all[1][:])
+        clone._whole = (self._whole[0][:], self._whole[1][:])
+        clone._low_watermark = self._low_watermark
+        return clone
 
     def __len__(self) -> int:
         """Return the number of keys in memory."""

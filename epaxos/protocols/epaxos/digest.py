@@ -22,12 +22,12 @@ def digest(state: State, lead: Coordinator, recovery: Recoverer) -> bytes:
         [_instance(state.live[id_]) for id_ in sorted(state.live)],
         state.executed.state(),
         state.highest,
-        state.floor,
-        state.forgotten,
-        state.deleted,
+        state.low_watermark,
+        state.collected,
+        state.compacted,
         sorted(state.peers.suspected),
         sorted(state.facts.items()),
-        [(mark - state.durable, id_, own.name, ballot) for mark, id_, own, ballot in state.due],
+        [(write_seq - state.durable, id_, own.name, ballot) for write_seq, id_, own, ballot in state.due],
         sorted((id_, held) for id_, held in state.held.items() if not state.live[id_].bal),
         lead.next_slot,
         lead.proposed_again(),
@@ -68,7 +68,7 @@ def _recovery(recovery: Recovery | None) -> tuple[object, ...] | None:
     validated = sorted((peer, answer.code, answer.invalid) for peer, answer in recovery.validated.items())
     match recovery.stage:
         case Stage.EVIDENCE:
-            return *seen, recovery.patient, replies, recovery.is_early, validated
+            return *seen, recovery.is_extended, replies, recovery.is_early, validated
         case Stage.VALIDATION:
             return *seen, sorted(read), recovery.k, recovery.candidate, replies, validated
         case Stage.COMPETITORS:

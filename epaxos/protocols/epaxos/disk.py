@@ -24,13 +24,13 @@ class SaveTimes:
         self._began_us = 0
         self._last_us = 0
 
-    def begin(self, mark: int, now_us: int) -> None:
+    def begin(self, write_seq: int, now_us: int) -> None:
         """Time the save with this sequence number."""
-        self.timed, self._began_us = mark, now_us
+        self.timed, self._began_us = write_seq, now_us
 
-    def on_durable(self, mark: int, now_us: int) -> None:
-        """End the measurement if its save is among those up to `mark`."""
-        if 0 < self.timed <= mark:
+    def on_durable(self, write_seq: int, now_us: int) -> None:
+        """End the measurement if its save is among those up to `write_seq`."""
+        if 0 < self.timed <= write_seq:
             took_us = now_us - self._began_us
             self.timed, self.usual_us, self._last_us = 0, min(took_us, self._last_us), took_us
 

@@ -39,9 +39,9 @@ class Freshness:
 
     def copy(self, state: State) -> Freshness:
         """Return an independent copy that works on `state`."""
-        twin = Freshness(state)
-        twin._open = {name: answers.copy() for name, answers in self._open.items()}
-        return twin
+        clone = Freshness(state)
+        clone._open = {name: answers.copy() for name, answers in self._open.items()}
+        return clone
 
     def ask(self, name: BatchNumber) -> None:
         """Ask all replicas for the highest slots that they know. The probe gets a `Serve` after a slow quorum."""

@@ -93,9 +93,9 @@ class Peers:
 
     def copy(self) -> Peers:
         """Return an independent copy."""
-        twin = Peers(0, self._retry_us)
-        twin.suspected, twin.gone = self.suspected.copy(), self.gone.copy()
-        twin.rtt_us, twin.round_trip_us = self.rtt_us[:], self.round_trip_us
-        twin._rtts_us = [samples.copy() for samples in self._rtts_us]
-        twin.near, twin._avoided, twin._late = self.near, self._avoided.copy(), self._late.copy()
-        return twin
+        clone = Peers(0, self._retry_us)
+        clone.suspected, clone.gone = self.suspected.copy(), self.gone.copy()
+        clone.rtt_us, clone.round_trip_us = self.rtt_us[:], self.round_trip_us
+        clone._rtts_us = [samples.copy() for samples in self._rtts_us]
+        clone.near, clone._avoided, clone._late = self.near, self._avoided.copy(), self._late.copy()
+        return clone

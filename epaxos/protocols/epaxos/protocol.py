@@ -7,7 +7,7 @@ their effects to it:
 - `accept` and `vote` answer other coordinators, and count votes.
 - `scheduled`, `contention`, `lateness` and `cores` handle batches on hot keys.
 - `recovery/` finishes the instances of a coordinator that has failed.
-- `query` and `catchup` fetch missed decisions, and `forget` garbage-collects old ones.
+- `query` and `catchup` fetch missed decisions, and `garbage_collect` garbage-collects old ones.
 - `reads` and `freshness` answer reads without an instance.
 
 docs/explanation/protocol.md states the rules, and why they are safe.
@@ -27,8 +27,8 @@ from epaxos.protocols.epaxos.catchup import CATCH_UP
 from epaxos.protocols.epaxos.coordinator import SILENT, THRIFT, Coordinator
 from epaxos.protocols.epaxos.cores import Chooser
 from epaxos.protocols.epaxos.digest import digest
-from epaxos.protocols.epaxos.forget import Forgetting, without_deleted
 from epaxos.protocols.epaxos.freshness import Freshness
+from epaxos.protocols.epaxos.garbage import GarbageCollector, without_compacted
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.lateness import LATE
 from epaxos.protocols.epaxos.messages import (
@@ -63,14 +63,14 @@ from epaxos.protocols.interface import (
     NOTHING,
     Blocked,
     Checkpoint,
+    Compact,
     Decide,
-    Delete,
     Durable,
     Effect,
     Event,
     Executed,
     Fetches,
-    Forget,
+    GarbageCollect,
     Install,
     LogView,
     Note,
@@ -107,7 +107,7 @@ class EPaxos(Protocol):
         self.query = Query(self.state)
         self.recovery = Recoverer(self.state)
         self.trigger = Trigger(self.state, self.recovery)
-        self.forgetting = Forgetting(self.state)
+        self.collector = GarbageCollector(self.state)
         self.freshness = Freshness(self.state)
         self.reads = Reads(self.state)
         self._blocked: tuple[InstanceId, ...] = ()
@@ -120,7 +120,7 @@ class EPaxos(Protocol):
     def step(self, now: Now, event: Event) -> list[Effect]:
         self.state.now = now
         _EVENTS[type(event)](self, event)
-        if self.state.news:
+        if self.state.changed_ids:
             self.recovery.look_again()
         if self._passed_over and not self._rests():
             self._tick_later()
@@ -142,8 +142,8 @@ class EPaxos(Protocol):
         Unexecuted decisions are decided again. Own instances that the last incarnation left undecided are recovered.
         """
         state = self.state
-        self.forgetting.restore()
-        if event.floor is not None:
+        self.collector.restore()
+        if event.low_watermark is not None:
             self._checkpoint(event)
         unfinished = []
         own = []
@@ -298,26 +298,26 @@ class EPaxos(Protocol):
 
     def _executed(self, event: Executed) -> None:
         self.state.ran(event.ids)
-        self.forgetting.proceed(len(event.ids))
+        self.collector.proceed(len(event.ids))
         own = [id_ for id_ in event.ids if id_.lane == self.state.me]
         if own:
             self.lead.executed(own)
 
     def _checkpoint(self, event: Checkpoint | Start) -> None:
-        assert isinstance(event.floor, tuple)
-        self.state.floor = event.floor
+        assert isinstance(event.low_watermark, tuple)
+        self.state.low_watermark = event.low_watermark
 
-    def _forget(self, event: Forget) -> None:
-        assert isinstance(event.floor, tuple)
-        self.forgetting.forget(event.floor)
+    def _garbage_collect(self, event: GarbageCollect) -> None:
+        assert isinstance(event.low_watermark, tuple)
+        self.collector.garbage_collect(event.low_watermark)
 
-    def _delete(self, event: Delete) -> None:
-        assert isinstance(event.floor, tuple)
-        self.forgetting.delete(event.floor)
+    def _compact(self, event: Compact) -> None:
+        assert isinstance(event.low_watermark, tuple)
+        self.collector.compact(event.low_watermark)
 
     def _install(self, event: Install) -> None:
-        assert isinstance(event.floor, tuple)
-        self.forgetting.install(event.floor, event.memory)
+        assert isinstance(event.low_watermark, tuple)
+        self.collector.install(event.low_watermark, event.memory)
 
     # -- messages
 
@@ -332,7 +332,7 @@ class EPaxos(Protocol):
             detail = f"{type(event.message).__name__} from {event.peer}"
             self.state.effects.append(Note(event="other_epoch", detail=detail))
             return
-        message = without_deleted(self.state, event.message)
+        message = without_compacted(self.state, event.message)
         if message is not None:
             handler(self, event.peer, message)
 
@@ -446,18 +446,18 @@ class EPaxos(Protocol):
 
     def copy(self, log: LogView) -> EPaxos:
         """Return an independent copy of the protocol and its state, which reads `log`."""
-        twin = EPaxos(self._config, self.state.rng, log)
-        twin.state = self.state.copy(self._config, log)
-        twin.lead = self.lead.copy(twin.state)
-        twin.chooser = Chooser(twin.state, twin.lead.contention, self._config)
-        twin.query = self.query.copy(twin.state)
-        twin.recovery = self.recovery.copy(twin.state)
-        twin.trigger = self.trigger.copy(twin.state, twin.recovery)
-        twin.forgetting = self.forgetting.copy(twin.state)
-        twin.freshness = self.freshness.copy(twin.state)
-        twin.reads = self.reads.copy(twin.state)
-        twin._blocked, twin._passed_over, twin._tick_us = self._blocked, self._passed_over, self._tick_us
-        return twin
+        clone = EPaxos(self._config, self.state.rng, log)
+        clone.state = self.state.copy(self._config, log)
+        clone.lead = self.lead.copy(clone.state)
+        clone.chooser = Chooser(clone.state, clone.lead.contention, self._config)
+        clone.query = self.query.copy(clone.state)
+        clone.recovery = self.recovery.copy(clone.state)
+        clone.trigger = self.trigger.copy(clone.state, clone.recovery)
+        clone.collector = self.collector.copy(clone.state)
+        clone.freshness = self.freshness.copy(clone.state)
+        clone.reads = self.reads.copy(clone.state)
+        clone._blocked, clone._passed_over, clone._tick_us = self._blocked, self._passed_over, self._tick_us
+        return clone
 
     # -- views
 
@@ -467,9 +467,9 @@ class EPaxos(Protocol):
             return None
         return instance.payload, instance.dep
 
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
-        assert isinstance(floor, tuple)
-        return self.forgetting.memory(floor, executed)
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
+        assert isinstance(low_watermark, tuple)
+        return self.collector.memory(low_watermark, executed)
 
     def salvage(self, others: Sequence[Self], executed: Frontier) -> Iterator[Salvaged]:
         return salvage([each.state for each in (self, *others)], executed)
@@ -516,8 +516,8 @@ _EVENTS: Final[dict[type, Callable[[EPaxos, Any], None]]] = {
     Durable: EPaxos._durable,
     Executed: EPaxos._executed,
     Checkpoint: EPaxos._checkpoint,
-    Forget: EPaxos._forget,
-    Delete: EPaxos._delete,
+    GarbageCollect: EPaxos._garbage_collect,
+    Compact: EPaxos._compact,
     Fetches: lambda self, e: self.query.catching_up.pause(e.is_active),
     Install: EPaxos._install,
     Blocked: EPaxos._on_blocked,

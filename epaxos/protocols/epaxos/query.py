@@ -50,11 +50,11 @@ class Query:
 
     def copy(self, state: State) -> Query:
         """Return an independent copy that works on `state`. Catch-up starts anew, which only changes the pace."""
-        twin = Query(state)
-        twin.sweeps, twin._linked, twin._unsure = self.sweeps, self._linked, self._unsure
-        twin._asked, twin._answered = self._asked.copy(), self._answered.copy()
-        twin._settled, twin._swept = self._settled[:], self._swept[:]
-        return twin
+        clone = Query(state)
+        clone.sweeps, clone._linked, clone._unsure = self.sweeps, self._linked, self._unsure
+        clone._asked, clone._answered = self._asked.copy(), self._answered.copy()
+        clone._settled, clone._swept = self._settled[:], self._swept[:]
+        return clone
 
     # -- asking
 
@@ -211,7 +211,7 @@ class Query:
             if last == MAX_SLOT and state.highest[lane] > first:
                 self._answer(peer, lane, state.highest[lane])
         for lane, first, last in message.ranges:
-            for slot in range(max(first, state.deleted[lane] + 1), min(last, state.highest[lane]) + 1):
+            for slot in range(max(first, state.compacted[lane] + 1), min(last, state.highest[lane]) + 1):
                 instance = self._answer(peer, lane, slot)
                 if instance is None:
                     continue
@@ -225,7 +225,7 @@ class Query:
 
         On a slow link further copies would queue behind the first one.
         """
-        if slot <= self.state.deleted[lane] or not self.state.decided.has(lane, slot):
+        if slot <= self.state.compacted[lane] or not self.state.decided.has(lane, slot):
             return None
         id_ = InstanceId(EPOCH, slot, lane)
         key, now_us = (peer, id_), self.state.now.mono_us
@@ -238,5 +238,5 @@ class Query:
         self._answered[key] = now_us, 0 if known is None else known[1] + 1
         if len(self._answered) > self.state.limits.remembered_answers:
             del self._answered[next(iter(self._answered))]
-        self.state.tell((peer,), instance)
+        self.state.send_commit((peer,), instance)
         return instance

@@ -58,9 +58,9 @@ class Reads:
 
     def copy(self, state: State) -> Reads:
         """Return an independent copy that works on `state`."""
-        twin = Reads(state)
-        twin._open, twin._awaited = {name: replace(each) for name, each in self._open.items()}, self._awaited
-        return twin
+        clone = Reads(state)
+        clone._open, clone._awaited = {name: replace(each) for name, each in self._open.items()}, self._awaited
+        return clone
 
     def ask(self, read: Read) -> None:
         """Ask the peers. The read gets a `Serve` once a slow quorum has answered."""
@@ -80,7 +80,7 @@ class Reads:
                 asked.skipped = ()
 
     def _dep(self, batch: Batch) -> Vector:
-        return join(self.state.index.conflicts(batch), self.state.floor)
+        return join(self.state.index.conflicts(batch), self.state.low_watermark)
 
     def _send(self, asked: _Open, peers: tuple[ReplicaId, ...]) -> None:
         self.state.send(peers, ReadDeps(epoch=EPOCH, payload=asked.read.batch), NOTHING)  # it reveals no state

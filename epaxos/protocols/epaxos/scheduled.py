@@ -13,7 +13,7 @@ from typing import Final
 from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import vote
-from epaxos.protocols.epaxos.accept import with_floor
+from epaxos.protocols.epaxos.accept import with_low_watermark
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.state import Held, Instance, Own, Phase, State
@@ -27,7 +27,7 @@ def on_preaccept(state: State, message: PreAccept) -> list[Instance]:
     """Hold a scheduled batch, or register it if its time has passed. Return the instances that were registered."""
     instance = state.touch(message.id)
     if instance.phase is Phase.COM:
-        state.tell((message.id.lane,), instance)
+        state.send_commit((message.id.lane,), instance)
         return []
     state.know(instance, message.payload)
     if instance.init_dep is not None or instance.id in state.held:
@@ -74,7 +74,7 @@ def _register(state: State, instance: Instance) -> None:
         state.save(instance, urgent=False)
         return
     instance.phase = Phase.PRE
-    instance.dep = instance.ack_dep = with_floor(state, found, instance.id.lane)
+    instance.dep = instance.ack_dep = with_low_watermark(state, found, instance.id.lane)
     state.due.append((state.save(instance), instance.id, Own.ANSWER, 0))
     state.send(state.others, PreAcceptOK(id=instance.id, dep=instance.ack_dep, late_by=late_us))
 

@@ -132,7 +132,7 @@ class Recovery:
     since_us: int = 0
     """The monotonic time at which the stage began."""
     replies: dict[ReplicaId, RecoverOK] = field(default_factory=dict)
-    patient: bool = True
+    is_extended: bool = True
     """True while the recovery waits for more than a slow quorum. More answers make waiting for competitors rarer."""
     patience_us: int | None = None
     """The monotonic time at which that wait ends. It is set once a slow quorum has answered."""
@@ -172,8 +172,26 @@ class Instance:
     """One instance at one replica. `batch` is the only payload that this id can have, once it is known."""
 
     __slots__ = (
-        "id", "phase", "bal", "abal", "nop", "dep", "batch", "init_dep", "ack_dep", "kind", "oq", "tried",
-        "mark", "stored_batch", "learned", "executed", "answers", "votes", "lead", "recovery",
+        "abal",
+        "ack_dep",
+        "answers",
+        "bal",
+        "batch",
+        "dep",
+        "executed",
+        "id",
+        "init_dep",
+        "kind",
+        "lead",
+        "learned",
+        "nop",
+        "oq",
+        "phase",
+        "recovery",
+        "stored_batch",
+        "tried",
+        "votes",
+        "write_seq",
     )  # fmt: skip
 
     def __init__(self, id_: InstanceId) -> None:
@@ -198,7 +216,7 @@ class Instance:
         self.tried: Vector = ()
         """Of a unanimous instance: the lane-wise minimum of its candidates that were validated here, or () (K3)."""
         # everything below is lost in a restart
-        self.mark = 0
+        self.write_seq = 0
         """The mark of the save that holds the newest state."""
         self.stored_batch = False
         """True if the batch has been saved. It is written only once."""
@@ -231,14 +249,14 @@ class Instance:
 
     def copy(self) -> Instance:
         """Return an independent copy."""
-        twin = Instance(self.id)
+        clone = Instance(self.id)
         for name in Instance.__slots__:
-            setattr(twin, name, getattr(self, name))
-        twin.answers = self.answers.copy()
-        twin.votes = {value: voters.copy() for value, voters in self.votes.items()}
-        twin.lead = None if self.lead is None else self.lead.copy()
-        twin.recovery = None if self.recovery is None else self.recovery.copy()
-        return twin
+            setattr(clone, name, getattr(self, name))
+        clone.answers = self.answers.copy()
+        clone.votes = {value: voters.copy() for value, voters in self.votes.items()}
+        clone.lead = None if self.lead is None else self.lead.copy()
+        clone.recovery = None if self.recovery is None else self.recovery.copy()
+        return clone
 
     def durable_state(self) -> tuple[object, ...]:
         """Return the fields that the records of all kinds have, in their order."""
@@ -297,9 +315,41 @@ class State:
     """The state that all roles of one replica share, and the effects of the current step."""
 
     __slots__ = (
-        "core", "decided", "deleted", "disk", "due", "durable", "eager", "effects", "evictable", "executed", "facts",
-        "floor", "forgotten", "held", "highest", "hold_us", "index", "limits", "live", "log", "mark", "me", "n", "news",
-        "now", "old", "others", "overlap_us", "peers", "quorums", "retry_us", "rng", "unregistered", "window", "zero",
+        "changed_ids",
+        "collected",
+        "compacted",
+        "core",
+        "decided",
+        "disk",
+        "due",
+        "durable",
+        "eager",
+        "effects",
+        "evictable",
+        "executed",
+        "facts",
+        "held",
+        "highest",
+        "hold_us",
+        "index",
+        "limits",
+        "live",
+        "log",
+        "low_watermark",
+        "me",
+        "n",
+        "now",
+        "old",
+        "others",
+        "overlap_us",
+        "peers",
+        "quorums",
+        "retry_us",
+        "rng",
+        "unregistered",
+        "window",
+        "write_seq",
+        "zero",
     )  # fmt: skip
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
@@ -337,23 +387,23 @@ class State:
         self.executed = Watermarks(config.n)
         self.highest = [0] * config.n
         """For each lane, the highest slot heard of."""
-        self.floor = self.zero
+        self.low_watermark = self.zero
         """The low watermark of the newest checkpoint that has executed here."""
-        self.forgotten = self.zero
+        self.collected = self.zero
         """For each lane, the slot up to which instances have executed and are garbage-collected. See `forget`."""
-        self.deleted = self.zero
+        self.compacted = self.zero
         """For each lane, the slot up to which the log is compacted. No message about those slots is answered."""
         self.peers = Peers(config.n, config.retry_us)
         self.facts: dict[InstanceId, tuple[int, Vector]] = {}
         """For each undecided id, the Waiting message with the largest k, as (k, dep) (I20)."""
-        self.mark = 0
+        self.write_seq = 0
         """The sequence number of the last `Save` of this protocol object."""
         self.durable = 0
         """The highest mark that the engine has reported as durable."""
         self.disk = SaveTimes()
         self.now = Now(0, 0)
         self.effects: list[Effect] = []
-        self.news: list[InstanceId] = []
+        self.changed_ids: list[InstanceId] = []
         """The ids that were decided in this step, or whose entry in `facts` changed. Recoveries may wait for them."""
         self.due: deque[tuple[int, InstanceId, Own, Ballot]] = deque()
         """This replica's answers to itself, as (mark, id, answer, ballot). Each counts once its mark is durable."""
@@ -362,16 +412,16 @@ class State:
 
     def copy(self, config: ProtocolConfig, log: LogView) -> State:
         """Return an independent copy of the state, which reads `log`. Call it between two steps."""
-        twin = State(config, self.rng, log)
-        twin.index, twin.unregistered = self.index.copy(), self.unregistered.copy()
-        twin.live = {id_: instance.copy() for id_, instance in self.live.items()}
-        twin.decided, twin.executed, twin.highest = self.decided.copy(), self.executed.copy(), self.highest[:]
-        twin.floor, twin.forgotten, twin.deleted = self.floor, self.forgotten, self.deleted
-        twin.peers, twin.facts = self.peers.copy(), self.facts.copy()
-        twin.mark, twin.durable, twin.now = self.mark, self.durable, self.now
-        twin.core, twin.held = self.core, self.held.copy()
-        twin.due, twin.evictable, twin.news = self.due.copy(), self.evictable[:], self.news[:]
-        return twin
+        clone = State(config, self.rng, log)
+        clone.index, clone.unregistered = self.index.copy(), self.unregistered.copy()
+        clone.live = {id_: instance.copy() for id_, instance in self.live.items()}
+        clone.decided, clone.executed, clone.highest = self.decided.copy(), self.executed.copy(), self.highest[:]
+        clone.low_watermark, clone.collected, clone.compacted = self.low_watermark, self.collected, self.compacted
+        clone.peers, clone.facts = self.peers.copy(), self.facts.copy()
+        clone.write_seq, clone.durable, clone.now = self.write_seq, self.durable, self.now
+        clone.core, clone.held = self.core, self.held.copy()
+        clone.due, clone.evictable, clone.changed_ids = self.due.copy(), self.evictable[:], self.changed_ids[:]
+        return clone
 
     # -- instances
 
@@ -386,14 +436,14 @@ class State:
             self._load_batch(instance)
         return instance
 
-    def is_deleted(self, id_: InstanceId) -> bool:
+    def is_compacted(self, id_: InstanceId) -> bool:
         """True if the id has executed here, and nothing is left of it."""
-        return id_.slot <= self.deleted[id_.lane]
+        return id_.slot <= self.compacted[id_.lane]
 
     def ids_upto(self, slots: Sequence[int]) -> Iterator[InstanceId]:
         """Yield the ids up to one slot for each lane that are not deleted, lane by lane."""
-        for lane, (deleted, last) in enumerate(zip(self.deleted, slots, strict=True)):
-            for slot in range(deleted + 1, last + 1):
+        for lane, (compacted, last) in enumerate(zip(self.compacted, slots, strict=True)):
+            for slot in range(compacted + 1, last + 1):
                 yield InstanceId(EPOCH, slot, lane)
 
     def decision(self, id_: InstanceId) -> Instance:
@@ -434,8 +484,8 @@ class State:
     def restore(self, executed: Frontier) -> list[Instance]:
         """Rebuild the indexes and watermarks from the log, and return the unexecuted instances in log order."""
         self.executed.restore(executed)
-        self.decided.restore(Frontier(self.forgotten, frozenset()))
-        self.highest = list(self.forgotten)
+        self.decided.restore(Frontier(self.collected, frozenset()))
+        self.highest = list(self.collected)
         rest = []
         for key, value in self._records():
             id_ = record_id(key)
@@ -456,7 +506,7 @@ class State:
 
     def _records(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the records of all instances that are not garbage-collected, lane by lane."""
-        for lane, slot in enumerate(self.forgotten):
+        for lane, slot in enumerate(self.collected):
             first, last = InstanceId(EPOCH, slot + 1, lane), InstanceId(EPOCH, MAX_SLOT + 1, lane)
             yield from self.log.scan(record_key(b"i", first), record_key(b"i", last))
 
@@ -466,10 +516,10 @@ class State:
             self.executed.add(id_.lane, id_.slot)
             instance = self.live[id_]
             instance.executed = True
-            if instance.mark <= self.durable:
+            if instance.write_seq <= self.durable:
                 del self.live[id_]
             else:
-                heapq.heappush(self.evictable, (instance.mark, id_))
+                heapq.heappush(self.evictable, (instance.write_seq, id_))
 
     def evict(self) -> None:
         """Drop from memory the executed instances whose decision is on disk."""
@@ -484,16 +534,16 @@ class State:
 
     def save(self, instance: Instance, *, urgent: bool = True) -> int:
         """Log the current state of an instance, and return the mark."""
-        self.mark += 1
+        self.write_seq += 1
         puts = [(record_key(b"i", instance.id), encode_record(instance))]
         if instance.batch is not None and not instance.stored_batch:
             puts.append((record_key(b"c", instance.id), instance.batch.data))
             instance.stored_batch = True
-        instance.mark = self.mark
+        instance.write_seq = self.write_seq
         if urgent and not self.disk.timed:
-            self.disk.begin(self.mark, self.now.mono_us)
-        self.effects.append(Save(puts=tuple(puts), mark=self.mark, urgent=urgent))
-        return self.mark
+            self.disk.begin(self.write_seq, self.now.mono_us)
+        self.effects.append(Save(puts=tuple(puts), write_seq=self.write_seq, urgent=urgent))
+        return self.write_seq
 
     def send(
         self, peers: tuple[ReplicaId, ...], message: Message, after: int = NEWEST, *, piggybacked: bool = False
@@ -505,9 +555,10 @@ class State:
     def may_send_again(self, instance: Instance) -> bool:
         """True if the record that the first copy waits for is on disk, so that the copy has been sent.
 
-        Before that the gate holds it, and further copies would queue behind it. Send a copy with `after=instance.mark`.
+        Before that the gate holds it, and further copies would queue behind it. Send a copy with
+        `after=instance.write_seq`.
         """
-        return instance.mark <= self.durable
+        return instance.write_seq <= self.durable
 
     def note(self, event: str, instance: Instance, detail: str = "") -> None:
         """Report an event for traces and counters."""
@@ -551,7 +602,7 @@ class State:
         instance.votes.clear()
         instance.recovery = None
         self.facts.pop(instance.id, None)
-        self.news.append(instance.id)
+        self.changed_ids.append(instance.id)
         self.held.pop(instance.id, None)
         self.decided.add(instance.id.lane, instance.id.slot)
         self.save(instance, urgent=fast)
@@ -561,7 +612,7 @@ class State:
         if instance.init_dep is None and instance.batch is not None and not instance.nop:
             self.unregistered.register(instance.id, instance.batch)
 
-    def tell(
+    def send_commit(
         self, peers: tuple[ReplicaId, ...], instance: Instance, *, short: bool = False, piggybacked: bool = False
     ) -> None:
         """Send the decision to `peers`. With `short` they hold the payload, and it is left out."""

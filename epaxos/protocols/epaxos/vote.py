@@ -38,7 +38,7 @@ def ask_again(state: State, instance: Instance, peers: tuple[ReplicaId, ...]) ->
     payload = instance.payload
     assert payload is not None
     message = Accept(id=instance.id, ballot=instance.abal, payload=payload, dep=instance.dep)
-    state.send(tuple(p for p in peers if p not in voted), message, after=instance.mark)
+    state.send(tuple(p for p in peers if p not in voted), message, after=instance.write_seq)
 
 
 def _vote(state: State, instance: Instance, ballot: Ballot, payload: Payload, dep: Vector) -> None:
@@ -50,8 +50,8 @@ def _vote(state: State, instance: Instance, ballot: Ballot, payload: Payload, de
     instance.dep = dep
     if isinstance(payload, Batch):
         state.know(instance, payload)
-    mark = state.save(instance)
-    state.due.append((mark, instance.id, Own.VOTE, ballot))
+    write_seq = state.save(instance)
+    state.due.append((write_seq, instance.id, Own.VOTE, ballot))
 
 
 def on_accept(state: State, peer: ReplicaId, message: Accept) -> Instance | None:
@@ -61,7 +61,7 @@ def on_accept(state: State, peer: ReplicaId, message: Accept) -> Instance | None
         state.note("wrong_owner", instance, f"Accept({message.ballot}) from {peer}")
         return None
     if instance.phase is Phase.COM:
-        state.tell((peer,), instance)
+        state.send_commit((peer,), instance)
         return None
     if message.ballot < instance.bal:
         state.send((peer,), Nack(id=instance.id, ballot=instance.bal))

@@ -91,7 +91,7 @@ class BallotElection(Election):
 
     def __init__(self, state: BallotMember) -> None:
         super().__init__(state)
-        self._winning_mark = 0
+        self._winning_seq = 0
         """The mark of the save after which this replica leads, once it is durable. 0 for none."""
 
     @abc.abstractmethod
@@ -118,7 +118,7 @@ class BallotElection(Election):
         self._end_campaign()
 
     def _end_campaign(self) -> None:
-        self._winning_mark = 0
+        self._winning_seq = 0
 
     def _stand(self, role: Role, term: int) -> None:
         """Leave the leader and any earlier campaign, and begin one in `term` with a new timeout."""
@@ -130,7 +130,7 @@ class BallotElection(Election):
         return peer == self.state.owner
 
     def wins(self) -> bool:
-        if not 0 < self._winning_mark <= self.state.durable:
+        if not 0 < self._winning_seq <= self.state.durable:
             return False
         self._end_campaign()
         self._failures = 0
@@ -149,7 +149,7 @@ class BallotElection(Election):
             self._ask_all()
 
     def digest(self) -> tuple[object, ...]:
-        return (super().digest(), self._winning_mark)
+        return (super().digest(), self._winning_seq)
 
 
 class BallotLeadership(Leadership):
@@ -166,7 +166,7 @@ class BallotLeadership(Leadership):
 
         Entries in flight cause the same request again. So the next ones leave only when a heartbeat is answered.
         """
-        progress, next_ = self._heard(peer), max(index, self.state.log.base) + 1
+        progress, next_ = self._on_reply(peer), max(index, self.state.log.base) + 1
         if next_ < progress.next:
             progress.rewind(next_)
-            self._tell((peer,), self.round)
+            self._send_commit((peer,), self.round)

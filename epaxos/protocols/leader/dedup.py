@@ -57,7 +57,7 @@ class Dedup:
         ]
         return Decided(self.upto, sorted(self.refused), rows)
 
-    def forget(self, index: int) -> None:
+    def garbage_collect(self, index: int) -> None:
         """Drop the refused indices up to `index`. Those entries are compacted, and are never read again."""
         self.refused = {each for each in self.refused if each > index}
 

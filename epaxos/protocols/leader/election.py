@@ -122,7 +122,7 @@ class Election(abc.ABC):
             self._timeout_us -= left_us - us
             self._set_timer()
 
-    def _leader_lives(self) -> bool:
+    def _leader_is_alive(self) -> bool:
         """True if a leader was heard within an election timeout. Such a leader is not voted out (stickiness)."""
         state = self.state
         if state.role is Role.LEADER:

@@ -82,7 +82,7 @@ class HistoryLeadership(BallotLeadership):
         return tuple(peer for peer in peers if peer not in self.synced)
 
     def _acknowledged(self, peer: ReplicaId, index: int, round_: int, *, counts: bool) -> None:
-        self._heard(peer, round_).agrees(index, self.state.now.mono_us, counts=counts)
+        self._on_reply(peer, round_).agrees(index, self.state.now.mono_us, counts=counts)
         self.advance()
         self._pump(peer)
 

@@ -27,7 +27,7 @@ SPREAD: Final = "spread"
 class Progress:
     """The leader's record of one follower: how far its log matches, and which entry is sent next."""
 
-    __slots__ = ("match", "next", "probing", "window", "heard_us", "round", "told")
+    __slots__ = ("heard_us", "match", "next", "probing", "round", "sent_commit", "window")
 
     def __init__(self, next_: int, now_us: int, window: Window) -> None:
         self.match = 0
@@ -41,7 +41,7 @@ class Progress:
         """The monotonic time of the follower's last answer, or of the start of the term."""
         self.round = 0
         """The latest round that the follower has answered. It still followed this leader when that round began."""
-        self.told = 0
+        self.sent_commit = 0
         """The last commit index that was sent to the follower, capped at the entries that were sent to it."""
 
     def is_open(self) -> bool:
@@ -75,7 +75,7 @@ class Progress:
 
     def state(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        fields = (self.match, self.next, self.probing, self.heard_us, self.round, self.told)
+        fields = (self.match, self.next, self.probing, self.heard_us, self.round, self.sent_commit)
         return (*fields, self.window.state())
 
 
@@ -146,7 +146,7 @@ class Leadership(abc.ABC):
     def _send(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
         state = self.state
         for peer in peers:
-            self.progress[peer].told = min(state.commit, prev + (entry is not None))
+            self.progress[peer].sent_commit = min(state.commit, prev + (entry is not None))
         self._transmit(peers, prev, entry, round_)
 
     def _pump(self, peer: ReplicaId) -> None:
@@ -157,26 +157,26 @@ class Leadership(abc.ABC):
 
     def beat(self) -> None:
         """Send a heartbeat to all followers. One that lacks the entry before the next refuses, which shows the gap."""
-        self._tell(self.state.others, self.round)
+        self._send_commit(self.state.others, self.round)
 
     def link_up(self, peer: ReplicaId) -> None:
         """Send `peer` a heartbeat at once: messages in flight may have been lost with the link."""
-        self._tell((peer,), self.round)
+        self._send_commit((peer,), self.round)
 
     def spread(self) -> None:
         """Tell the commit index to followers that have the entries and do not know it. No answer is needed."""
         commit, behind = self.state.commit, []
         for peer, progress in self.progress.items():
-            if not progress.probing and min(commit, progress.next - 1) > progress.told:
+            if not progress.probing and min(commit, progress.next - 1) > progress.sent_commit:
                 behind.append(peer)
-        self._tell(tuple(behind), 0)
+        self._send_commit(tuple(behind), 0)
 
-    def _tell(self, peers: tuple[ReplicaId, ...], round_: int) -> None:
+    def _send_commit(self, peers: tuple[ReplicaId, ...], round_: int) -> None:
         by_next: dict[int, list[ReplicaId]] = {}
         for peer in peers:
             by_next.setdefault(self.progress[peer].next, []).append(peer)
-        for next_, group in by_next.items():
-            self._send(tuple(group), next_ - 1, None, round_)
+        for next_, followers in by_next.items():
+            self._send(tuple(followers), next_ - 1, None, round_)
 
     def shortened(self) -> None:
         """After a compaction, move the `next` index of each follower past the new base of the log."""
@@ -185,7 +185,7 @@ class Leadership(abc.ABC):
 
     # -- answers
 
-    def _heard(self, peer: ReplicaId, round_: int = 0) -> Progress:
+    def _on_reply(self, peer: ReplicaId, round_: int = 0) -> Progress:
         """Record an answer of this term, and return the follower's progress."""
         progress = self.progress[peer]
         progress.heard_us = self.state.now.mono_us

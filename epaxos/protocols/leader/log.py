@@ -102,7 +102,7 @@ class Entries(abc.ABC):
         """Return the term by which logs are compared at `index`, which is between `base` and `last`."""
 
     @abc.abstractmethod
-    def put(self, index: int, entry: Entry, mark: int) -> range:
+    def put(self, index: int, entry: Entry, write_seq: int) -> range:
         """Put an entry at `index`, by the save with that mark. Return the indices of the entries that it drops."""
 
     @abc.abstractmethod
@@ -129,11 +129,11 @@ class Entries(abc.ABC):
     def _discount(self, last: int) -> None:
         """Count no entry after `last` as durable until it is saved again."""
         self.durable = min(self.durable, last)
-        self._unsynced = deque((mark, min(index, last)) for mark, index in self._unsynced)
+        self._unsynced = deque((write_seq, min(index, last)) for write_seq, index in self._unsynced)
 
-    def synced(self, mark: int) -> None:
+    def synced(self, write_seq: int) -> None:
         """Raise `durable`, now that the saves up to that mark are on disk."""
-        while self._unsynced and self._unsynced[0][0] <= mark:
+        while self._unsynced and self._unsynced[0][0] <= write_seq:
             self.durable = max(self.durable, self._unsynced.popleft()[1])
 
     def evict(self, executed: int) -> None:
@@ -216,13 +216,13 @@ class Log(Entries):
             self._starts.append(index)
             self._terms.append(term)
 
-    def put(self, index: int, entry: Entry, mark: int) -> range:
+    def put(self, index: int, entry: Entry, write_seq: int) -> range:
         """Make `entry` the last one, at `index`. Return the indices of the entries that this drops."""
         assert index <= self.last + 1, f"entry {index} would leave a gap after entry {self.last}"
         dropped = self.cut(index - 1) if index <= self.last else range(0)
         self._extend(index, entry.term)
         self._keep(index, entry)
-        self._unsynced.append((mark, index))
+        self._unsynced.append((write_seq, index))
         return dropped
 
     def cut(self, last: int) -> range:

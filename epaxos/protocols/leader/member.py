@@ -99,7 +99,7 @@ class Member(abc.ABC):
         """The index of the last entry that has executed here."""
         self.unread = 0
         """The index up to which the engine reads no entry again. `shorten` makes it the base of the log."""
-        self.mark = 0
+        self.write_seq = 0
         """The sequence number of the last `Save` of this protocol object."""
         self.durable = 0
         """The highest mark that the engine has reported as durable."""
@@ -168,7 +168,7 @@ class Member(abc.ABC):
         replica stops.
         """
         assert index > self.commit, f"entry {index} is committed, and entry {entry.term} would replace it"
-        dropped = self.log.put(index, entry, self.mark + 1)
+        dropped = self.log.put(index, entry, self.write_seq + 1)
         drops = tuple(entry_key(each) for each in dropped if each != index)
         self._save(((entry_key(index), encode_entry(entry)),), drops)
         if self.learns and isinstance(entry.payload, Batch):
@@ -189,7 +189,7 @@ class Member(abc.ABC):
             index = self.unread
             assert index < min(self.executed, self.log.durable), f"entry {index} is to be deleted, and still needed"
             self.log.begin_behind(index)
-            self.dedup.forget(index)
+            self.dedup.garbage_collect(index)
             puts = ((BASE_KEY, encode_base(Base(index, self.log.term(index), self.dedup.decided()))),)
         drops = tuple(map(entry_key, self.log.erase(min(ERASED_FOR_EACH * executed, self.limits.erased_entries))))
         if puts or drops:
@@ -208,9 +208,9 @@ class Member(abc.ABC):
         self._save(((BASE_KEY, encode_base(base)),), tuple(map(entry_key, self.log.contradicting(base))))
 
     def _save(self, puts: tuple[tuple[bytes, bytes], ...], drops: tuple[bytes, ...], *, urgent: bool = True) -> int:
-        self.mark += 1
-        self.effects.append(Save(puts=puts, drops=drops, mark=self.mark, urgent=urgent))
-        return self.mark
+        self.write_seq += 1
+        self.effects.append(Save(puts=puts, drops=drops, write_seq=self.write_seq, urgent=urgent))
+        return self.write_seq
 
     # -- effects
 
@@ -253,4 +253,4 @@ class Member(abc.ABC):
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
         terms = (self.term, self.role.value, self.leader, self.commit, self.executed, self.unread)
-        return (terms, self.mark, self.durable, self.rtt_us, self.log.state(), self.dedup.state())
+        return (terms, self.write_seq, self.durable, self.rtt_us, self.log.state(), self.dedup.state())

@@ -21,14 +21,14 @@ from epaxos.messages import Message
 from epaxos.protocols.interface import (
     Blocked,
     Checkpoint,
-    Delete,
+    Compact,
     Durable,
     Effect,
     Event,
     Evidence,
     Executed,
     Fetches,
-    Forget,
+    GarbageCollect,
     Install,
     Now,
     Order,
@@ -83,8 +83,8 @@ class LeaderProtocol(Protocol):
             Durable: self._durable,
             Executed: self._executed,
             Checkpoint: lambda e: None,
-            Forget: lambda e: None,
-            Delete: self._delete,
+            GarbageCollect: lambda e: None,
+            Compact: self._compact,
             Fetches: lambda e: None,
             Install: lambda e: state.install(e.memory),
             Blocked: lambda e: None,
@@ -198,13 +198,13 @@ class LeaderProtocol(Protocol):
             self.lead.shortened()
         self.forward.executed(event.ids)
 
-    def _delete(self, event: Delete) -> None:
+    def _compact(self, event: Compact) -> None:
         """Record up to where the log may be compacted.
 
         The entries go when something next executes, in one write with the engine's record of that compaction.
         """
-        assert isinstance(event.floor, int)
-        self.state.unread = max(self.state.unread, event.floor)
+        assert isinstance(event.low_watermark, int)
+        self.state.unread = max(self.state.unread, event.low_watermark)
 
     # -- messages
 
@@ -245,7 +245,7 @@ class LeaderProtocol(Protocol):
             return None
         return state.decided(index), index
 
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         return self.state.memory(executed.watermark[0])
 
     def salvage(self, others: Sequence[Self], executed: Frontier) -> Iterator[Salvaged]:

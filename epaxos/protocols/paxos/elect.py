@@ -90,7 +90,7 @@ class Elect(BallotElection):
 
     def on_promise(self, peer: ReplicaId, message: Promise) -> None:
         """Record one part of an acceptor's report. Votes of acceptors outside the quorum do no harm."""
-        if message.ballot != self._ballot or self._winning_mark:
+        if message.ballot != self._ballot or self._winning_seq:
             return
         report = self._reports[peer]
         if message.payload is not None:
@@ -110,7 +110,7 @@ class Elect(BallotElection):
         state = self.state
         if 1 + sum(not report.next for report in self._reports.values()) >= state.election_quorum:
             state.enter(self._ballot)
-            self._winning_mark = state.mark
+            self._winning_seq = state.write_seq
 
     def wins(self) -> bool:
         """Return whether the campaign is won. If so, vote in the new ballot for every value that may be chosen."""
@@ -155,7 +155,7 @@ class Elect(BallotElection):
             self.refuse(peer)
         elif ballot < self._ballot:
             self.ask((peer,))
-        elif self._leader_lives() and not (ballot > state.term and (message.transfer or peer == state.leader)):
+        elif self._leader_is_alive() and not (ballot > state.term and (message.transfer or peer == state.leader)):
             return
         elif not self._lags(message):
             self._promise(peer, message)

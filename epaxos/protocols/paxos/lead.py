@@ -45,7 +45,7 @@ class Lead(BallotLeadership):
 
     def on_accepted(self, peer: ReplicaId, message: Accepted) -> None:
         """Count votes of this ballot."""
-        progress = self._heard(peer, message.round)
+        progress = self._on_reply(peer, message.round)
         if message.slot <= message.upto:
             progress.agrees(message.upto, self.state.now.mono_us)
         elif message.slot > self.state.commit:

@@ -40,11 +40,11 @@ class Slots(Entries):
     def contradicting(self, base: Base) -> range:
         return range(0)
 
-    def put(self, index: int, entry: Entry, mark: int) -> range:
+    def put(self, index: int, entry: Entry, write_seq: int) -> range:
         self.last = max(self.last, index)
         self._keep(index, entry)
         self._match(entry.term)
-        self._unsynced.append((mark, self.matched))
+        self._unsynced.append((write_seq, self.matched))
         return range(0)
 
     def has_vote(self, slot: int, ballot: Ballot) -> bool:

@@ -23,7 +23,7 @@ class Elect(Election):
         super().__init__(state)
         self._votes: set[ReplicaId] = set()
         """The replicas that granted a vote in the current campaign. A set, since links duplicate."""
-        self._vote_mark = 0
+        self._vote_seq = 0
         """The mark of the save with this replica's vote for itself, which counts once that mark is durable."""
         self._asked_us = 0
         """The monotonic time at which the current campaign asked for votes."""
@@ -48,7 +48,7 @@ class Elect(Election):
             term = state.term = state.term + 1
             state.vote = state.me
             self._votes = set()
-            self._vote_mark = state.save_term()
+            self._vote_seq = state.save_term()
             self.held += 1
             state.note("election", f"term {term}")
         self._asked_us = state.now.mono_us
@@ -65,7 +65,7 @@ class Elect(Election):
 
     def wins(self) -> bool:
         """Count this replica's own vote, which is on disk now. Return whether it wins the election."""
-        if self.state.role is not Role.CANDIDATE or self._vote_mark > self.state.durable:
+        if self.state.role is not Role.CANDIDATE or self._vote_seq > self.state.durable:
             return False
         return self._count(self.state.me)
 
@@ -96,7 +96,7 @@ class Elect(Election):
     def on_request_vote(self, peer: ReplicaId, message: RequestVote) -> None:
         """Vote once in a term, for a candidate whose log has everything that may be committed (3.6.1)."""
         state = self.state
-        if message.term > state.term and not message.transfer and self._leader_lives():
+        if message.term > state.term and not message.transfer and self._leader_is_alive():
             return
         log = state.log
         up_to_date = (message.last_term, message.last_index) >= (log.last_term, log.last)
@@ -128,4 +128,4 @@ class Elect(Election):
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        return (super().digest(), self._asked_us, sorted(self._votes), self._vote_mark)
+        return (super().digest(), self._asked_us, sorted(self._votes), self._vote_seq)

@@ -41,7 +41,7 @@ class Lead(Leadership):
 
     def on_append_ok(self, peer: ReplicaId, message: AppendOK) -> None:
         """Read a follower's answer of this term."""
-        progress = self._heard(peer, message.round)
+        progress = self._on_reply(peer, message.round)
         if message.ok:
             progress.agrees(message.index, self.state.now.mono_us)
         else:
@@ -60,7 +60,7 @@ class Lead(Leadership):
             return
         agreeing = min(log.agreeing(message.hint, message.hint_term), message.index - 1)
         progress.rewind(max(agreeing, held) + 1)
-        self._tell((peer,), self.round)
+        self._send_commit((peer,), self.round)
 
     def _committable(self) -> int:
         """Count copies only for an entry of this term.

@@ -93,7 +93,7 @@ class Elect(BallotElection):
             self._join(message.view)
         elif message.view < self._wanted:
             self.state.send((peer,), StartViewChange(view=self._wanted, begun=False))
-        elif message.view > self.state.term and not self._leader_lives():
+        elif message.view > self.state.term and not self._leader_is_alive():
             if message.view > self._wanted:
                 self._want(message.view)
             self._wanting.add(peer)
@@ -144,8 +144,8 @@ class Elect(BallotElection):
         assert self._source is not None
         if not state.is_synced:
             state.send((self._source,), GetLog(view=state.term, op=state.matched))
-        elif not self._winning_mark:
-            self._winning_mark = state.mark
+        elif not self._winning_seq:
+            self._winning_seq = state.write_seq
 
     def on_get_log(self, peer: ReplicaId, message: GetLog) -> None:
         """Send a page of the log. A primary that lacks compacted operations gets none, and its view times out."""

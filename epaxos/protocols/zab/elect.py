@@ -72,7 +72,7 @@ class Elect(BallotElection):
     def on_notification(self, peer: ReplicaId, message: Notification) -> None:
         """Adopt a better vote or a later round, unless a leader lives. A new round forgets dead candidates."""
         state = self.state
-        if self._leader_lives() or state.role is Role.CANDIDATE:
+        if self._leader_is_alive() or state.role is Role.CANDIDATE:
             return
         if self._vote is None:
             self._stand(Role.PRECANDIDATE, state.term)
@@ -128,9 +128,9 @@ class Elect(BallotElection):
         """Make this history the epoch's, if it is the best of a majority. Histories may have grown since the votes."""
         state = self.state
         behind = sum((each.current, each.zxid_epoch, each.counter) <= state.rank for each in state.reports.values())
-        if behind + 1 >= state.quorum and not self._winning_mark:
+        if behind + 1 >= state.quorum and not self._winning_seq:
             state.save_synced()
-            self._winning_mark = state.mark
+            self._winning_seq = state.write_seq
 
     def digest(self) -> tuple[object, ...]:
         return (super().digest(), self._round, self._vote, sorted(self._agreeing), self._epochs)

@@ -49,7 +49,7 @@ class Lead(HistoryLeadership):
 
     def on_ack_epoch(self, peer: ReplicaId, message: AckEpoch) -> None:
         """Synchronise a follower. After a loss, proposals wait for its answer: those in flight cause more requests."""
-        state, log, progress = self.state, self.state.log, self._heard(peer)
+        state, log, progress = self.state, self.state.log, self._on_reply(peer)
         before, state.reports[peer] = state.reports.get(peer), message
         if progress.probing and message == before:
             return

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol as Interface, cast
 from epaxos.command import BARRIER_OP, HEADER, READ, WHOLE, Batch, Command
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.ids import BatchNumber, ReplicaId
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.protocols.interface import LogView, Protocol
 from epaxos.protocols.leader.view import LeaderView
 from epaxos.protocols.registry import ProtocolSpec
@@ -46,7 +46,7 @@ def as_violation(where: Callable[[], str] = lambda: "") -> Iterator[None]:
         raise Violation("exception", f"{error!r}{where()}\n{trace}") from error
 
 
-class Life(NamedTuple):
+class Incarnation(NamedTuple):
     """One life of one replica, from a start to the crash that ends it."""
 
     replica: ReplicaId
@@ -125,9 +125,9 @@ class Call:
     equal."""
 
     number: int
-    life: Life
+    incarnation: Incarnation
     """The life of the replica that it was submitted to."""
-    stream: int
+    connection_id: int
     form: Form
     invoked: int
     returned: int | None = None
@@ -140,7 +140,8 @@ class Call:
     def __str__(self) -> str:
         parts = " ".join(f"{p.key.decode()}={p.argument!r}" for p in self.form.parts)
         return (
-            f"call {self.number} ({self.form.verb} {parts}, stream {self.stream} at {self.life}, {self.outcome.value})"
+            f"call {self.number} ({self.form.verb} {parts}, "
+            f"stream {self.connection_id} at {self.incarnation}, {self.outcome.value})"
         )
 
 
@@ -236,7 +237,7 @@ class Record:
     version: int = FIRST_VERSION
     """The cluster version that all replicas have agreed to. One of them may not know what came later."""
     calls: list[Call] = field(default_factory=list)
-    logs: dict[Life, list[Applied]] = field(default_factory=dict)
+    logs: dict[Incarnation, list[Applied]] = field(default_factory=dict)
     """The execution log of each incarnation, in order, including the replay at its start."""
     ordered: set[BatchNumber] = field(default_factory=set)
     """The batches that were decided."""
@@ -258,7 +259,7 @@ class Record:
         """Return the batch in its unpacked form. Raises Violation if its name was seen with other bytes."""
         known = self._unpacked.get((batch.name, batch.engine_entries))
         if known is None:
-            commands = tuple(decode_run(batch.data, HEADER.size))
+            commands = tuple(unpack_commands(batch.data, HEADER.size))
             refs = tuple(Ref(batch.name, place) for place in range(len(commands)))
             touched = tuple(tuple(self._expand(touches(command))) for command in commands)
             known = Applied(batch, refs, commands, touched, tuple(_entries(commands)))
@@ -278,10 +279,10 @@ class Record:
 
     def newest(self) -> dict[ReplicaId, list[Applied]]:
         """Return the log of the last life of each replica."""
-        last: dict[ReplicaId, Life] = {}
-        for life in self.logs:
-            last[life.replica] = max(life, last.get(life.replica, life))
-        return {replica: self.logs[life] for replica, life in sorted(last.items())}
+        last: dict[ReplicaId, Incarnation] = {}
+        for incarnation in self.logs:
+            last[incarnation.replica] = max(incarnation, last.get(incarnation.replica, incarnation))
+        return {replica: self.logs[incarnation] for replica, incarnation in sorted(last.items())}
 
     def by_command(self) -> dict[Command, Call]:
         """Return the calls by their command."""

@@ -16,33 +16,39 @@ from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.protocols.registry import ProtocolSpec
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Final, Invariant
 from epaxos.testing.invariants.common.agreement import Agreement
 from epaxos.testing.invariants.common.answers import Answers
+from epaxos.testing.invariants.common.connections import StreamOrder
 from epaxos.testing.invariants.common.convergence import Convergence
 from epaxos.testing.invariants.common.cycles import NoCycles
 from epaxos.testing.invariants.common.databases import BehindTheLog
 from epaxos.testing.invariants.common.delivery import Delivery
-from epaxos.testing.invariants.common.epochs import ConfirmedOffers, DurableEntry, FitQuorum, OneCut, UnderTheFloor
+from epaxos.testing.invariants.common.epochs import (
+    ConfirmedOffers,
+    DurableEntry,
+    FitQuorum,
+    OneCut,
+    UnderTheLowWatermark,
+)
+from epaxos.testing.invariants.common.free_space import RefusedForSpace
 from epaxos.testing.invariants.common.history import HistoryLinearizable
 from epaxos.testing.invariants.common.known import KnownOperations
 from epaxos.testing.invariants.common.liveness import Availability, CatchUp
 from epaxos.testing.invariants.common.once import AtMostOnce
 from epaxos.testing.invariants.common.order import EqualOrder
 from epaxos.testing.invariants.common.reads import UnloggedReads
-from epaxos.testing.invariants.common.room import RefusedForRoom
 from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.invariants.common.stale import StaleBound
-from epaxos.testing.invariants.common.streams import StreamOrder
 from epaxos.testing.invariants.epaxos.candidates import OwnAnswer
 from epaxos.testing.invariants.epaxos.components import Components
 from epaxos.testing.invariants.epaxos.disks import VotesOnDisks
+from epaxos.testing.invariants.epaxos.durable import DurableInstances
 from epaxos.testing.invariants.epaxos.memory import RegisteredForEver
 from epaxos.testing.invariants.epaxos.promises import Promises
 from epaxos.testing.invariants.epaxos.proposals import OneProposal
 from epaxos.testing.invariants.epaxos.registration import Registration
-from epaxos.testing.invariants.epaxos.told import DurableInstances
 from epaxos.testing.invariants.epaxos.visibility import Visibility
 from epaxos.testing.invariants.epaxos.window import Window
 from epaxos.testing.invariants.leader.acknowledged import Acknowledged
@@ -95,7 +101,7 @@ ALL: tuple[type[Invariant], ...] = (
     OneCut,
     DurableEntry,
     FitQuorum,
-    UnderTheFloor,
+    UnderTheLowWatermark,
     ConfirmedOffers,
     StaleBound,
     KnownOperations,
@@ -107,7 +113,7 @@ ALL: tuple[type[Invariant], ...] = (
     Delivery,
     BehindTheLog,
     Answers,
-    RefusedForRoom,
+    RefusedForSpace,
     Visibility,
     StreamOrder,
     UnloggedReads,
@@ -190,15 +196,15 @@ class Watch:
         chosen = (one for one in self._invariants if type(one) not in without)
         return [getattr(one, name) for one in chosen if getattr(type(one), name) is not base]
 
-    def sends(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sends(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """Take note that `message` leaves a replica for each of `peers`. Raises Violation."""
         if self._note is not None and (note := self._note(message)):
             for hook in self._noted[type(note)]:
-                hook(life, note)
+                hook(incarnation, note)
         for hook in self._sent.get(type(message), ()):
-            hook(life, peers, message)
+            hook(incarnation, peers, message)
         for hook in self.sent:
-            hook(life, peers, message)
+            hook(incarnation, peers, message)
 
     def finished(self, final: Final) -> None:
         """Judge the whole run. Raises Violation."""

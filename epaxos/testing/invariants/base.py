@@ -14,7 +14,7 @@ from epaxos.messages import Kept, Message, Part
 from epaxos.protocols.interface import Order
 from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.storage.interface import FreeSpace
-from epaxos.testing.checkers.record import Applied, Call, Life, Record, Violation
+from epaxos.testing.checkers.record import Applied, Call, Incarnation, Record, Violation
 
 
 class Final(NamedTuple):
@@ -56,46 +56,46 @@ class Invariant:
         """Return the exception to raise."""
         return Violation(self.name, what)
 
-    def began(self, life: Life) -> None:
+    def began(self, incarnation: Incarnation) -> None:
         """A life begins. The disk of its replica holds what earlier lives left."""
 
-    def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         """The executor of this life was told of a decision."""
 
-    def executed(self, life: Life, group: SccIds) -> None:
+    def executed(self, incarnation: Incarnation, scc: SccIds) -> None:
         """The executor of this life has executed a group, or was told that an earlier life had."""
 
-    def resumed(self, life: Life, executed: Frontier) -> None:
+    def resumed(self, incarnation: Incarnation, executed: Frontier) -> None:
         """This life begins with a snapshot of a state that has executed these ids, perhaps that of another replica."""
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """A message of one of the types in `messages` left this replica for each of `peers`."""
 
-    def leads(self, life: Life, note: Leads) -> None:
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
         """A message left this replica that only a leader sends."""
 
-    def holds(self, life: Life, note: Holds) -> None:
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
         """A message left this replica that acknowledges entries to a leader."""
 
-    def applied(self, life: Life, applied: Applied) -> None:
+    def applied(self, incarnation: Incarnation, applied: Applied) -> None:
         """The machine of this life is about to run this batch, for the first time or again after a restart."""
 
-    def requested(self, life: Life, following: Configuration, voters: set[ReplicaId]) -> None:
+    def requested(self, incarnation: Incarnation, following: Configuration, voters: set[ReplicaId]) -> None:
         """An operator asks this life for a change to these voters, which faces the preflight check."""
 
-    def reported(self, life: Life, peer: ReplicaId, engine: Engine) -> None:
+    def reported(self, incarnation: Incarnation, peer: ReplicaId, engine: Engine) -> None:
         """This life is about to be told the fitness of a peer, which has that engine."""
 
-    def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
+    def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
         """This life has entered an epoch by a Stop, after that many batches of its log."""
 
-    def shared(self, life: Life, message: Kept | Part) -> None:
+    def shared(self, incarnation: Incarnation, message: Kept | Part) -> None:
         """This life announces a snapshot, or sends a part of one."""
 
-    def committed(self, life: Life, groups: int) -> None:
+    def committed(self, incarnation: Incarnation, sccs: int) -> None:
         """The database of this life's machine is about to commit that many groups of the log."""
 
-    def replaced(self, life: Life) -> None:
+    def replaced(self, incarnation: Incarnation) -> None:
         """The machine of this life is about to load another state, as if it had run nothing so far."""
 
     def answered(self, call: Call) -> None:
@@ -107,7 +107,7 @@ class Invariant:
     def replied(self, call: Call, executed: Frontier) -> None:
         """A client is about to get a reply from a replica that has executed up to `executed`."""
 
-    def read_here(self, life: Life, since_us: int) -> None:
+    def read_here(self, incarnation: Incarnation, since_us: int) -> None:
         """A client is about to get a stale read from this replica. It says that its state has all that was answered
         before `since_us`, in simulated time."""
 
@@ -115,13 +115,13 @@ class Invariant:
         """A client is about to get the reply to a stale read. It is not among the calls of the record, and its number
         is that of the next call that was made."""
 
-    def delivered(self, life: Life, cursor: int, payload: tuple[int, tuple[bytes, ...], bytes]) -> None:
+    def delivered(self, incarnation: Incarnation, cursor: int, payload: tuple[int, tuple[bytes, ...], bytes]) -> None:
         """The consumer of this replica's log got one more entry: cursor, (operation, keys, payload)."""
 
-    def measured(self, life: Life, room: FreeSpace) -> None:
+    def measured(self, incarnation: Incarnation, free_space: FreeSpace) -> None:
         """This replica is about to be told how much room its disk has. Commands asked later find that."""
 
-    def truncated(self, life: Life, cursor: int) -> None:
+    def truncated(self, incarnation: Incarnation, cursor: int) -> None:
         """The consumer of this replica's log was told that it goes on behind `cursor`, and entries before are gone."""
 
     def finished(self, final: Final) -> None:

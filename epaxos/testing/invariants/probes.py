@@ -14,7 +14,7 @@ from epaxos.messages import Message
 from epaxos.protocols.interface import Effect, Event, Now, Order, Protocol, Receive
 
 if TYPE_CHECKING:
-    from epaxos.testing.checkers.record import Applied, Life, Record
+    from epaxos.testing.checkers.record import Applied, Incarnation, Record
     from epaxos.testing.invariants import Watch
 
 
@@ -38,7 +38,7 @@ class WatchedExecutor:
         self._resumed = resumed
         self._inner = inner
         self.learn = inner.learn
-        self.entangled = inner.entangled
+        self.contended = inner.contended
         self.reached = inner.reached
         self.executed = inner.executed
         self.missing = inner.missing
@@ -48,17 +48,17 @@ class WatchedExecutor:
         """As `Executor.decide`."""
         for decision in decisions:
             self._decided(*decision)
-        groups = self._inner.decide(decisions)
+        sccs = self._inner.decide(decisions)
         if self._executed is not None:
-            self._executed(groups)
-        return groups
+            self._executed(sccs)
+        return sccs
 
     def restore(self, ids: Iterable[InstanceId]) -> None:
         """As `Executor.restore`."""
-        group = list(ids)
+        scc = list(ids)
         if self._executed is not None:
-            self._executed([group])
-        self._inner.restore(group)
+            self._executed([scc])
+        self._inner.restore(scc)
 
     def resume(self, executed: Frontier) -> None:
         """As `Executor.resume`."""
@@ -70,13 +70,13 @@ class WatchedExecutor:
 class WatchedMachine(BatchMachine):
     """A machine that records what it ran. Reads that are answered without being ordered are not recorded."""
 
-    def __init__(self, record: Record, watch: Watch, life: Life, inner: BatchMachine) -> None:
+    def __init__(self, record: Record, watch: Watch, incarnation: Incarnation, inner: BatchMachine) -> None:
         self.ordered = record.ordered
         self._record = record
         self._watch = watch
-        self._life = life
+        self._incarnation = incarnation
         self._inner = inner
-        self.log = record.logs[life] = []
+        self.log = record.logs[incarnation] = []
         """The execution log of this incarnation, in order."""
         self.replaying = True
 
@@ -94,14 +94,14 @@ class WatchedMachine(BatchMachine):
 
     def _note(self, applied: Applied) -> None:
         for hook in self._watch.applied:
-            hook(self._life, applied)
+            hook(self._incarnation, applied)
         self.log.append(applied)
 
     def since(self) -> Mapping[int, int]:
         return self._record.newer or self._inner.since()
 
-    def timed(self) -> Collection[int]:
-        return self._inner.timed()
+    def timed_ops(self) -> Collection[int]:
+        return self._inner.timed_ops()
 
     @property
     def unanswered(self) -> Sequence[Unanswered]:  # type: ignore[override]  # it is read only
@@ -111,8 +111,8 @@ class WatchedMachine(BatchMachine):
     def read_unexpired(self, batch: Batch) -> bytes:
         return self._inner.read_unexpired(batch)
 
-    def has_ends(self) -> bool:
-        return self._inner.has_ends()
+    def has_expires(self) -> bool:
+        return self._inner.has_expires()
 
     def removal(self, time_ms: int, me: int, n: int, most_bytes: int, under_way: Container[bytes]) -> Command | None:
         return self._inner.removal(time_ms, me, n, most_bytes, under_way)
@@ -129,9 +129,11 @@ class WatchedMachine(BatchMachine):
         """Load what `freeze` gave. It counts as run in this life, and nothing else does."""
         label, *rest = chunks
         padding = self._record.padding
-        assert tuple(rest[: len(padding)]) == padding, f"{self._life} loads a snapshot with wrong or missing chunks"
+        assert tuple(rest[: len(padding)]) == padding, (
+            f"{self._incarnation} loads a snapshot with wrong or missing chunks"
+        )
         for hook in self._watch.replaced:
-            hook(self._life)
+            hook(self._incarnation)
         self.log.clear()
         self.resume(rest[len(padding) :], self._record.frozen[int(label)])
 
@@ -151,28 +153,32 @@ class _Labelled(Frozen):
 
 
 def witnessed(
-    life: Life, executor: Executor, machine: WatchedMachine, watch: Watch, decided: dict[InstanceId, Payload]
+    incarnation: Incarnation,
+    executor: Executor,
+    machine: WatchedMachine,
+    watch: Watch,
+    decided: dict[InstanceId, Payload],
 ) -> WatchedExecutor:
     """Return an executor that reports to `watch` and `decided`, and tells the machine which batches are ordered."""
 
     def decides(id_: InstanceId, payload: Payload, order: Order) -> None:
         for hook in watch.decided:
-            hook(life, id_, payload, order)
+            hook(incarnation, id_, payload, order)
         decided[id_] = payload
         if isinstance(payload, Batch):
             machine.ordered.add(payload.name)
 
-    def executes(groups: Iterable[SccIds]) -> None:
-        for group in groups:
+    def executes(sccs: Iterable[SccIds]) -> None:
+        for scc in sccs:
             for hook in watch.executed:
-                hook(life, group)
+                hook(incarnation, scc)
 
     def resumes(executed: Frontier) -> None:
         for hook in watch.resumed:
-            hook(life, executed)
+            hook(incarnation, executed)
 
     for began in watch.began:
-        began(life)
+        began(incarnation)
     return WatchedExecutor(executor, decided=decides, executed=executes, resumed=resumes)
 
 
@@ -202,9 +208,9 @@ class WatchedProtocol(Protocol):
         """As `Protocol.recall`."""
         return self.inner.recall(id_)
 
-    def memory(self, floor: Order, executed: Frontier) -> bytes:
+    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         """As `Protocol.memory`."""
-        return self.inner.memory(floor, executed)
+        return self.inner.memory(low_watermark, executed)
 
     def status(self) -> Mapping[str, object]:
         """As `Protocol.status`."""

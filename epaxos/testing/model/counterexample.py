@@ -12,7 +12,7 @@ from epaxos.messages import KINDS
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.testing import events
 from epaxos.testing.byhand import LETTERS
-from epaxos.testing.model.laws import Broken
+from epaxos.testing.model.invariants import Broken
 from epaxos.testing.model.site import Crash, Deliver, Fire, Move, Recover, Resend, Submit, Sync
 from epaxos.testing.scenarios.writing import write_scenario
 
@@ -33,7 +33,7 @@ def _told(n: int, way: Sequence[Move], slow_disk: bool) -> Iterator[events.Event
                 sites = ",".join(LETTERS[member] for member in members(oq))
                 if oq:
                     yield events.Line(f"plan {LETTERS[me]} {KINDS[kind]} {sites} 1us" if kind else f"core {sites}")
-                yield events.Submit(me, number, batch.run)
+                yield events.Submit(me, number, batch.packed)
             case Deliver(source, message):
                 yield events.Deliver(source, me, message)
             case Fire(timer):

@@ -49,16 +49,16 @@ class ExecutingSite(Site):
     """A replica with the executor, the applier and the checkpoints that ship. It cannot be copied."""
 
     __slots__ = (
-        "ran",
-        "executor",
-        "checkpoints",
-        "fetched",
+        "_applier",
         "_exchange",
         "_fetch_us",
-        "_applier",
         "_learned",
         "_leaves",
         "_moments",
+        "checkpoints",
+        "executor",
+        "fetched",
+        "ran",
     )
 
     def __init__(
@@ -87,14 +87,14 @@ class ExecutingSite(Site):
         self.checkpoints = Checkpoints(
             limits=LIMITS,
             applier=self._applier,
-            history=history,
+            epoch_log=history,
             peers=peers,
             snapshots=Snapshots(self.log, LIMITS.snapshot_step_bytes),
             note=self._note,
         )
         self.checkpoints.version = NEWEST_VERSION
         self._exchange = SnapshotTransfer(
-            history=history,
+            epoch_log=history,
             peers=peers,
             checkpoints=self.checkpoints,
             send=self._send,
@@ -111,12 +111,12 @@ class ExecutingSite(Site):
         """The executed ids in their order, those of earlier lives first."""
         if self.checkpoints.load():
             self.ran += self._moments[self.checkpoints.number]
-        for group, _ in self._applier.replay():
-            self.executor.restore(group)
-            self.ran += group
+        for scc, _ in self._applier.replay():
+            self.executor.restore(scc)
+            self.ran += scc
             if self._applier.checkpoint is not None:
                 self.checkpoints.executed()
-        return Start(incarnation=1, executed=self.executor.executed(), floor=self.checkpoints.floor)
+        return Start(incarnation=1, executed=self.executor.executed(), low_watermark=self.checkpoints.low_watermark)
 
     def take(self, event: Event) -> list[Said]:
         said = fresh = self._take(event)
@@ -150,23 +150,23 @@ class ExecutingSite(Site):
         self._learned = False
         for id_, payload, _ in decisions:
             self._applier.payloads.setdefault(id_, payload)
-        groups = self.executor.decide(decisions)
-        if not groups:
+        sccs = self.executor.decide(decisions)
+        if not sccs:
             return []
-        floor = None
-        for at, group in enumerate(groups, 1):
-            for batch in self._applier.take(group):
+        low_watermark = None
+        for at, scc in enumerate(sccs, 1):
+            for batch in self._applier.take(scc):
                 self._applier.execute(batch)
-            self.ran += group
+            self.ran += scc
             if self._applier.checkpoint is not None:
                 self.checkpoints.executed()
                 self._moments.setdefault(self.checkpoints.number, tuple(self.ran))
-                self.checkpoints.freeze(groups[at:])
-                floor = self.checkpoints.floor
+                self.checkpoints.freeze(sccs[at:])
+                low_watermark = self.checkpoints.low_watermark
         self._save(self._applier.records())
-        said = self._carry_out(self.protocol.step(NOW, Executed(ids=tuple(id_ for group in groups for id_ in group))))
-        if floor is not None:
-            said += self._carry_out(self.protocol.step(NOW, Checkpoint(floor=floor)))
+        said = self._carry_out(self.protocol.step(NOW, Executed(ids=tuple(id_ for scc in sccs for id_ in scc))))
+        if low_watermark is not None:
+            said += self._carry_out(self.protocol.step(NOW, Checkpoint(low_watermark=low_watermark)))
         return said
 
     # -- checkpoints
@@ -194,17 +194,17 @@ class ExecutingSite(Site):
     def _sync(self, upto: int) -> list[Said]:
         said = super()._sync(upto)
         if self.checkpoints.snapshots.durable(upto + 1):
-            self._exchange.kept(self._fetch_us)
+            self._exchange.on_snapshot_durable(self._fetch_us)
         return said + self._left()
 
     def _behind(self) -> int:
         """Return the mark of the newest save: other records reach the disk behind the decisions that they rest on."""
-        return self.saves[-1].mark if self.saves else self.durable
+        return self.saves[-1].write_seq if self.saves else self.durable
 
     def _save(self, records: Mapping[bytes, bytes | None]) -> None:
         puts = tuple((key, value) for key, value in records.items() if value is not None)
         drops = tuple(key for key, value in records.items() if value is None)
-        self.saves = *self.saves, Save(puts=puts, drops=drops, mark=self._behind(), urgent=False)
+        self.saves = *self.saves, Save(puts=puts, drops=drops, write_seq=self._behind(), urgent=False)
 
     def _send(self, peers: tuple[ReplicaId, ...], message: Message) -> None:
         self._leaves += [(peer, message) for peer in peers]

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from epaxos.testing.model.laws import Broken, Facts, Judge, check_restart
+from epaxos.testing.model.invariants import Broken, Facts, Judge, check_restart
 from epaxos.testing.model.scope import Scope
 from epaxos.testing.model.site import Crash, Deliver, Event, Move, Submit
 from epaxos.testing.model.table import Table

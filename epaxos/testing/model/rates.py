@@ -30,7 +30,7 @@ Rates = tuple[float, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Temper:
+class WalkProfile:
     """The chances of the events of a walk."""
 
     name: str
@@ -70,7 +70,7 @@ class Temper:
     """The most competitors that an answer to Validate names, unless it is the limit that ships."""
 
 
-MEDLEY: Final = Temper(
+MEDLEY: Final = WalkProfile(
     name="medley",
     losses={
         PreAccept: (0.0, 0.3, 0.7),
@@ -90,7 +90,7 @@ MEDLEY: Final = Temper(
     duplicate=(0.0, 0.05, 0.25),
 )
 
-DUEL: Final = Temper(
+DUEL: Final = WalkProfile(
     name="duel",
     losses={
         PreAccept: (0.3, 0.6),
@@ -112,7 +112,7 @@ DUEL: Final = Temper(
 )
 """One id, one recovery after the other, and few replicas learn what was chosen: votes of many ballots (S1, S30)."""
 
-RIVALS: Final = Temper(
+RIVALS: Final = WalkProfile(
     name="rivals",
     losses={
         PreAccept: (0.4, 0.6, 0.75),
@@ -133,7 +133,7 @@ RIVALS: Final = Temper(
 )
 """Two commands that few replicas have seen, and two recoveries that meet (S3 to S8, S45)."""
 
-RELAPSE: Final = Temper(
+RELAPSE: Final = WalkProfile(
     name="relapse",
     losses={
         PreAccept: (0.0, 0.3),
@@ -153,7 +153,7 @@ RELAPSE: Final = Temper(
 )
 """A replica dies right behind its answer, and is then asked for what it has just ruled out (S14, S30)."""
 
-AGED: Final = Temper(
+AGED: Final = WalkProfile(
     name="aged",
     losses={
         PreAccept: (0.0, 0.3),
@@ -176,7 +176,7 @@ AGED: Final = Temper(
 """Checkpoints execute, and what they replace is forgotten and deleted while old messages are still on their way (S39,
 S53 to S58)."""
 
-DISORDER: Final = Temper(
+DISORDER: Final = WalkProfile(
     name="disorder",
     losses={
         PreAccept: (0.0, 0.0, 0.3),
@@ -197,7 +197,7 @@ DISORDER: Final = Temper(
 )
 """Most replicas register all commands, in differing orders, and few hear the answers."""
 
-STANDOFF: Final = Temper(
+STANDOFF: Final = WalkProfile(
     name="standoff",
     losses={
         PreAccept: (0.5,),
@@ -217,12 +217,12 @@ STANDOFF: Final = Temper(
 )
 """Recoveries wait for competitors, until a decision (W1, W2), more evidence (W3) or a new ballot (W6) ends the wait."""
 
-TEMPERS: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
+PROFILES: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
 
 
-def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False) -> Temper:
+def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False) -> WalkProfile:
     """Return the temper of a walk: the one of this name, or a random one."""
     if name == STANDOFF.name:
         return STANDOFF
-    tempers = (*TEMPERS, DISORDER, DISORDER, DISORDER) if has_kinds else TEMPERS
-    return rng.choice([temper for temper in tempers if name in (None, temper.name)])
+    profiles = (*PROFILES, DISORDER, DISORDER, DISORDER) if has_kinds else PROFILES
+    return rng.choice([profile for profile in profiles if name in (None, profile.name)])

@@ -9,11 +9,11 @@ from itertools import combinations
 from typing import Final
 
 from epaxos.command import HEADER, Batch, Entry
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import KINDS
-from epaxos.packing import conflicting, encode_run
+from epaxos.packing import conflicting, pack_commands
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, VOTED, Plan
 
 _SECRET: Final = bytes(16)
@@ -50,7 +50,7 @@ class Scope:
     def batches(self) -> tuple[Batch, ...]:
         """The payload of each command."""
         return tuple(
-            Batch.of(BatchNumber(lane, 1, number), _run(key, number), int(key == CHECKPOINT))
+            Batch.of(BatchNumber(lane, 1, number), _packed(key, number), int(key == CHECKPOINT))
             for number, (lane, key) in enumerate(self.commands, 1)
         )
 
@@ -81,10 +81,10 @@ class Scope:
         return frozenset(found | {(b, a) for a, b in found})
 
 
-def _run(key: str, number: int) -> bytes:
+def _packed(key: str, number: int) -> bytes:
     if key == CHECKPOINT:
-        return CHECKPOINT_RUN
-    return encode_run(_SECRET, [(Entry(Op.APPEND, 0, key.encode(), b"%d" % number),)])
+        return PACKED_CHECKPOINT
+    return pack_commands(_SECRET, [(Entry(Op.APPEND, 0, key.encode(), b"%d" % number),)])
 
 
 def slots(lane: ReplicaId, count: int) -> list[InstanceId]:

@@ -147,20 +147,20 @@ class Site:
     """One replica. `take` changes it, so `copy` it first to keep the old state."""
 
     __slots__ = (
-        "me",
-        "n",
-        "core",
-        "limits",
-        "slow_disk",
-        "mortal",
         "asked",
+        "core",
+        "durable",
+        "held",
+        "limits",
         "log",
+        "me",
+        "mortal",
+        "n",
         "protocol",
         "saves",
-        "held",
-        "urgent",
-        "durable",
+        "slow_disk",
         "timers",
+        "urgent",
     )
 
     def __init__(
@@ -208,19 +208,19 @@ class Site:
     def copy(self) -> Site:
         """Return the same replica, to change on its own."""
         kind = type(self)
-        twin = kind.__new__(kind)
+        clone = kind.__new__(kind)
         for name in (*Site.__slots__, *(kind.__slots__ if kind is not Site else ())):
-            setattr(twin, name, getattr(self, name))
-        twin.log = _Records(self.log.records.copy())
-        twin.protocol = self.protocol.copy(twin.log)
-        return twin
+            setattr(clone, name, getattr(self, name))
+        clone.log = _Records(self.log.records.copy())
+        clone.protocol = self.protocol.copy(clone.log)
+        return clone
 
     def digest(self) -> bytes:
         """Return a hash that is equal for replicas that answer everything alike."""
         rest: list[object] = [self.me, sorted(map(repr, self.timers))]
         if self.slow_disk or self.mortal:
-            rest.append([(save.mark - self.durable, save.urgent) for save in self.saves if self.slow_disk])
-            rest.append([(mark - self.durable, target, what) for mark, target, what in self.held])
+            rest.append([(save.write_seq - self.durable, save.urgent) for save in self.saves if self.slow_disk])
+            rest.append([(write_seq - self.durable, target, what) for write_seq, target, what in self.held])
         if self.mortal:
             rest.append([(save.puts, save.drops, save.urgent) for save in self.saves])
             rest.append(sorted(self.log.records.items()))
@@ -244,7 +244,7 @@ class Site:
             case Resend():
                 effects = self.protocol.resend(NOW)
             case Sync():
-                return self._sync(self.saves[0].mark)
+                return self._sync(self.saves[0].write_seq)
             case Crash(keep):
                 self._store(self.saves[:keep])
                 return self._begin()
@@ -263,14 +263,14 @@ class Site:
             case Save():
                 self.saves = *self.saves, effect
                 if effect.urgent:
-                    self.urgent = effect.mark
+                    self.urgent = effect.write_seq
             case Send(peers=peers, message=message, after=after):
                 short = isinstance(message, Commit) and message.payload is None
                 if not (short and self.asked):  # the whole one is sent as well
                     return self._hold(after, [*((peer, message) for peer in peers), *self._own_answer(message)])
             case Decide(id=id_, payload=payload, order=tuple() as dep, after=after):
-                mark = self._hold(after, [(OUTSIDE, Decided(id_, payload, dep))])
-                return mark + self._tell_all(id_) if self.asked else mark
+                write_seq = self._hold(after, [(OUTSIDE, Decided(id_, payload, dep))])
+                return write_seq + self._tell_all(id_) if self.asked else write_seq
             case Note(event="fast_commit", id=InstanceId() as id_):
                 instance = self.protocol.state.live[id_]
                 return [] if instance.kind else self._hold(NEWEST, [(OUTSIDE, FastCommit(id_, instance.dep))])
@@ -298,10 +298,10 @@ class Site:
         return [one for effects in answers for effect in effects for one in self._effect(effect)]
 
     def _hold(self, after: int, what: list[Said]) -> list[Said]:
-        mark = self.urgent if after == NEWEST else after
-        if mark <= self.durable:
+        write_seq = self.urgent if after == NEWEST else after
+        if write_seq <= self.durable:
             return what
-        self.held = *self.held, *((mark, *one) for one in what)
+        self.held = *self.held, *((write_seq, *one) for one in what)
         return []
 
     # -- the disk
@@ -313,11 +313,11 @@ class Site:
                 self.log.records.pop(key, None)
 
     def _sync(self, upto: int) -> list[Said]:
-        done = tuple(save for save in self.saves if save.mark <= upto)
+        done = tuple(save for save in self.saves if save.write_seq <= upto)
         self._store(done)
         self.saves = self.saves[len(done) :]
         self.durable = upto
-        said: list[Said] = [(target, what) for mark, target, what in self.held if mark <= upto]
+        said: list[Said] = [(target, what) for write_seq, target, what in self.held if write_seq <= upto]
         self.held = tuple(one for one in self.held if one[0] > upto)
         return said + self._carry_out(self.protocol.step(NOW, Durable(mark=upto)))
 
@@ -330,6 +330,6 @@ class Site:
             self.timers = frozenset(timer for timer in self.timers if self._after(timer) != before)
 
     def _after(self, timer: Timer) -> bytes:
-        twin = self.protocol.copy(self.log)
-        twin.step(NOW, Wake(timer=timer))
-        return twin.digest()
+        clone = self.protocol.copy(self.log)
+        clone.step(NOW, Wake(timer=timer))
+        return clone.digest()

@@ -14,8 +14,8 @@ from epaxos.messages import Message
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.messages import AcceptOK, Nack, PreAcceptOK
 from epaxos.protocols.epaxos.state import Phase
-from epaxos.testing.model.keeping import KeepingSite
-from epaxos.testing.model.laws import Broken, check_step
+from epaxos.testing.model.holding import HoldingSite
+from epaxos.testing.model.invariants import Broken, check_step
 from epaxos.testing.model.scope import Scope
 from epaxos.testing.model.site import Deliver, Event, Fire, Recover, Site, Sync, What
 
@@ -59,7 +59,7 @@ class Table:
         """Return a replica with an empty disk, after its Start."""
         scope = self.scope
         if scope.checkpoints:
-            return self._number(KeepingSite(me, scope.n))
+            return self._number(HoldingSite(me, scope.n))
         return self._number(
             Site(me, scope.n, slow_disk=scope.slow_disk, mortal=scope.restarts > 0, asked=True, core=scope.core)
         )
@@ -99,9 +99,9 @@ class Table:
         """Return the same replica, which will not crash any more."""
         found = self._immortal.get(local)
         if found is None:
-            twin = self.sites[local].copy()
-            twin.mortal = False
-            found = self._immortal[local] = self._number(twin)
+            clone = self.sites[local].copy()
+            clone.mortal = False
+            found = self._immortal[local] = self._number(clone)
         return found
 
     def _make(self, local: int, event: Event) -> Step:

@@ -26,7 +26,7 @@ from epaxos.protocols.epaxos import messages
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bitmap
 from epaxos.protocols.epaxos.state import Phase
 from epaxos.testing.model.executing import ExecutingSite, Moments
-from epaxos.testing.model.laws import Broken, Facts, Judge, check_restart
+from epaxos.testing.model.invariants import Broken, Facts, Judge, check_restart
 from epaxos.testing.model.rates import DISORDER, STANDOFF, draw
 from epaxos.testing.model.scope import CHECKPOINT, Scope
 from epaxos.testing.model.site import Crash, Deliver, Event, Fire, Move, Recover, Resend, Submit, Sync, What
@@ -101,7 +101,7 @@ class Walker:
     """Makes the walks of one scope, one after the other."""
 
     def __init__(
-        self, n: int, seed: int, *, inside: bool = True, temper: str | None = None, is_classic: bool = False
+        self, n: int, seed: int, *, inside: bool = True, profile: str | None = None, is_classic: bool = False
     ) -> None:
         """Without `inside` a walk fails only by what a user could notice: agreement, visibility, order, liveness.
 
@@ -112,7 +112,7 @@ class Walker:
         self.scope = walking_scope(n)
         self.seed = seed
         self.inside = inside
-        self.temper = temper
+        self.profile = profile
         self.judge = Judge(self.scope, inside=inside)
 
     def run(self, first: int, count: int) -> Summary:
@@ -124,7 +124,7 @@ class Walker:
                 walk.go(summary.decided)
             except AssertionError as error:
                 broken = error if isinstance(error, Broken) else Broken("assertion", str(error))
-                if self.inside or broken.law != "assertion":
+                if self.inside or broken.invariant != "assertion":
                     summary.violation, summary.number = broken, number
                     summary.way, summary.slow_disk = tuple(walk.way), walk.slow_disk
             summary.walks += 1
@@ -172,13 +172,13 @@ class Walk:
         self.rng = rng = random.Random(walker.seed << 40 | number)
         self.slow_disk = rng.random() < _SLOW_DISKS
         moments: Moments = {}
-        self.has_kinds = walker.temper == DISORDER.name or (bool(number % 2) and not walker.is_classic)
+        self.has_kinds = walker.profile == DISORDER.name or (bool(number % 2) and not walker.is_classic)
         self.core = self._majority() if self.has_kinds and rng.random() < _CORES else 0
-        is_standoff = walker.temper is None and number % _STANDOFFS == _STANDOFFS - 2  # an even one, without kinds
-        self.temper = temper = draw(rng, STANDOFF.name if is_standoff else walker.temper, has_kinds=self.has_kinds)
+        is_standoff = walker.profile is None and number % _STANDOFFS == _STANDOFFS - 2  # an even one, without kinds
+        self.profile = profile = draw(rng, STANDOFF.name if is_standoff else walker.profile, has_kinds=self.has_kinds)
         limits = INTERNAL_LIMITS
-        if temper.competitors:
-            limits = limits._replace(competitors=rng.choice(temper.competitors))
+        if profile.competitors:
+            limits = limits._replace(competitors=rng.choice(profile.competitors))
         self.sites = [
             ExecutingSite(i, self.n, slow_disk=self.slow_disk, moments=moments, core=self.core, limits=limits)
             for i in range(self.n)
@@ -188,25 +188,25 @@ class Walk:
         """(source, target, message)"""
         self.said: list[list[What]] = [[] for _ in range(self.n)]
         self.silent: set[int] = set()
-        self.recoveries = rng.choice(temper.recoveries)
+        self.recoveries = rng.choice(profile.recoveries)
         self.recovered = self.restarted = 0
-        self.crashing = rng.randrange(self.n) if rng.random() < temper.crash else None
-        self.fatal = rng.choice(temper.fatal) if temper.fatal else None
+        self.crashing = rng.randrange(self.n) if rng.random() < profile.crash else None
+        self.fatal = rng.choice(profile.fatal) if profile.fatal else None
         """`crashing` dies behind its first message of this type."""
         self.submits = self._plan()
         self.coordinators = [lane for lane, _ in self.submits]
-        self.victim = self.coordinators[0] if rng.random() < temper.one_victim else None
+        self.victim = self.coordinators[0] if rng.random() < profile.one_victim else None
         """The lane whose ids are recovered, if it is always the same."""
         self.silences = {
             rng.randrange(2, 40): lane
             for lane in self.coordinators[: (self.n - 1) // 2]
-            if rng.random() < temper.silence
+            if rng.random() < profile.silence
         }
         """Move -> the replica that falls silent before it."""
-        self.brisk = rng.random() < temper.brisk
-        self.alone, self.eager = rng.choice(temper.alone), rng.choice(temper.eager)
-        self.duplicate = rng.choice(temper.duplicate)
-        self.recoverers = rng.sample(range(self.n), self.n if temper.is_cut_off else rng.choice((1, 2, 3, self.n)))
+        self.brisk = rng.random() < profile.brisk
+        self.alone, self.eager = rng.choice(profile.alone), rng.choice(profile.eager)
+        self.duplicate = rng.choice(profile.duplicate)
+        self.recoverers = rng.sample(range(self.n), self.n if profile.is_cut_off else rng.choice((1, 2, 3, self.n)))
         self.fate: dict[tuple[type, object, int], tuple[float, float]] = {}
         """(kind, id, ballot) -> (rate of loss, chance of coming late)."""
         self.late: list[tuple[int, int, Message]] = []
@@ -218,15 +218,15 @@ class Walk:
 
     def _plan(self) -> list[tuple[int, int]]:
         """Return (replica, which of its batches) of the commands, most of them in conflict."""
-        rng, temper = self.rng, self.temper
-        lanes = rng.sample(range(self.n), rng.choice(temper.commands))
+        rng, profile = self.rng, self.profile
+        lanes = rng.sample(range(self.n), rng.choice(profile.commands))
         plan = [(lane, 0) for lane in lanes]
-        if rng.random() < temper.more:
+        if rng.random() < profile.more:
             plan.append((lanes[0], 1))
-        if rng.random() < temper.more and len(plan) < COMMANDS_MAX:
+        if rng.random() < profile.more and len(plan) < COMMANDS_MAX:
             plan.append((lanes[-1], SUBMITS_MAX))
-        if temper.checkpoints:
-            for lane in rng.sample(range(self.n), rng.choice(temper.checkpoints)):
+        if profile.checkpoints:
+            for lane in rng.sample(range(self.n), rng.choice(profile.checkpoints)):
                 plan.insert(rng.randint(1, len(plan)), (lane, SUBMITS_MAX + 1))
         return plan
 
@@ -304,7 +304,7 @@ class Walk:
         choices = self._recoverable.get(who)
         if choices is None:
             all_ids = self.sites[who].protocol.recoverable()
-            if self.temper.is_cut_off:
+            if self.profile.is_cut_off:
                 all_ids = [id_ for id_ in all_ids if id_.lane != who]
             choices = self._recoverable[who] = [i for i in all_ids if self.victim is None or i.lane == self.victim]
         self.recoveries -= who in self.silent or bool(choices)
@@ -351,14 +351,14 @@ class Walk:
         if self.reckoning:
             self.under_way.append((source, target, message))
             return
-        if self.temper.is_cut_off and isinstance(message, messages.Recover) and message.lane == target:
+        if self.profile.is_cut_off and isinstance(message, messages.Recover) and message.lane == target:
             return
         rng, kind = self.rng, type(message)
         key = kind, getattr(message, "id", None), getattr(message, "ballot", 0)
         fate = self.fate.get(key)
         if fate is None:
-            temper = self.temper
-            lost, late = temper.losses.get(kind, (0.0,)), temper.lates.get(kind, temper.late)
+            profile = self.profile
+            lost, late = profile.losses.get(kind, (0.0,)), profile.lates.get(kind, profile.late)
             fate = self.fate[key] = rng.choice(lost), rng.choice(late)
         if rng.random() >= fate[0]:
             (self.late if rng.random() < fate[1] else self.under_way).append((source, target, message))

@@ -15,7 +15,15 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant
 from epaxos.testing.mutants.engine import ENGINE
 from epaxos.testing.mutants.epaxos import EPAXOS
-from epaxos.testing.mutants.hunt import HUNT_STRIDE, Hunt, hunt, hunts, retold, row, told_under
+from epaxos.testing.mutants.mutation_run import (
+    RUN_STRIDE,
+    MutationRun,
+    as_scenario,
+    row,
+    run_mutant,
+    run_mutants,
+    scenario_under,
+)
 from epaxos.testing.mutants.paxos import PAXOS
 from epaxos.testing.mutants.raft import RAFT
 from epaxos.testing.mutants.reads import READS
@@ -25,7 +33,17 @@ from epaxos.testing.mutants.sessions import SESSIONS
 from epaxos.testing.mutants.vr import VR
 from epaxos.testing.mutants.zab import ZAB
 
-__all__ = ["MUTANTS", "Mutant", "Hunt", "HUNT_STRIDE", "hunt", "hunts", "retold", "row", "told_under"]
+__all__ = [
+    "MUTANTS",
+    "RUN_STRIDE",
+    "Mutant",
+    "MutationRun",
+    "as_scenario",
+    "row",
+    "run_mutant",
+    "run_mutants",
+    "scenario_under",
+]
 
 MUTANTS: Final[tuple[Mutant, ...]] = (
     *EPAXOS,

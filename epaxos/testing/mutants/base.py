@@ -18,7 +18,7 @@ class Mutant:
     """True if the edit is in a pure twin, so the compiled one must not be used."""
     where: Literal["seeds", "walks"] = "seeds"
     """How it is hunted: in seeds of whole engines, or in random walks of the model."""
-    temper: str | None = None
+    profile: str | None = None
     """The temper of its walks, if a mix of all tempers would take too long."""
     inside: bool = False
     """True if it dies by an invariant of the protocol's inside (`Invariant.inside`). What it leads to outside is too

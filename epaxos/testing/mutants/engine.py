@@ -14,9 +14,9 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applier",
-                "        groups, self._unrecorded = self._unrecorded, []\n",
-                "        groups, self._unrecorded = self._unrecorded, []\n"
-                "        groups = [*groups[:-1], groups[-1][: (len(groups[-1]) + 1) // 2]]\n",
+                "        sccs, self._unrecorded = self._unrecorded, []\n",
+                "        sccs, self._unrecorded = self._unrecorded, []\n"
+                "        sccs = [*sccs[:-1], sccs[-1][: (len(sccs[-1]) + 1) // 2]]\n",
             ),
         ),
         quick=True,
@@ -27,8 +27,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applied_log",
-                "[VERSION, groups, voids, replies] if replies else [VERSION, groups, voids]",
-                "[VERSION, groups, [], replies] if replies else [VERSION, groups, []]",
+                "[VERSION, sccs, voids, replies] if replies else [VERSION, sccs, voids]",
+                "[VERSION, sccs, [], replies] if replies else [VERSION, sccs, []]",
             ),
         ),
     ),
@@ -71,8 +71,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applier",
-                "        if self.groups > self._committed:\n            self.execute(batch)\n",
-                "        if self.groups >= self._committed:\n            self.execute(batch)\n",
+                "        if self.sccs > self._committed:\n            self.execute(batch)\n",
+                "        if self.sccs >= self._committed:\n            self.execute(batch)\n",
             ),
         ),
         n=3,
@@ -89,8 +89,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.batching.queue",
-                'piece.fail(Unknown("proposed, and no result before the deadline"))',
-                'piece.fail(Rejected("deadline"))',
+                'slice_.fail(Unknown("proposed, and no result before the deadline"))',
+                'slice_.fail(Rejected("deadline"))',
             ),
         ),
         quick=True,
@@ -141,8 +141,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="a pipelined command does not wait until its conflicting predecessor is decided (S43)",
         edits=(
             (
-                "epaxos.engine.batching.streams",
-                "if conflicting(before.run, run)",
+                "epaxos.engine.batching.connections",
+                "if conflicting(before.packed, packed)",
                 "if False",
             ),
         ),
@@ -153,7 +153,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.snapshot.checkpoints",
-                ".without(id_ for group in later for id_ in group)",
+                ".without(id_ for scc in later for id_ in scc)",
                 "",
             ),
         ),
@@ -162,13 +162,19 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="trusting-the-identity",
         story="records that are missing, older or torn are taken for those that the identity file belongs to",
-        edits=(("epaxos.storage.identity", "    if past is None:\n", '    return ""\n    if past is None:\n'),),
+        edits=(
+            (
+                "epaxos.storage.identity",
+                "    if disk_history is None:\n",
+                '    return ""\n    if disk_history is None:\n',
+            ),
+        ),
         quick=True,
     ),
     Mutant(
         name="trusting-an-old-copy",
         story="a replica goes on although a peer has seen its disk further than it is",
-        edits=(("epaxos.peers.hello", "    if seen is None or past.holds(seen, reached):", "    if True:"),),
+        edits=(("epaxos.peers.hello", "    if seen is None or disk_history.holds(seen, reached):", "    if True:"),),
         quick=True,
     ),
     Mutant(
@@ -222,7 +228,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
             (
                 "epaxos.engine.batching.in_flight",
                 "# its client still waits",
-                "\n                    piece.order += 1 << 32",
+                "\n                    slice_.order += 1 << 32",
             ),
         ),
         n=3,

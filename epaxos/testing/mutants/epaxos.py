@@ -79,16 +79,16 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="a restart deletes records that the log still offers to its consumers",
         edits=(
             (
-                _EPAXOS + "forget",
-                "[VERSION, state.forgotten, self._saved, self._erased]",
-                "[VERSION, state.forgotten, state.deleted, self._erased]",
+                _EPAXOS + "garbage",
+                "[VERSION, state.collected, self._saved, self._erased]",
+                "[VERSION, state.collected, state.compacted, self._erased]",
             ),
         ),
     ),
     Mutant(
         name="a-state-without-its-decisions",
         story="who fetches a state learns nothing of the group that executed last in it",
-        edits=((_EPAXOS + "forget", "in cbor2.loads(memory):", "in cbor2.loads(memory)[:0]:"),),
+        edits=((_EPAXOS + "garbage", "in cbor2.loads(memory):", "in cbor2.loads(memory)[:0]:"),),
     ),
     Mutant(
         name="no-window",
@@ -116,7 +116,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
             ),
         ),
         where="walks",
-        temper="relapse",
+        profile="relapse",
     ),
     Mutant(
         name="forgotten-vote",
@@ -148,7 +148,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="forgotten-before-saving",
         story="an instance leaves memory when it has executed, though the disk does not have its decision yet",
-        edits=((_EPAXOS + "state", "            if instance.mark <= self.durable:\n", "            if True:\n"),),
+        edits=((_EPAXOS + "state", "            if instance.write_seq <= self.durable:\n", "            if True:\n"),),
     ),
     Mutant(
         name="own-vote-at-once",
@@ -156,8 +156,8 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 _EPAXOS + "vote",
-                "    mark = state.save(instance)\n",
-                "    mark = state.save(instance)\n    _count(instance, ballot, instance.nop, dep, state.me)\n",
+                "    write_seq = state.save(instance)\n",
+                "    write_seq = state.save(instance)\n    _count(instance, ballot, instance.nop, dep, state.me)\n",
             ),
         ),
         n=3,
@@ -214,8 +214,8 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.execution.graph",
-                "groups.append(sorted(member.id for member in component))",
-                "groups.append([member.id for member in component])",
+                "sccs.append(sorted(member.id for member in component))",
+                "sccs.append([member.id for member in component])",
             ),
         ),
         pure=True,

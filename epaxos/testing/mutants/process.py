@@ -4,7 +4,7 @@
                          "temper": null, "inside": false, "protocol": "epaxos"}'
 
 Run as a script, so that the edits are in place before anything of `epaxos` is imported. The first violation, or the
-end of the seeds, is printed as one line of JSON. `hunt.py` is the other end.
+end of the seeds, is printed as one line of JSON. `mutation_run.py` is the other end.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def main(argument: str) -> None:
         print(json.dumps({"told": _told(Path(task["scenario"]))}))
         return
     if "retell" in task:
-        print(json.dumps(_retold(task)))
+        print(json.dumps(_as_scenario(task)))
         return
     first, last = task["seeds"]
     seed, violation = _LOOK[task["where"]](task, first, last)
@@ -113,14 +113,14 @@ def _seeds(task: dict[str, Any], first: int, last: int) -> Verdict:
 def _walks(task: dict[str, Any], first: int, last: int) -> Verdict:
     from epaxos.testing.model.walks import Walker
 
-    summary = Walker(task["n"], 0, inside=False, temper=task["temper"], is_classic=True).run(first, last - first + 1)
+    summary = Walker(task["n"], 0, inside=False, profile=task["temper"], is_classic=True).run(first, last - first + 1)
     return summary.number, None if summary.violation is None else str(summary.violation)
 
 
 _LOOK: Final = {"seeds": _seeds, "walks": _walks}
 
 
-def _retold(task: dict[str, Any]) -> dict[str, str]:
+def _as_scenario(task: dict[str, Any]) -> dict[str, str]:
     from epaxos.testing.scenarios.arguments import ScenarioError
 
     try:
@@ -130,18 +130,18 @@ def _retold(task: dict[str, Any]) -> dict[str, str]:
 
 
 def _retold_seed(task: dict[str, Any], seed: int) -> str:
-    from epaxos.testing.scenarios.from_seed import retold
+    from epaxos.testing.scenarios.from_seed import as_scenario
     from epaxos.testing.sim.shrinking import shrink
 
     play = _play(task)
-    return retold(shrink(seed, protocol=task["protocol"], n=task["n"], play=play), play=play)
+    return as_scenario(shrink(seed, protocol=task["protocol"], n=task["n"], play=play), play=play)
 
 
 def _retold_walk(task: dict[str, Any], number: int) -> str:
     from epaxos.testing.model.counterexample import scenario
     from epaxos.testing.model.walks import Walker
 
-    found = Walker(task["n"], 0, inside=False, temper=task["temper"], is_classic=True).run(number, 1)
+    found = Walker(task["n"], 0, inside=False, profile=task["temper"], is_classic=True).run(number, 1)
     assert found.violation is not None
     where = f"walk {number} of {task['n']} replicas"
     return scenario(task["n"], found.way, found.violation, slow_disk=found.slow_disk, where=where)

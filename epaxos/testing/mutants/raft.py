@@ -124,7 +124,7 @@ RAFT: Final[tuple[Mutant, ...]] = (
         "raft-no-stickiness",
         "a replica that misses its leader begins a term without PreVote, and others vote while their leader is alive",
         ("elect", "pre=not is_invited", "pre=False"),
-        ("elect", "if message.term > state.term and not message.transfer and self._leader_lives():", "if False:"),
+        ("elect", "if message.term > state.term and not message.transfer and self._leader_is_alive():", "if False:"),
         quick=True,
         inside=True,
     ),
@@ -168,7 +168,11 @@ RAFT: Final[tuple[Mutant, ...]] = (
     of_leader(
         "raft-deletes-what-is-read",
         "the log begins later at once, and after a power cut the engine still gives consumers what was before",
-        ("leader.protocol", "max(self.state.unread, event.floor)\n", "event.floor\n        self.state.shorten(0)\n"),
+        (
+            "leader.protocol",
+            "max(self.state.unread, event.low_watermark)\n",
+            "event.low_watermark\n        self.state.shorten(0)\n",
+        ),
         n=3,
     ),
     of_leader(

@@ -7,7 +7,7 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant
 
 _READS: Final = "epaxos.protocols.epaxos.reads"
-_STREAMS: Final = "epaxos.engine.batching.streams"
+_CONNECTIONS: Final = "epaxos.engine.batching.connections"
 
 
 def _bug(name: str, story: str, edit: tuple[str, str, str], n: int = 3) -> Mutant:
@@ -33,21 +33,21 @@ READS: Final[tuple[Mutant, ...]] = (
     _bug(
         "write-overtakes-a-read",
         "a write does not wait for an unlogged read of its connection",
-        (_STREAMS, "if proposed.kind & kind & READS:", "if proposed.kind & READS:"),
+        (_CONNECTIONS, "if proposed.kind & kind & READS:", "if proposed.kind & READS:"),
     ),
     _bug(
         "reads-in-any-order",
         "an unlogged read is answered before an earlier read of its connection",
-        ("epaxos.engine.batching.in_flight", "self.streams.deferred(proposed)", "[]"),
+        ("epaxos.engine.batching.in_flight", "self.connections.deferred(proposed)", "[]"),
     ),
     _bug(
         "logged-reads-in-any-order",
         "a logged read is proposed while an earlier read of its connection is unanswered",
-        (_STREAMS, "piece.run if kind & READS else exclusive_run(piece.run)", "piece.run"),
+        (_CONNECTIONS, "slice_.packed if kind & READS else as_exclusive(slice_.packed)", "slice_.packed"),
     ),
     _bug(
         "stale-before-its-write",
         "a stale read is answered before an earlier command of its connection",
-        ("epaxos.engine.apply.stale_reads", "if self._streams.is_behind(piece):", "if False:"),
+        ("epaxos.engine.apply.stale_reads", "if self._connections.is_behind(slice_):", "if False:"),
     ),
 )

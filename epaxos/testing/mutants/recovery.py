@@ -38,7 +38,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             ),
         ),
         where="walks",
-        temper="duel",
+        profile="duel",
         n=3,
     ),
     Mutant(
@@ -52,14 +52,14 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             ),
         ),
         where="walks",
-        temper="duel",
+        profile="duel",
     ),
     Mutant(
         name="oldest-vote",
         story="a recovery repeats the vote of the lowest ballot, not of the highest (R1)",
         edits=((_EPAXOS + "recovery.verdict", "max(voted, key=", "min(voted, key="),),
         where="walks",
-        temper="duel",
+        profile="duel",
     ),
     Mutant(
         name="validate-without-registering",
@@ -80,7 +80,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="W3 is content with one replica less (S6)",
         edits=((_EPAXOS + "recovery.verdict", "k > state.n - state.quorums.f", "k >= state.n - state.quorums.f"),),
         where="walks",
-        temper="rivals",
+        profile="rivals",
     ),
     Mutant(
         name="whose-coordinator-is-away",
@@ -163,7 +163,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             ),
         ),
         where="walks",
-        temper="medley",
+        profile="medley",
     ),
     Mutant(
         name="any-equal-answers",
@@ -229,7 +229,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         name="a-later-dependency-counts",
         story="a dependency that was decided behind the command stands against it, as a greater number does (B6, S15)",
         edits=(
-            (_EPAXOS + "recovery.validate", "range(max(first, state.forgotten[lane]) + 1, last", "range(1, last"),
+            (_EPAXOS + "recovery.validate", "range(max(first, state.collected[lane]) + 1, last", "range(1, last"),
             (
                 _EPAXOS + "recovery.validate",
                 "if vector is None or covers(vector, id_) or",

@@ -68,7 +68,7 @@ SESSIONS: Final[tuple[Mutant, ...]] = (
             (
                 _TABLE,
                 "if stamp.number in session.executed:",
-                "if stamp.number in session.executed or stamp.number <= session.floor:",
+                "if stamp.number in session.executed or stamp.number <= session.low_watermark:",
             ),
         ),
     ),
@@ -78,8 +78,8 @@ SESSIONS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applier",
-                "                yield group, self.commands\n",
-                "                yield group, self.commands\n"
+                "                yield scc, self.commands\n",
+                "                yield scc, self.commands\n"
                 "        for session in self.sessions._sessions.values():\n"
                 "            session.executed = NumberSet()\n",
             ),

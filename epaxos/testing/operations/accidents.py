@@ -24,9 +24,9 @@ class _Accident(trio.abc.Instrument):
         self._steps = round(2 ** world.rng.uniform(4, 11))
         self._writes = world.rng.choice([1, 1, 1, 2, 2, 3, 5, 8, 100])
 
-    def written(self, host: Host, group: WriteBatch) -> None:
+    def written(self, host: Host, batch: WriteBatch) -> None:
         """Count the records that have addresses. Few steps fall between the proposal of a Stop and its epoch."""
-        if self._steps > 0 and any(b":%d" % host.peer.port in value for _, value in group.puts):
+        if self._steps > 0 and any(b":%d" % host.peer.port in value for _, value in batch.puts):
             self._writes -= 1
             if not self._writes:
                 self._steps = self._world.rng.choice([1, 5, 20])

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from epaxos.command import LAST_VERSION, MAX_KEY_BYTES, MAX_RUN_BYTES, Batch
+from epaxos.command import LAST_VERSION, MAX_KEY_BYTES, MAX_PACKED_BYTES, Batch
 from epaxos.ids import BatchNumber
 from epaxos.kv.parse import items
 from epaxos.kv.parse.commands import plan
-from epaxos.packing import SECRET_BYTES, encode_run
+from epaxos.packing import SECRET_BYTES, pack_commands
 from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations import backups, mishaps
 from epaxos.testing.operations.hosts import Host
@@ -52,8 +52,10 @@ def _add_key(world: World, host: Host) -> None:
     """Apply a command behind the back of the log."""
     assert host.replica is not None and host.replica.machine is not None
     world.tell(f"damaged memory: {host}")
-    command = plan([b"SET", DAMAGE.encode(), b"1"], items.ParseLimits(MAX_KEY_BYTES, MAX_RUN_BYTES, 1, MAX_RUN_BYTES))
+    command = plan(
+        [b"SET", DAMAGE.encode(), b"1"], items.ParseLimits(MAX_KEY_BYTES, MAX_PACKED_BYTES, 1, MAX_PACKED_BYTES)
+    )
     assert not isinstance(command, items.Refused | items.Blocking | items.Local | items.Foreign)
-    run = encode_run(bytes(SECRET_BYTES), [command])
-    host.replica.machine.apply_batch(Batch.of(BatchNumber(0, 0, 0), run, time_ms=1, version=LAST_VERSION), [1])
+    packed = pack_commands(bytes(SECRET_BYTES), [command])
+    host.replica.machine.apply_batch(Batch.of(BatchNumber(0, 0, 0), packed, time_ms=1, version=LAST_VERSION), [1])
     host.replica.may_fail = True

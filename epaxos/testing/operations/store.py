@@ -42,11 +42,11 @@ class DirectoryStore(VirtualStore):
         """As `LiveStore.reached`."""
         return self._earlier + self._disk.reached
 
-    def write(self, group: WriteBatch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         """As `Store.write`."""
-        super().write(group)
+        super().write(batch)
         if self._process.host.on_write is not None:
-            self._process.host.on_write(group)
+            self._process.host.on_write(batch)
 
     def close(self) -> None:
         """As `Store.close`. A killed process loses the groups that were not durable."""

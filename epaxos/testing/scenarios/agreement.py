@@ -20,102 +20,102 @@ from epaxos.testing.scenarios.narrator import Narrator
 _K = TypeVar("_K", bound=Hashable)
 
 
-def report(told: Narrator) -> list[str]:
+def report(narrator: Narrator) -> list[str]:
     """Return decisions, orders and states, one a line, and at the end what is wrong with them, or `agreed`."""
-    wrong = [*_two_decisions(told), *_unordered(told), *_two_orders(told)]
-    return [*_decisions(told), *_orders(told), *_states(told), *(wrong or ["agreed"])]
+    wrong = [*_two_decisions(narrator), *_unordered(narrator), *_two_orders(narrator)]
+    return [*_decisions(narrator), *_orders(narrator), *_states(narrator), *(wrong or ["agreed"])]
 
 
-def _decisions(told: Narrator) -> Iterator[str]:
-    words = told.words
-    for id_, values in sorted(told.cluster.decided.items()):
+def _decisions(narrator: Narrator) -> Iterator[str]:
+    words = narrator.words
+    for id_, values in sorted(narrator.cluster.decided.items()):
         for (payload, order), sites in values.items():
             where = f"at {words.replicas(sites)}"
-            voters = set(map(site_of, told.cluster.configurations[id_.epoch].voters))
+            voters = set(map(site_of, narrator.cluster.configurations[id_.epoch].voters))
             rest = voters - {site for sites in values.values() for site in sites}
             unknown = f", not at {words.replicas(rest)}" if rest else ""
-            yield f"{told.id(id_)} is {words.payload(payload)}{_order(told, id_, order)} {where}{unknown}"
+            yield f"{narrator.id(id_)} is {words.payload(payload)}{_order(narrator, id_, order)} {where}{unknown}"
 
 
-def _order(told: Narrator, id_: InstanceId, order: Order) -> str:
-    return "" if isinstance(order, int) else f" dep={told.words_of(id_.epoch).vector(order)}"
+def _order(narrator: Narrator, id_: InstanceId, order: Order) -> str:
+    return "" if isinstance(order, int) else f" dep={narrator.words_of(id_.epoch).vector(order)}"
 
 
-def _grouped(told: Narrator, value: Callable[[ReplicaId], _K]) -> dict[_K, list[ReplicaId]]:
+def _grouped(narrator: Narrator, value: Callable[[ReplicaId], _K]) -> dict[_K, list[ReplicaId]]:
     """Return the running replicas by a value."""
     found: dict[_K, list[ReplicaId]] = {}
-    for i, site in enumerate(told.cluster.sites):
+    for i, site in enumerate(narrator.cluster.sites):
         if site.up:
             found.setdefault(value(i), []).append(i)
     return found
 
 
-def _ran(told: Narrator, i: ReplicaId) -> tuple[InstanceId, ...]:
-    return tuple(id_ for group in told.cluster.sites[i].groups for id_ in group)
+def _ran(narrator: Narrator, i: ReplicaId) -> tuple[InstanceId, ...]:
+    return tuple(id_ for scc in narrator.cluster.sites[i].sccs for id_ in scc)
 
 
-def _orders(told: Narrator) -> Iterator[str]:
-    for ids, sites in _grouped(told, lambda i: _ran(told, i)).items():
-        yield f"order {' '.join(map(told.id, ids)) or '(nothing)'} at {told.words.replicas(sites)}"
+def _orders(narrator: Narrator) -> Iterator[str]:
+    for ids, sites in _grouped(narrator, lambda i: _ran(narrator, i)).items():
+        yield f"order {' '.join(map(narrator.id, ids)) or '(nothing)'} at {narrator.words.replicas(sites)}"
 
 
 def _shown(value: Value) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
-def _states(told: Narrator) -> Iterator[str]:
+def _states(narrator: Narrator) -> Iterator[str]:
     def state(i: ReplicaId) -> str:
-        values, *_ = load_records(told.cluster.sites[i].machine.save())
+        values, *_ = load_records(narrator.cluster.sites[i].machine.save())
         return " ".join(f"{key.decode()}={_shown(value)}" for key, value in sorted(values.items())) or "(empty)"
 
-    for text, sites in _grouped(told, state).items():
-        yield f"state {text} at {told.words.replicas(sites)}"
+    for text, sites in _grouped(narrator, state).items():
+        yield f"state {text} at {narrator.words.replicas(sites)}"
 
 
 # ------------------------------------------------------------------------------------------------------ what is wrong
 
 
-def _two_decisions(told: Narrator) -> Iterator[str]:
-    for id_, values in sorted(told.cluster.decided.items()):
+def _two_decisions(narrator: Narrator) -> Iterator[str]:
+    for id_, values in sorted(narrator.cluster.decided.items()):
         if len(values) > 1:
-            yield f"WRONG: {told.id(id_)} was decided in {len(values)} ways"
+            yield f"WRONG: {narrator.id(id_)} was decided in {len(values)} ways"
 
 
-def _conflict(told: Narrator, a: InstanceId, b: InstanceId) -> bool:
-    (x, _), (y, _) = next(iter(told.cluster.decided[a])), next(iter(told.cluster.decided[b]))
+def _conflict(narrator: Narrator, a: InstanceId, b: InstanceId) -> bool:
+    (x, _), (y, _) = next(iter(narrator.cluster.decided[a])), next(iter(narrator.cluster.decided[b]))
     if a.epoch != b.epoch or not isinstance(x, Batch) or not isinstance(y, Batch):
         return False
     return conflicting(x.data, y.data, HEADER.size, HEADER.size)
 
 
-def _checkpoints(told: Narrator, epoch: int) -> dict[InstanceId, Vector]:
+def _checkpoints(narrator: Narrator, epoch: int) -> dict[InstanceId, Vector]:
     """Return the dependencies of the decided checkpoints of an epoch."""
     return {
         id_: order
-        for id_, values in told.cluster.decided.items()
+        for id_, values in narrator.cluster.decided.items()
         for payload, order in values
         if id_.epoch == epoch and isinstance(payload, Batch) and is_checkpoint(payload) and isinstance(order, tuple)
     }
 
 
-def _unordered(told: Narrator) -> Iterator[str]:
+def _unordered(narrator: Narrator) -> Iterator[str]:
     """Yield pairs of decided ids that conflict without a dependency, also through checkpoints (I9)."""
-    decided = sorted(told.cluster.decided.items())
-    checkpoints = {epoch: _checkpoints(told, epoch) for epoch in {id_.epoch for id_, _ in decided}}
+    decided = sorted(narrator.cluster.decided.items())
+    checkpoints = {epoch: _checkpoints(narrator, epoch) for epoch in {id_.epoch for id_, _ in decided}}
     for (a, a_values), (b, b_values) in combinations(decided, 2):
         for x, x_order in a_values:
             for y, y_order in b_values:
                 if a.epoch != b.epoch or NOP in (x, y) or isinstance(x_order, int) or isinstance(y_order, int):
                     continue
                 is_ordered = depends(x_order, b, checkpoints[a.epoch]) or depends(y_order, a, checkpoints[a.epoch])
-                if not is_ordered and _conflict(told, a, b):
-                    yield f"WRONG: {told.id(a)} and {told.id(b)} conflict, and neither depends on the other"
+                if not is_ordered and _conflict(narrator, a, b):
+                    yield f"WRONG: {narrator.id(a)} and {narrator.id(b)} conflict, and neither depends on the other"
 
 
-def _two_orders(told: Narrator) -> Iterator[str]:
+def _two_orders(narrator: Narrator) -> Iterator[str]:
     """Yield conflicting ids that ran in different orders."""
-    places = {i: {id_: at for at, id_ in enumerate(_ran(told, i))} for i in range(told.cluster.n)}
-    for a, b in combinations(sorted(told.cluster.decided), 2):
+    places = {i: {id_: at for at, id_ in enumerate(_ran(narrator, i))} for i in range(narrator.cluster.n)}
+    for a, b in combinations(sorted(narrator.cluster.decided), 2):
         orders = {at[a] < at[b] for at in places.values() if a in at and b in at}
-        if len(orders) > 1 and _conflict(told, a, b):
-            yield f"WRONG: {told.id(a)} and {told.id(b)} ran in both orders"
+        if len(orders) > 1 and _conflict(narrator, a, b):
+            yield f"WRONG: {narrator.id(a)} and {narrator.id(b)} ran in both orders"

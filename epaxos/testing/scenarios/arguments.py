@@ -12,7 +12,7 @@ from epaxos.errors import EpaxosError, ProtocolError
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
-from epaxos.packing import check_run
+from epaxos.packing import check_packed
 from epaxos.protocols.registry import all_messages
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import LETTERS, Flight, InEpoch
@@ -33,10 +33,10 @@ class ScenarioError(EpaxosError):
 class Words:
     """The words of one command, taken one by one."""
 
-    def __init__(self, told: Narrator, words: Sequence[str], options: Sequence[str]) -> None:
+    def __init__(self, narrator: Narrator, words: Sequence[str], options: Sequence[str]) -> None:
         """`options` are the keys that may stand anywhere as `key=value`."""
-        self._told = told
-        self._n = told.cluster.n
+        self._told = narrator
+        self._n = narrator.cluster.n
         self.options: dict[str, str] = {}
         self._rest: list[str] = []
         for word in words:
@@ -166,14 +166,14 @@ def parsed(words: Sequence[str]) -> Command:
     return found.first if isinstance(found, Blocking) else found
 
 
-def run_of(text: str) -> bytes:
+def packed_of(text: str) -> bytes:
     """Return a run from hexadecimal digits."""
     try:
-        run = bytes.fromhex(text)
-        check_run(run)
+        packed = bytes.fromhex(text)
+        check_packed(packed)
     except (ValueError, ProtocolError) as error:
         raise ScenarioError(f"run={text} is no run: {error}") from None
-    return run
+    return packed
 
 
 def duration_us(text: str) -> int:
@@ -192,7 +192,7 @@ def number(key: str, text: str, low: int, high: int) -> int:
     return int(text)
 
 
-def fitting(told: Narrator, words: Words, *, once: bool = False) -> list[Flight]:
+def fitting(narrator: Narrator, words: Words, *, once: bool = False) -> list[Flight]:
     """Return the messages in flight that match FROM->TO [KIND [WORD…]].
 
     Each further word must stand in the message as `flights` shows it. With `once`, return the oldest of every link. A
@@ -206,13 +206,13 @@ def fitting(told: Narrator, words: Words, *, once: bool = False) -> list[Flight]
         del wanted[0]
     found = [
         flight
-        for flight in told.cluster.flights
-        if (flight.source, flight.target) in links and has_words(told.text(flight), wanted)
+        for flight in narrator.cluster.flights
+        if (flight.source, flight.target) in links and has_words(narrator.text(flight), wanted)
     ]
     if not once:
         return found
     oldest: dict[tuple[ReplicaId, ReplicaId], Flight] = {}
-    for flight in sorted(found, key=lambda flight: told.text(flight).split() != wanted):
+    for flight in sorted(found, key=lambda flight: narrator.text(flight).split() != wanted):
         oldest.setdefault((flight.source, flight.target), flight)
     return list(oldest.values())
 
@@ -223,11 +223,11 @@ def has_words(message: str, wanted: Sequence[str]) -> bool:
     return all(wanted.count(word) <= words.count(word) for word in wanted)
 
 
-def under_way(told: Narrator, words: Words, *, once: bool = False) -> list[Flight]:
+def under_way(narrator: Narrator, words: Words, *, once: bool = False) -> list[Flight]:
     """As `fitting`. Raises ScenarioError if there is none."""
-    found = fitting(told, words, once=once)
+    found = fitting(narrator, words, once=once)
     if not found:
-        there = "; ".join(told.messages(told.cluster.flights))
+        there = "; ".join(narrator.messages(narrator.cluster.flights))
         raise ScenarioError(f"no such message is under way; there are: {there or 'none'}")
     return found
 
@@ -248,4 +248,4 @@ class Verb(NamedTuple):
     """A command and the function that runs it."""
 
     usage: Usage
-    run: Run
+    packed: Run

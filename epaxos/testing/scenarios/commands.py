@@ -12,17 +12,17 @@ from typing import Any, Final
 
 from epaxos.command import MAX_ENTRIES, READ, Command
 from epaxos.engine.batching.pressure import MemoryFull
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import Backlog, Clock, Limits
 from epaxos.errors import Rejected
 from epaxos.ids import ReplicaId
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import PeerDown, PeerUp, Protocol, Rtt, Timer
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
-from epaxos.sessions.stamps import Ended, Stamp, end_run, open_run, stamped
+from epaxos.sessions.stamps import Ended, Stamp, pack_end, pack_open, stamped
 from epaxos.testing.byhand import FOREVER_US, LETTERS, RETRY_US, SECRET, Flight
-from epaxos.testing.events import DiskRoom
+from epaxos.testing.events import DiskSpace
 from epaxos.testing.scenarios import agreement, epochs, scheduling, snapshots
 from epaxos.testing.scenarios.arguments import (
     ScenarioError,
@@ -32,7 +32,7 @@ from epaxos.testing.scenarios.arguments import (
     duration_us,
     fitting,
     number,
-    run_of,
+    packed_of,
     under_way,
 )
 from epaxos.testing.scenarios.narrator import NOTHING, Narrator
@@ -45,260 +45,284 @@ def _option(words: Words, key: str, low: int, high: int, default: int) -> int:
     return number(key, words.options[key], low, high) if key in words.options else default
 
 
-def _submit(told: Narrator, words: Words) -> Iterator[str]:
+def _submit(narrator: Narrator, words: Words) -> Iterator[str]:
     site, name = words.up(), words.name()
-    stream = _option(words, "stream", 0, 1 << 32, len(told.submissions) + 1)
+    connection_id = _option(words, "stream", 0, 1 << 32, len(narrator.submissions) + 1)
     timeout_us = duration_us(words.options["timeout"]) if "timeout" in words.options else FOREVER_US
-    run = run_of(words.options["run"]) if "run" in words.options else encode_run(SECRET, [_command(told, words)])
-    yield from _handed_in(told, site, name, lambda: told.submit(site, name, run, stream=stream, timeout_us=timeout_us))
+    packed = (
+        packed_of(words.options["run"])
+        if "run" in words.options
+        else pack_commands(SECRET, [_command(narrator, words)])
+    )
+    yield from _handed_in(
+        narrator,
+        site,
+        name,
+        lambda: narrator.submit(site, name, packed, connection_id=connection_id, timeout_us=timeout_us),
+    )
 
 
-def _command(told: Narrator, words: Words) -> Command:
+def _command(narrator: Narrator, words: Words) -> Command:
     command = words.command()
-    return _of_session(told, words, command) if "session" in words.options else command
+    return _of_session(narrator, words, command) if "session" in words.options else command
 
 
-def _stale(told: Narrator, words: Words) -> Iterator[str]:
+def _stale(narrator: Narrator, words: Words) -> Iterator[str]:
     site, name, command = words.up(), words.name(), words.command()
     if not all(entry.flags & READ for entry in command):
         raise ScenarioError("a stale read only reads")
-    stream, run = _option(words, "stream", 0, 1 << 32, len(told.submissions) + 1), encode_run(SECRET, [command])
-    yield from _handed_in(told, site, name, lambda: told.read_here(site, name, run, stream=stream))
+    connection_id, packed = (
+        _option(words, "stream", 0, 1 << 32, len(narrator.submissions) + 1),
+        pack_commands(SECRET, [command]),
+    )
+    yield from _handed_in(
+        narrator, site, name, lambda: narrator.read_here(site, name, packed, connection_id=connection_id)
+    )
 
 
-def _cancel(told: Narrator, words: Words) -> Iterator[str]:
+def _cancel(narrator: Narrator, words: Words) -> Iterator[str]:
     site, name = words.up(), words.take("the name of a command")
-    submission = told.submissions.get(name)
+    submission = narrator.submissions.get(name)
     if submission is None or submission.site != site:
-        known = ", ".join(each.name for each in told.submissions.values() if each.site == site)
+        known = ", ".join(each.name for each in narrator.submissions.values() if each.site == site)
         raise ScenarioError(f"no command {name!r} was handed in at {LETTERS[site]}; there are: {known or 'none'}")
     only = number("only", words.options["only"], 0, MAX_ENTRIES) if "only" in words.options else None
-    yield from told.event(lambda: told.cluster.cancel(site, submission.waiter, only))
+    yield from narrator.event(lambda: narrator.cluster.cancel(site, submission.waiter, only))
 
 
-def _handed_in(told: Narrator, site: ReplicaId, name: str, act: Callable[[], None]) -> list[str]:
-    return told.event(act) or [f"{LETTERS[site]}  {name} waits for its turn"]
+def _handed_in(narrator: Narrator, site: ReplicaId, name: str, act: Callable[[], None]) -> list[str]:
+    return narrator.event(act) or [f"{LETTERS[site]}  {name} waits for its turn"]
 
 
-def _of_session(told: Narrator, words: Words, command: Command) -> Command:
+def _of_session(narrator: Narrator, words: Words, command: Command) -> Command:
     session, fifo = words.session(words.options["session"])
     number = _option(words, "number", 1, 1 << 32, 1)
-    floor = _option(words, "floor", 0, number - 1, number - 1)
+    low_watermark = _option(words, "floor", 0, number - 1, number - 1)
     try:
-        return stamped(command, Stamp(session, number, floor, fifo))
+        return stamped(command, Stamp(session, number, low_watermark, fifo))
     except Rejected as error:
         raise ScenarioError(str(error)) from None
 
 
-def _open(told: Narrator, words: Words) -> Iterator[str]:
+def _open(narrator: Narrator, words: Words) -> Iterator[str]:
     site, name, fifo = words.up(), words.name(), words.flag("fifo")
-    session = told.cluster.sites[site].engine.new_session()
-    told.sessions[name] = session, fifo
-    run, stream = open_run(SECRET, session, fifo=fifo), len(told.submissions) + 1
-    yield from _handed_in(told, site, name, lambda: told.submit(site, name, run, stream=stream))
+    session = narrator.cluster.sites[site].engine.new_session()
+    narrator.sessions[name] = session, fifo
+    packed, connection_id = pack_open(SECRET, session, fifo=fifo), len(narrator.submissions) + 1
+    yield from _handed_in(
+        narrator, site, name, lambda: narrator.submit(site, name, packed, connection_id=connection_id)
+    )
 
 
-def _end(told: Narrator, words: Words) -> Iterator[str]:
+def _end(narrator: Narrator, words: Words) -> Iterator[str]:
     site, name = words.up(), words.name()
     session, _ = words.session(words.take("a session"))
-    run, stream = end_run([Ended(session, None)]), len(told.submissions) + 1
-    yield from _handed_in(told, site, name, lambda: told.submit(site, name, run, stream=stream))
+    packed, connection_id = pack_end([Ended(session, None)]), len(narrator.submissions) + 1
+    yield from _handed_in(
+        narrator, site, name, lambda: narrator.submit(site, name, packed, connection_id=connection_id)
+    )
 
 
-def _checkpoint(told: Narrator, words: Words) -> Iterator[str]:
+def _checkpoint(narrator: Narrator, words: Words) -> Iterator[str]:
     site, name = words.up(), words.name()
-    stream = len(told.submissions) + 1
-    yield from _handed_in(told, site, name, lambda: told.submit(site, name, CHECKPOINT_RUN, stream=stream))
+    connection_id = len(narrator.submissions) + 1
+    yield from _handed_in(
+        narrator, site, name, lambda: narrator.submit(site, name, PACKED_CHECKPOINT, connection_id=connection_id)
+    )
 
 
-def _deliver(told: Narrator, words: Words) -> Iterator[str]:
+def _deliver(narrator: Narrator, words: Words) -> Iterator[str]:
     once, perhaps = words.flag("once"), words.flag("if-any")
-    found = (fitting if perhaps else under_way)(told, words, once=once)
+    found = (fitting if perhaps else under_way)(narrator, words, once=once)
     for flight in found:
-        yield from _arrives(told, flight)
+        yield from _arrives(narrator, flight)
     if not found:
         yield "no such message is under way"
 
 
-def _arrives(told: Narrator, flight: Flight) -> Iterator[str]:
+def _arrives(narrator: Narrator, flight: Flight) -> Iterator[str]:
     """Deliver a message. Nothing happens if its target is down."""
-    if flight not in told.cluster.flights:
+    if flight not in narrator.cluster.flights:
         return
-    if not told.cluster.sites[flight.target].up:
+    if not narrator.cluster.sites[flight.target].up:
         yield f"{LETTERS[flight.target]}  is down: the message is lost"
-    yield from told.event(partial(told.cluster.deliver, flight))
+    yield from narrator.event(partial(narrator.cluster.deliver, flight))
 
 
-def _there_and_back(told: Narrator, flight: Flight) -> Iterator[str]:
+def _there_and_back(narrator: Narrator, flight: Flight) -> Iterator[str]:
     """Deliver a message and the answers to it."""
-    known = set(told.cluster.flights)
-    yield from _arrives(told, flight)
-    for answer in told.cluster.pick(source=flight.target, target=flight.source):
+    known = set(narrator.cluster.flights)
+    yield from _arrives(narrator, flight)
+    for answer in narrator.cluster.pick(source=flight.target, target=flight.source):
         if answer not in known:
-            yield from _arrives(told, answer)
+            yield from _arrives(narrator, answer)
 
 
-def _exchange(told: Narrator, words: Words) -> Iterator[str]:
-    for flight in under_way(told, words):
-        yield from _there_and_back(told, flight)
+def _exchange(narrator: Narrator, words: Words) -> Iterator[str]:
+    for flight in under_way(narrator, words):
+        yield from _there_and_back(narrator, flight)
 
 
-def _drop(told: Narrator, words: Words) -> Iterator[str]:
+def _drop(narrator: Narrator, words: Words) -> Iterator[str]:
     once = words.flag("once")
-    lost = fitting(told, words, once=once)
+    lost = fitting(narrator, words, once=once)
     for flight in lost:
-        told.cluster.flights.remove(flight)
-    return told.messages(lost, "lost: ")
+        narrator.cluster.flights.remove(flight)
+    return narrator.messages(lost, "lost: ")
 
 
-def _dup(told: Narrator, words: Words) -> Iterator[str]:
-    twice = [Flight(each.source, each.target, each.message, each.epoch) for each in under_way(told, words, once=True)]
-    told.cluster.flights += twice
-    return told.messages(twice, "twice: ")
+def _dup(narrator: Narrator, words: Words) -> Iterator[str]:
+    twice = [
+        Flight(each.source, each.target, each.message, each.epoch) for each in under_way(narrator, words, once=True)
+    ]
+    narrator.cluster.flights += twice
+    return narrator.messages(twice, "twice: ")
 
 
-def _settle(told: Narrator, words: Words) -> Iterator[str]:
-    yield from told.event(told.cluster.settle, brief=True)
+def _settle(narrator: Narrator, words: Words) -> Iterator[str]:
+    yield from narrator.event(narrator.cluster.settle, brief=True)
 
 
-def _heal(told: Narrator, words: Words) -> Iterator[str]:
+def _heal(narrator: Narrator, words: Words) -> Iterator[str]:
     us = duration_us(words.take("a duration, such as 200ms"))
-    yield from told.event(lambda: told.cluster.heal(us), brief=True)
+    yield from narrator.event(lambda: narrator.cluster.heal(us), brief=True)
 
 
-def _wait(told: Narrator, words: Words) -> Iterator[str]:
+def _wait(narrator: Narrator, words: Words) -> Iterator[str]:
     us = duration_us(words.take("a duration, such as 200ms"))
-    yield from told.event(lambda: told.cluster.wait(us))
+    yield from narrator.event(lambda: narrator.cluster.wait(us))
 
 
-def _wake(told: Narrator, words: Words) -> Iterator[str]:
+def _wake(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    timer = _timer(told, site, words.rest())
-    yield from told.event(lambda: told.cluster.wake(site, timer))
+    timer = _timer(narrator, site, words.rest())
+    yield from narrator.event(lambda: narrator.cluster.wake(site, timer))
 
 
-def _timer(told: Narrator, site: ReplicaId, wanted: list[str]) -> Timer:
-    timers = [timer for _, timer in told.cluster.sites[site].engine.timers()]
-    fits = [timer for timer in timers if told.words.timer(timer).split()[: len(wanted)] == wanted]
+def _timer(narrator: Narrator, site: ReplicaId, wanted: list[str]) -> Timer:
+    timers = [timer for _, timer in narrator.cluster.sites[site].engine.timers()]
+    fits = [timer for timer in timers if narrator.words.timer(timer).split()[: len(wanted)] == wanted]
     if not fits:
-        raise ScenarioError(f"no such timer is set; there are: {', '.join(map(told.words.timer, timers)) or 'none'}")
+        raise ScenarioError(
+            f"no such timer is set; there are: {', '.join(map(narrator.words.timer, timers)) or 'none'}"
+        )
     return fits[0]
 
 
-def _hold_turns(told: Narrator, words: Words) -> Iterator[str]:
-    told.cluster.hold_turns.update(words.replicas())
+def _hold_turns(narrator: Narrator, words: Words) -> Iterator[str]:
+    narrator.cluster.hold_turns.update(words.replicas())
     return iter(())
 
 
-def _release_turns(told: Narrator, words: Words) -> Iterator[str]:
+def _release_turns(narrator: Narrator, words: Words) -> Iterator[str]:
     for site in words.replicas():
-        told.cluster.hold_turns.discard(site)
-        if told.cluster.sites[site].up:
-            yield from told.event(partial(told.cluster.take, site))
+        narrator.cluster.hold_turns.discard(site)
+        if narrator.cluster.sites[site].up:
+            yield from narrator.event(partial(narrator.cluster.take, site))
 
 
-def _turn(told: Narrator, words: Words) -> Iterator[str]:
+def _turn(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
     after_us = duration_us(words.take("a duration")) if words.next_is_duration() else 0
-    timers = [_timer(told, site, each) for each in words.timers()]
-    yield from told.event(lambda: told.cluster.take(site, after_us, timers))
+    timers = [_timer(narrator, site, each) for each in words.timers()]
+    yield from narrator.event(lambda: narrator.cluster.take(site, after_us, timers))
 
 
-def _hold_disk(told: Narrator, words: Words) -> Iterator[str]:
-    told.cluster.hold_disk.update(words.replicas())
+def _hold_disk(narrator: Narrator, words: Words) -> Iterator[str]:
+    narrator.cluster.hold_disk.update(words.replicas())
     return iter(())
 
 
-def _release_disk(told: Narrator, words: Words) -> Iterator[str]:
+def _release_disk(narrator: Narrator, words: Words) -> Iterator[str]:
     for site in words.replicas():
-        told.cluster.hold_disk.discard(site)
-        yield from told.event(partial(told.cluster.sync, site))
+        narrator.cluster.hold_disk.discard(site)
+        yield from narrator.event(partial(narrator.cluster.sync, site))
 
 
-def _sync(told: Narrator, words: Words) -> Iterator[str]:
+def _sync(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    waiting = told.cluster.sites[site].disk.unsynced
+    waiting = narrator.cluster.sites[site].disk.unsynced
     if not waiting:
         raise ScenarioError(f"the disk of {LETTERS[site]} has nothing to sync")
-    groups = _option(words, "groups", 1, len(waiting), len(waiting))
-    yield from told.event(lambda: told.cluster.sync(site, waiting[groups - 1]))
+    write_batches = _option(words, "groups", 1, len(waiting), len(waiting))
+    yield from narrator.event(lambda: narrator.cluster.sync(site, waiting[write_batches - 1]))
 
 
-def _backlog(told: Narrator, words: Words) -> Iterator[str]:
+def _backlog(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
     percent = number("backlog", words.take("a number of percent"), 0, 100)
-    yield from told.event(lambda: told.cluster.turn(site, Backlog(percent)))
+    yield from narrator.event(lambda: narrator.cluster.turn(site, Backlog(percent)))
 
 
-def _room(told: Narrator, words: Words) -> Iterator[str]:
+def _room(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    left = DiskRoom(site, number("room", words.take("a number of megabytes"), 0, 1 << 20))
-    yield from told.event(lambda: told.cluster.turn(site, left.measured()))
+    left = DiskSpace(site, number("room", words.take("a number of megabytes"), 0, 1 << 20))
+    yield from narrator.event(lambda: narrator.cluster.turn(site, left.measured()))
 
 
-def _memory(told: Narrator, words: Words) -> Iterator[str]:
+def _memory(narrator: Narrator, words: Words) -> Iterator[str]:
     is_free, links = words.flag("free"), words.links()
     for site, peer in links:
         news = MemoryFull(peer, "" if is_free else f"{LETTERS[peer]} is at its memory limit")
-        yield from told.event(partial(told.cluster.turn, site, news))
+        yield from narrator.event(partial(narrator.cluster.turn, site, news))
 
 
-def _crash(told: Narrator, words: Words) -> Iterator[str]:
+def _crash(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    unsynced = len(told.cluster.sites[site].disk.unsynced)
+    unsynced = len(narrator.cluster.sites[site].disk.unsynced)
     keep = _option(words, "keep", 0, unsynced, 0)
     yield f"{LETTERS[site]}  is down; of {unsynced} unsynced writes, {keep} had reached the disk"
-    yield from told.event(lambda: told.cluster.crash(site, keep, lose=False))
+    yield from narrator.event(lambda: narrator.cluster.crash(site, keep, lose=False))
 
 
-def _restart(told: Narrator, words: Words) -> Iterator[str]:
+def _restart(narrator: Narrator, words: Words) -> Iterator[str]:
     site, alone = words.down(), words.flag("alone")
-    told.cluster.ignores_snapshot[site] = words.flag("ignore_snapshot")
-    versions = told.cluster.snapshot_versions
+    narrator.cluster.ignores_snapshot[site] = words.flag("ignore_snapshot")
+    versions = narrator.cluster.snapshot_versions
     versions[site] = _option(words, "snapshot_version", 0, 1 << 30, versions[site])
-    yield from told.event(lambda: told.cluster.restart(site, alone=alone))
-    told.cluster.ignores_snapshot[site] = False
+    yield from narrator.event(lambda: narrator.cluster.restart(site, alone=alone))
+    narrator.cluster.ignores_snapshot[site] = False
 
 
-def _link_down(told: Narrator, words: Words) -> Iterator[str]:
+def _link_down(narrator: Narrator, words: Words) -> Iterator[str]:
     for site, peer in words.links():
-        if told.cluster.sites[site].up:
-            yield from told.event(partial(told.cluster.turn, site, PeerDown(peer=peer)))
+        if narrator.cluster.sites[site].up:
+            yield from narrator.event(partial(narrator.cluster.turn, site, PeerDown(peer=peer)))
 
 
-def _link_up(told: Narrator, words: Words) -> Iterator[str]:
+def _link_up(narrator: Narrator, words: Words) -> Iterator[str]:
     for site, peer in words.links():
-        if told.cluster.sites[site].up:
-            yield from told.event(partial(told.cluster.turn, site, PeerUp(peer=peer)))
+        if narrator.cluster.sites[site].up:
+            yield from narrator.event(partial(narrator.cluster.turn, site, PeerUp(peer=peer)))
 
 
-def _rtt(told: Narrator, words: Words) -> Iterator[str]:
+def _rtt(narrator: Narrator, words: Words) -> Iterator[str]:
     links, us = words.links(), duration_us(words.take("a duration, such as 200ms"))
     for site, peer in links:
-        yield from told.event(partial(told.cluster.turn, site, Rtt(peer=peer, rtt_us=us)))
+        yield from narrator.event(partial(narrator.cluster.turn, site, Rtt(peer=peer, rtt_us=us)))
 
 
-def _clock(told: Narrator, words: Words) -> Iterator[str]:
+def _clock(narrator: Narrator, words: Words) -> Iterator[str]:
     behind, links, us = words.flag("behind"), words.links(), duration_us(words.take("a duration, such as 200ms"))
     age_us = duration_us(words.options["age"]) if "age" in words.options else 0
     for site, peer in links:
-        yield from told.event(partial(told.cluster.turn, site, Clock(peer, -us if behind else us, age_us)))
+        yield from narrator.event(partial(narrator.cluster.turn, site, Clock(peer, -us if behind else us, age_us)))
 
 
-def _name(told: Narrator, words: Words) -> Iterator[str]:
+def _name(narrator: Narrator, words: Words) -> Iterator[str]:
     id_ = words.id()
     name = words.name()
-    told.words.give(name, id_)
+    narrator.words.give(name, id_)
     yield f"{name} is {LETTERS[id_.lane]}.{id_.slot}"
 
 
 # -- views
 
 
-def _state(told: Narrator, words: Words) -> Iterator[str]:
+def _state(narrator: Narrator, words: Words) -> Iterator[str]:
     about = words.rest()
-    for i, site in enumerate(told.cluster.sites):
-        rows = [row for row in told.rows(i) if not about or row.about in about]
+    for i, site in enumerate(narrator.cluster.sites):
+        rows = [row for row in narrator.rows(i) if not about or row.about in about]
         if not site.up:
             yield f"{LETTERS[i]}  is down"
         for row in rows:
@@ -307,10 +331,10 @@ def _state(told: Narrator, words: Words) -> Iterator[str]:
             yield f"{LETTERS[i]}  {NOTHING}"
 
 
-def _disk(told: Narrator, words: Words) -> Iterator[str]:
+def _disk(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.replica()
-    unsynced = len(told.cluster.sites[site].disk.unsynced)
-    rows = told.stored(site)
+    unsynced = len(narrator.cluster.sites[site].disk.unsynced)
+    rows = narrator.stored(site)
     for row in rows:
         yield f"{LETTERS[site]}  {row.about}: {row.text}"
     if not rows:
@@ -319,32 +343,32 @@ def _disk(told: Narrator, words: Words) -> Iterator[str]:
         yield f"{LETTERS[site]}  has {unsynced} unsynced writes"
 
 
-def _flights(told: Narrator, words: Words) -> Iterator[str]:
-    return told.messages(told.cluster.flights)
+def _flights(narrator: Narrator, words: Words) -> Iterator[str]:
+    return narrator.messages(narrator.cluster.flights)
 
 
-def _timers(told: Narrator, words: Words) -> Iterator[str]:
+def _timers(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    for at_us, timer in told.cluster.sites[site].engine.timers():
-        in_ms = (at_us - told.cluster.clock_us(site)) / 1_000
-        yield f"{LETTERS[site]}  {told.words.timer(timer)} in {in_ms:g} ms"
+    for at_us, timer in narrator.cluster.sites[site].engine.timers():
+        in_ms = (at_us - narrator.cluster.clock_us(site)) / 1_000
+        yield f"{LETTERS[site]}  {narrator.words.timer(timer)} in {in_ms:g} ms"
 
 
-def _log(told: Narrator, words: Words) -> Iterator[str]:
+def _log(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    for place, group in enumerate(told.cluster.sites[site].groups, start=1):
-        for id_ in group:
-            yield f"{LETTERS[site]}  {place}. {told.id(id_)}: {told.payload_text(id_)}"
+    for place, batch in enumerate(narrator.cluster.sites[site].sccs, start=1):
+        for id_ in batch:
+            yield f"{LETTERS[site]}  {place}. {narrator.id(id_)}: {narrator.payload_text(id_)}"
 
 
-def _history(told: Narrator, words: Words) -> Iterator[str]:
-    for each in told.submissions.values():
+def _history(narrator: Narrator, words: Words) -> Iterator[str]:
+    for each in narrator.submissions.values():
         answers = "; ".join(each.heard()) or "no answer"
         yield f"{each.name} at {LETTERS[each.site]}: {each.text}: {answers}"
 
 
-def _agreement(told: Narrator, words: Words) -> Iterator[str]:
-    yield from agreement.report(told)
+def _agreement(narrator: Narrator, words: Words) -> Iterator[str]:
+    yield from agreement.report(narrator)
 
 
 # ------------------------------------------------------------------------------------------------------------ the table
@@ -485,7 +509,7 @@ VERBS: Final[dict[str, Verb]] = {
         ),
         _clock,
     ),
-    **{words.split()[0]: Verb(Usage(words, about), run) for words, about, run in scheduling.VERBS},
+    **{words.split()[0]: Verb(Usage(words, about), packed) for words, about, packed in scheduling.VERBS},
     "name": Verb(Usage("name ID NAME", "give a name to an id that has none"), _name),
     "state": Verb(Usage("state [NAME]...", "the state of every replica, or the rows of these names"), _state),
     "disk": Verb(Usage("disk SITE", "the durable records of SITE"), _disk),
@@ -567,26 +591,26 @@ def _limit(name: str, text: str) -> int:
     return number(name, text, low, 1 << 20 if name == "window" else 1 << 40)
 
 
-def act(told: Narrator, words: Sequence[str]) -> list[str]:
+def act(narrator: Narrator, words: Sequence[str]) -> list[str]:
     """Run one command and return its output."""
     verb, rest = words[0], words[1:]
-    if verb in told.view.actions:
-        return list(_act(told, verb, Words(told, rest, ACTION.options)))
+    if verb in narrator.view.actions:
+        return list(_act(narrator, verb, Words(narrator, rest, ACTION.options)))
     if verb not in VERBS:
-        known = ", ".join((*VERBS, *told.view.actions))
+        known = ", ".join((*VERBS, *narrator.view.actions))
         raise ScenarioError(f"{verb!r} is no command; there are {known}")
-    usage, run = VERBS[verb]
-    reader = Words(told, rest, usage.options)
+    usage, carry_out = VERBS[verb]
+    reader = Words(narrator, rest, usage.options)
     try:
-        lines = list(run(told, reader))
+        lines = list(carry_out(narrator, reader))
         reader.end()
     except ScenarioError as error:
         raise ScenarioError(f"{error} ({usage.words})") from None
     return lines
 
 
-def _act(told: Narrator, verb: str, words: Words) -> Iterator[str]:
-    action, cluster = told.view.actions[verb], told.cluster
+def _act(narrator: Narrator, verb: str, words: Words) -> Iterator[str]:
+    action, cluster = narrator.view.actions[verb], narrator.cluster
     site, id_ = words.up(), words.id()
     words.end()
     known = set(cluster.flights)
@@ -595,9 +619,9 @@ def _act(told: Narrator, verb: str, words: Words) -> Iterator[str]:
         try:
             action.begin(protocol, id_)
         except ValueError as error:
-            raise ScenarioError(f"{verb} {told.words.id(id_)} at {LETTERS[site]}: {error}") from None
+            raise ScenarioError(f"{verb} {narrator.words.id(id_)} at {LETTERS[site]}: {error}") from None
 
-    yield from told.event(lambda: cluster.poke(site, begin))
+    yield from narrator.event(lambda: cluster.poke(site, begin))
     if "quorum" not in words.options:
         return
     late = words.replicas(words.options["late"]) if "late" in words.options else []
@@ -605,7 +629,7 @@ def _act(told: Narrator, verb: str, words: Words) -> Iterator[str]:
     mine = [flight for flight in cluster.pick(source=site) if flight not in known]
     for flight in sorted(mine, key=lambda flight: flight.target):
         if flight.target in quorum:
-            yield from _there_and_back(told, flight)
+            yield from _there_and_back(narrator, flight)
         elif flight.target not in late:
             cluster.flights.remove(flight)
-    yield from told.event(lambda: cluster.poke(site, lambda protocol: action.hurry(protocol, id_)))
+    yield from narrator.event(lambda: cluster.poke(site, lambda protocol: action.hurry(protocol, id_)))

@@ -7,63 +7,65 @@ from functools import partial
 from typing import Final
 
 from epaxos.engine.batching.pressure import MemoryFull
-from epaxos.engine.epochs.configuration import stop_run
+from epaxos.engine.epochs.configuration import pack_stop
 from epaxos.engine.epochs.fitness import PeerFitness
 from epaxos.testing.byhand import FOREVER_US, LETTERS
 from epaxos.testing.scenarios.arguments import ScenarioError, Usage, Verb, Words, duration_us
 from epaxos.testing.scenarios.narrator import Narrator
 
 
-def _join(told: Narrator, words: Words) -> Iterator[str]:
+def _join(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.down()
     if "from" in words.options:
-        told.cluster.sources[site] = words.replicas(words.options["from"])[0]
-    yield from told.event(lambda: told.cluster.restart(site), brief=True)
+        narrator.cluster.sources[site] = words.replicas(words.options["from"])[0]
+    yield from narrator.event(lambda: narrator.cluster.restart(site), brief=True)
 
 
-def _change(told: Narrator, words: Words) -> Iterator[str]:
+def _change(narrator: Narrator, words: Words) -> Iterator[str]:
     is_checked = words.flag("checked")
     site, name, sites, protocol = words.up(), words.name(), words.replicas(), words.options.get("protocol")
     timeout_us = duration_us(words.options["timeout"]) if "timeout" in words.options else FOREVER_US
-    cluster, peers = told.cluster, told.cluster.sites[site].engine.peers
+    cluster, peers = narrator.cluster, narrator.cluster.sites[site].engine.peers
     if cluster.sites[site].engine.configuration is None:
         raise ScenarioError(f"{LETTERS[site]} knows no configuration yet")
     following = cluster.successor(site, sites, protocol)
-    run = stop_run(following._replace(first=peers.first_in(following)))
+    packed = pack_stop(following._replace(first=peers.first_in(following)))
     ago_us = duration_us(words.options["asked"]) if "asked" in words.options else None
     change = partial(
         cluster.change, site, sites, protocol, timeout_us=timeout_us, is_checked=is_checked, asked_ago_us=ago_us
     )
-    yield from told.event(lambda: change(waiter=told.client(site, name, run)), brief=is_checked)
+    yield from narrator.event(lambda: change(waiter=narrator.client(site, name, packed)), brief=is_checked)
 
 
-def _report(told: Narrator, words: Words) -> Iterator[str]:
-    cluster = told.cluster
+def _report(narrator: Narrator, words: Words) -> Iterator[str]:
+    cluster = narrator.cluster
     for source, target in words.links():
         if cluster.sites[source].up and cluster.sites[target].up:
             fitness = cluster.sites[source].engine.preflight.fitness(cluster.clock_us(source))
-            yield from told.event(partial(cluster.turn, target, PeerFitness(source, fitness)))
+            yield from narrator.event(partial(cluster.turn, target, PeerFitness(source, fitness)))
 
 
-def _exhaust(told: Narrator, words: Words) -> Iterator[str]:
+def _exhaust(narrator: Narrator, words: Words) -> Iterator[str]:
     site = words.up()
-    yield from told.event(partial(told.cluster.turn, site, MemoryFull(site, f"{LETTERS[site]} is at its memory limit")))
+    yield from narrator.event(
+        partial(narrator.cluster.turn, site, MemoryFull(site, f"{LETTERS[site]} is at its memory limit"))
+    )
 
 
-def _among(told: Narrator, words: Words) -> Iterator[str]:
+def _among(narrator: Narrator, words: Words) -> Iterator[str]:
     sites = words.replicas()
     us = duration_us(words.take("a duration")) if words else 0
-    yield from told.event(lambda: told.cluster.heal(us, sites), brief=True)
+    yield from narrator.event(lambda: narrator.cluster.heal(us, sites), brief=True)
 
 
-def _forget(told: Narrator, words: Words) -> Iterator[str]:
-    told.cluster.flights.clear()
+def _forget(narrator: Narrator, words: Words) -> Iterator[str]:
+    narrator.cluster.flights.clear()
     return iter(())
 
 
-def _show(told: Narrator, words: Words) -> Iterator[str]:
-    for i, site in enumerate(told.cluster.sites):
-        history = site.engine.history
+def _show(narrator: Narrator, words: Words) -> Iterator[str]:
+    for i, site in enumerate(narrator.cluster.sites):
+        history = site.engine.epoch_log
         epoch, configuration = history.current, site.engine.configuration
         if site.up and configuration is None:
             yield f"{LETTERS[i]}  learner without a configuration"

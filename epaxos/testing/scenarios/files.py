@@ -78,15 +78,15 @@ def _words(number: int, line: str) -> list[str]:
 
 def play(blocks: list[Block]) -> Iterator[list[str]]:
     """Run the commands. Yields the output of each block. Raises ScenarioError with the line for an invalid command."""
-    told: Narrator | None = None
+    narrator: Narrator | None = None
     for block in blocks:
         lines: list[str] = []
         for number, words in block.commands:
             try:
-                if told is None:
-                    told = begin(words)
+                if narrator is None:
+                    narrator = begin(words)
                 else:
-                    lines += act(told, words)
+                    lines += act(narrator, words)
             except ScenarioError as error:
                 raise ScenarioError(f"line {number}: {error}") from None
         yield lines or [QUIET]

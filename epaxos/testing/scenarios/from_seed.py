@@ -29,7 +29,7 @@ _NOT_BY_HAND: Final = (faults.DATABASE, faults.UPGRADE, faults.LARGE_STATE, faul
 _AT_REST: Final = frozenset(kind.name for kind in ALL if kind.at_rest)
 
 
-def retold(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], None] = lambda _: None) -> str:
+def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], None] = lambda _: None) -> str:
     """Return the scenario file of a shrunk seed. Raises ScenarioError with the reason if that is not possible."""
     result = shrunk.result
     invariant, _, what = result.violations[0].partition(": ")

@@ -14,15 +14,15 @@ from typing import Any, Final
 from epaxos import messages
 from epaxos.command import READ, Batch, Command, Payload, is_barrier
 from epaxos.engine.epochs.configuration import stop_of
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.ids import MAX_SLOT, BatchNumber, InstanceId, ReplicaId, Vector
-from epaxos.kv.commands.operations import unpack_words
+from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.keyspace.codes import INCREMENT, Op
 from epaxos.kv.machine import OPERATIONS
 from epaxos.messages import Message
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.protocols.interface import Timer
-from epaxos.sessions.stamps import Opening, Stamp, ended_in, mark_of
+from epaxos.sessions.stamps import Opening, Stamp, ended_in, stamp_of
 from epaxos.testing.byhand import LETTERS
 
 NAME: Final = re.compile(r"[a-z][a-z0-9_]*")
@@ -71,7 +71,7 @@ class Namer:
         """Return the commands, or NOP."""
         if not isinstance(payload, Batch):
             return "nothing" if payload is None else "NOP"
-        return run_text(payload.run)
+        return packed_text(payload.packed)
 
     def timer(self, timer: Timer) -> str:
         """Return the words of a timer's name."""
@@ -127,25 +127,25 @@ class Namer:
         return self.id(found.id) + ("", "(committed)", "(scheduled)", "(ahead)")[found.standing]
 
 
-def run_text(run: bytes) -> str:
+def packed_text(packed: bytes) -> str:
     """Return the commands of a run."""
-    if run == CHECKPOINT_RUN:
+    if packed == PACKED_CHECKPOINT:
         return "CHECKPOINT"
-    if (following := stop_of(Batch.of(BatchNumber(0, 0, 0), run, 1))) is not None:
+    if (following := stop_of(Batch.of(BatchNumber(0, 0, 0), packed, 1))) is not None:
         return f"STOP {following.protocol} {','.join(following.names)}"
-    if is_barrier(run):
-        ended = (f" {each.session}" for each in ended_in(decode_run(run)[0][0].payload))
+    if is_barrier(packed):
+        ended = (f" {each.session}" for each in ended_in(unpack_commands(packed)[0][0].payload))
         return f"BARRIER{''.join(ended)}"
-    return "; ".join(map(command_text, decode_run(run)))
+    return "; ".join(map(command_text, unpack_commands(packed)))
 
 
 def command_text(command: Command) -> str:
     """Return a command as people type it, with quotes where a shell needs them."""
-    mark = mark_of(command)
-    if isinstance(mark, Opening):
-        return f"OPEN {mark.session}{' fifo' * mark.fifo}"
-    if isinstance(mark, Stamp):
-        return f"{_plain_text(command[:-1])} session={mark.session} number={mark.number} floor={mark.floor}"
+    stamp = stamp_of(command)
+    if isinstance(stamp, Opening):
+        return f"OPEN {stamp.session}{' fifo' * stamp.fifo}"
+    if isinstance(stamp, Stamp):
+        return f"{_plain_text(command[:-1])} session={stamp.session} number={stamp.number} floor={stamp.low_watermark}"
     return _plain_text(command)
 
 
@@ -157,7 +157,7 @@ def _plain_text(command: Command) -> str:
         if first.op == Op.INCRBY:
             words.append(str(INCREMENT.unpack(entry.payload)[0]))
         elif first.op in OPERATIONS and not OPERATIONS[first.op].raw:
-            words += map(_quoted, unpack_words(entry.payload) or ())
+            words += map(_quoted, unpack_args(entry.payload) or ())
         elif entry.payload and not entry.flags & READ:
             words.append(_quoted(entry.payload))
     return " ".join(words)

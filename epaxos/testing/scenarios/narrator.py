@@ -15,12 +15,12 @@ from epaxos.errors import EpaxosError
 from epaxos.execution.interface import SccIds
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import ENGINE_CODES
-from epaxos.packing import decode_run
+from epaxos.packing import unpack_commands
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.protocols.view import Row, View
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import FOREVER_US, ByHand, Flight, Site, Waiter
-from epaxos.testing.scenarios.names import Namer, run_text
+from epaxos.testing.scenarios.names import Namer, packed_text
 
 NOTHING: Final = "nothing"
 DONE: Final = "done"
@@ -64,7 +64,7 @@ class Submission:
 
     name: str
     site: ReplicaId
-    run: bytes
+    packed: bytes
     waiter: Waiter
     incarnation: int
     bound: bool = False
@@ -73,7 +73,7 @@ class Submission:
     @property
     def text(self) -> str:
         """The command as people type it."""
-        return run_text(self.run)
+        return packed_text(self.packed)
 
     def heard(self) -> list[str]:
         """Return what the client was told so far."""
@@ -106,9 +106,9 @@ class _Before:
     """The state before an event."""
 
     rows: list[dict[str, str]]
-    lives: list[int]
+    incarnations: list[int]
     notes: list[int]
-    groups: list[int]
+    sccs: list[int]
     heard: list[int]
     stopped: int
     flights: set[Flight] = field(default_factory=set)
@@ -144,28 +144,32 @@ class Narrator:
                 lines += self.messages(flight for flight in sent if flight not in before.flights)
         return lines
 
-    def submit(self, site: ReplicaId, name: str, run: bytes, *, stream: int, timeout_us: int = FOREVER_US) -> None:
+    def submit(
+        self, site: ReplicaId, name: str, packed: bytes, *, connection_id: int, timeout_us: int = FOREVER_US
+    ) -> None:
         """Submit a run of a client at `site`."""
-        waiter, count = self.client(site, name, run), len(decode_run(run))
-        self.cluster.submit_run(site, run, waiter, count=count, stream=stream, timeout_us=timeout_us)
+        waiter, count = self.client(site, name, packed), len(unpack_commands(packed))
+        self.cluster.submit_packed(
+            site, packed, waiter, count=count, connection_id=connection_id, timeout_us=timeout_us
+        )
 
-    def read_here(self, site: ReplicaId, name: str, run: bytes, *, stream: int) -> None:
+    def read_here(self, site: ReplicaId, name: str, packed: bytes, *, connection_id: int) -> None:
         """Have `site` alone answer a run of one command that only reads."""
-        self.cluster.read_here(site, run, self.client(site, name, run), stream=stream)
+        self.cluster.read_here(site, packed, self.client(site, name, packed), connection_id=connection_id)
 
-    def client(self, site: ReplicaId, name: str, run: bytes) -> Waiter:
+    def client(self, site: ReplicaId, name: str, packed: bytes) -> Waiter:
         """Return the waiter of a new submission."""
         waiter = Waiter()
-        self.submissions[name] = Submission(name, site, run, waiter, self.cluster.sites[site].incarnation)
+        self.submissions[name] = Submission(name, site, packed, waiter, self.cluster.sites[site].incarnation)
         return waiter
 
     def _now(self) -> _Before:
         cluster = self.cluster
         return _Before(
             rows=[dict(self.rows(i)) for i in range(cluster.n)],
-            lives=[site.incarnation for site in cluster.sites],
+            incarnations=[site.incarnation for site in cluster.sites],
             notes=[len(site.notes) for site in cluster.sites],
-            groups=[len(site.groups) for site in cluster.sites],
+            sccs=[len(site.sccs) for site in cluster.sites],
             heard=[len(each.heard()) for each in self.submissions.values()],
             stopped=len(cluster.stopped),
             flights=set(cluster.flights),
@@ -179,7 +183,7 @@ class Narrator:
                 continue
             for id_, batch in self.view.carried(site.protocol):
                 mine = (batch.name.origin, batch.name.incarnation) == (each.site, each.incarnation)
-                if mine and batch.run == each.run and id_ not in self.words.names.values():
+                if mine and batch.packed == each.packed and id_ not in self.words.names.values():
                     self.words.give(each.name, id_)
                     each.bound = True
                     break
@@ -196,16 +200,16 @@ class Narrator:
 
     def _notes(self, i: ReplicaId, before: _Before) -> Iterator[str]:
         site = self.cluster.sites[i]
-        for note in site.notes[before.notes[i] if site.incarnation == before.lives[i] else 0 :]:
+        for note in site.notes[before.notes[i] if site.incarnation == before.incarnations[i] else 0 :]:
             about = "" if note.id is None else f" {self.words_of(site.engine.epoch).id(note.id)}"
             yield f"{self.words.replica(i)}  notes {note.event}{about}{note.detail and f': {note.detail}'}"
 
     def _executions(self, i: ReplicaId, before: _Before) -> Iterator[str]:
         site = self.cluster.sites[i]
-        first = before.groups[i] if site.incarnation == before.lives[i] else 0
-        for number, group in enumerate(site.groups[first:], start=first):
+        first = before.sccs[i] if site.incarnation == before.incarnations[i] else 0
+        for number, scc in enumerate(site.sccs[first:], start=first):
             verb = "replays" if number < site.replayed else "executes"
-            yield f"{self.words.replica(i)}  {verb} {self._group(group)}"
+            yield f"{self.words.replica(i)}  {verb} {self._group(scc)}"
 
     def _answers(self, i: ReplicaId, before: _Before) -> Iterator[str]:
         for at, each in enumerate(self.submissions.values()):
@@ -213,8 +217,8 @@ class Narrator:
                 known = before.heard[at] if at < len(before.heard) else 0
                 yield from (f"{self.words.replica(i)}  answers {each.name}: {reply}" for reply in each.heard()[known:])
 
-    def _group(self, group: SccIds) -> str:
-        members = [f"{self.id(id_)}: {self.payload_text(id_)}" for id_ in group]
+    def _group(self, scc: SccIds) -> str:
+        members = [f"{self.id(id_)}: {self.payload_text(id_)}" for id_ in scc]
         return members[0] if len(members) == 1 else f"as one group {', then '.join(members)}"
 
     def payload_text(self, id_: InstanceId) -> str:
@@ -225,7 +229,7 @@ class Narrator:
 
     def _founds(self, site: Site) -> bool:
         """True if a site votes in epoch 0. Only the ids of that epoch get names."""
-        return site.engine.history.current.votes and not site.engine.epoch
+        return site.engine.epoch_log.current.votes and not site.engine.epoch
 
     def _view_of(self, epoch: int) -> View:
         return PROTOCOLS[self.cluster.configurations[epoch].protocol].view() if epoch else self.view
@@ -258,7 +262,7 @@ class Narrator:
     def rows(self, i: ReplicaId) -> list[Row]:
         """Return what site `i` knows. If it is down, what its disk has."""
         site = self.cluster.sites[i]
-        epoch = site.engine.history.current
+        epoch = site.engine.epoch_log.current
         if not site.up:
             return self.stored(i)
         return self._view_of(epoch.number).rows(site.protocol, self.words_of(epoch.number)) if epoch.votes else []

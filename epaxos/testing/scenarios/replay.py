@@ -25,7 +25,7 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing import events
 from epaxos.testing.byhand import FOREVER_US, ByHand, Flight, Waiter
 from epaxos.testing.checkers.kv_model import KvModel
-from epaxos.testing.checkers.record import Call, Life, Outcome, Record, Violation, as_violation
+from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Record, Violation, as_violation
 from epaxos.testing.events import Event
 from epaxos.testing.invariants import Final as World_at_the_end, Invariant, Watch
 from epaxos.testing.invariants.probes import WatchedMachine, witnessed
@@ -57,12 +57,12 @@ class _Watched(ByHand):
 
     def lend_machine(self, i: ReplicaId, incarnation: int, machine: BatchMachine) -> BatchMachine:
         """As `ByHand.lend_machine`."""
-        self._machines[i] = WatchedMachine(self.record, self.watch, Life(i, incarnation), machine)
+        self._machines[i] = WatchedMachine(self.record, self.watch, Incarnation(i, incarnation), machine)
         return self._machines[i]
 
     def lend_executor(self, i: ReplicaId, incarnation: int, executor: Executor) -> Executor:
         """As `ByHand.lend_executor`."""
-        return witnessed(Life(i, incarnation), executor, self._machines[i], self.watch, {})
+        return witnessed(Incarnation(i, incarnation), executor, self._machines[i], self.watch, {})
 
     def renew(self, i: ReplicaId) -> None:
         """Do nothing: the events have a crash and a restart there."""
@@ -70,9 +70,9 @@ class _Watched(ByHand):
     def _turn(self, i: ReplicaId, inputs: Sequence[Any]) -> Turn:
         self._machines[i].replaying = False
         turn = super()._turn(i, inputs)
-        life = Life(i, self.sites[i].incarnation)
+        incarnation = Incarnation(i, self.sites[i].incarnation)
         for peers, message in turn.sends:
-            self.watch.sends(life, peers, message)
+            self.watch.sends(incarnation, peers, message)
         for flight in self.flights:
             self.under_way[flight.source, flight.target].append(flight)
         self.flights.clear()
@@ -172,19 +172,19 @@ class Rehearsal:
                 return None
             case events.Submit():
                 return event, partial(self._submit, event)
-            case events.StaleRead(me, _, run, stream):
-                return event, partial(cluster.read_here, me, run, Waiter(), stream=stream)
+            case events.StaleRead(me, _, packed, connection_id):
+                return event, partial(cluster.read_here, me, packed, Waiter(), connection_id=connection_id)
             case events.Cancel(me, number, only) if number in self._clients:
                 return event, partial(cluster.cancel, me, self._clients[number], only)
-            case events.Sync(me, groups) if site.disk.unsynced:
-                waiting = site.disk.unsynced[:groups]
+            case events.Sync(me, write_batches) if site.disk.unsynced:
+                waiting = site.disk.unsynced[:write_batches]
                 return events.Sync(me, len(waiting)), partial(cluster.sync, me, waiting[-1])
             case events.Crash(me, keep):
                 keep = min(keep, len(site.disk.unsynced))
                 return events.Crash(me, keep), partial(cluster.crash, me, keep)
             case events.LinkUp() | events.LinkDown() | events.Measure() | events.DiskBehind():
                 return event, partial(cluster.turn, event.site, _input(event))
-            case events.DiskRoom():
+            case events.DiskSpace():
                 return event, partial(self._measure, event)
             case events.Turn(me, after_us, timers):
                 return event, partial(cluster.take, me, after_us, timers)
@@ -208,16 +208,16 @@ class Rehearsal:
                     return event._replace(message=flight.message), partial(self._cluster.turn, target, receive)
         return None
 
-    def _measure(self, event: events.DiskRoom) -> None:
-        room = event.measured()
+    def _measure(self, event: events.DiskSpace) -> None:
+        free_space = event.measured()
         for hook in self.watch.measured:
-            hook(Life(event.site, self._cluster.sites[event.site].incarnation), room)
-        self._cluster.turn(event.site, room)
+            hook(Incarnation(event.site, self._cluster.sites[event.site].incarnation), free_space)
+        self._cluster.turn(event.site, free_space)
 
     # -- clients
 
     def _submit(self, event: events.Submit) -> None:
-        site, number, run, commands, stream, timeout_us = event
+        site, number, packed, commands, connection_id, timeout_us = event
         calls = [self._call(site, call) for call in self._script.calls.get(number, ())]
         sent_once = all(self._submissions[call.number] == 1 for call in calls)
         if sent_once:
@@ -225,20 +225,20 @@ class Rehearsal:
                 for call in calls:
                     hook(call)
         client = self._clients[number] = _Client(self, calls, sent_once=sent_once)
-        self._cluster.submit_run(
+        self._cluster.submit_packed(
             site,
-            run,
+            packed,
             client,
             count=commands,
-            stream=number if stream is None else stream,
+            connection_id=number if connection_id is None else connection_id,
             timeout_us=FOREVER_US if timeout_us is None else timeout_us,
         )
 
     def _call(self, site: ReplicaId, made: Call) -> Call:
         """Return the same call, made in this replay."""
         if made.number not in self._calls:
-            life = Life(site, self._cluster.sites[site].incarnation)
-            call = Call(made.number, life, made.stream, made.form, self._tick())
+            incarnation = Incarnation(site, self._cluster.sites[site].incarnation)
+            call = Call(made.number, incarnation, made.connection_id, made.form, self._tick())
             self._calls[made.number] = call
             self.record.calls.append(call)
         return self._calls[made.number]
@@ -252,7 +252,7 @@ class Rehearsal:
         if call.outcome is Outcome.DONE and call.reply != reply:
             raise Violation("at_most_once", f"{call} was answered {call.reply!r}, and another copy {reply!r}")
         if call.outcome is Outcome.OPEN:
-            executed = self._cluster.sites[call.life.replica].engine.executor.executed()
+            executed = self._cluster.sites[call.incarnation.replica].engine.executor.executed()
             for hook in self.watch.replied if sent_once else ():
                 hook(call, executed)
             call.outcome, call.reply, call.returned = Outcome.DONE, reply, self._tick()

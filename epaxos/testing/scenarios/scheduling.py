@@ -14,39 +14,39 @@ from epaxos.testing.scenarios.arguments import ScenarioError, Words, duration_us
 from epaxos.testing.scenarios.narrator import Narrator
 
 
-def _epaxos(told: Narrator, site: ReplicaId) -> EPaxos:
-    protocol = told.cluster.sites[site].protocol
+def _epaxos(narrator: Narrator, site: ReplicaId) -> EPaxos:
+    protocol = narrator.cluster.sites[site].protocol
     if not isinstance(protocol, EPaxos):
         raise ScenarioError("only EPaxos schedules batches")
     return protocol
 
 
-def _majority(told: Narrator, words: Words) -> int:
-    sites, size = set(words.replicas()), quorums(told.cluster.n).slow
+def _majority(narrator: Narrator, words: Words) -> int:
+    sites, size = set(words.replicas()), quorums(narrator.cluster.n).slow
     if len(sites) != size:
         raise ScenarioError(f"a majority is {size} replicas, not {len(sites)}")
     return bitmap(sites)
 
 
-def _plan(told: Narrator, words: Words) -> Iterator[str]:
-    protocol, word = _epaxos(told, words.up()), words.take("a kind")
+def _plan(narrator: Narrator, words: Words) -> Iterator[str]:
+    protocol, word = _epaxos(narrator, words.up()), words.take("a kind")
     if word not in KINDS:
         raise ScenarioError(f"{word!r} is no kind; there are {', '.join(KINDS)}")
     kind = KINDS.index(word)
-    oq = 0 if kind == IMMEDIATE else _majority(told, words)
+    oq = 0 if kind == IMMEDIATE else _majority(narrator, words)
     protocol.lead.contention.forced = Plan(kind, oq, duration_us(words.take("a duration")) if words else 0)
     return iter(())
 
 
-def _core(told: Narrator, words: Words) -> Iterator[str]:
-    core = _majority(told, words)
-    for site in words.replicas() if words else range(told.cluster.n):
-        _epaxos(told, site).state.core = core
+def _core(narrator: Narrator, words: Words) -> Iterator[str]:
+    core = _majority(narrator, words)
+    for site in words.replicas() if words else range(narrator.cluster.n):
+        _epaxos(narrator, site).state.core = core
     return iter(())
 
 
-def _wall(told: Narrator, words: Words) -> Iterator[str]:
-    told.cluster.set_wall(words.replica(), number("wall", words.take("a number of microseconds"), 0, MAX_SLOT))
+def _wall(narrator: Narrator, words: Words) -> Iterator[str]:
+    narrator.cluster.set_wall(words.replica(), number("wall", words.take("a number of microseconds"), 0, MAX_SLOT))
     return iter(())
 
 

@@ -12,40 +12,40 @@ from epaxos.testing.scenarios.arguments import ScenarioError, Words, under_way
 from epaxos.testing.scenarios.narrator import Narrator
 
 
-def damage(told: Narrator, words: Words) -> Iterator[str]:
+def damage(narrator: Narrator, words: Words) -> Iterator[str]:
     """Change the state of one replica."""
-    told.cluster.damage(words.up(), words.command())
+    narrator.cluster.damage(words.up(), words.command())
     return iter(())
 
 
-def garble(told: Narrator, words: Words) -> Iterator[str]:
+def garble(narrator: Narrator, words: Words) -> Iterator[str]:
     """Flip the last bit of parts in flight."""
-    flights = under_way(told, words)
+    flights = under_way(narrator, words)
     for flight in flights:
         part = flight.message
         if not isinstance(part, Part):
             raise ScenarioError("only a Part can be garbled")
         flight.message = replace(part, data=part.data[:-1] + bytes([part.data[-1] ^ 1]))
-    return told.messages(flights, "garbled: ")
+    return narrator.messages(flights, "garbled: ")
 
 
-def reset(told: Narrator, words: Words) -> Iterator[str]:
+def reset(narrator: Narrator, words: Words) -> Iterator[str]:
     """Discard the state of a replica that is down, or give it back. Yield the reason if that is refused."""
     i = words.down()
     try:
-        told.cluster.reset_state(i, undo=words.flag("undo"))
+        narrator.cluster.reset_state(i, undo=words.flag("undo"))
     except ConfigError as error:
         return iter([f"{LETTERS[i]}  is refused: {error}"])
     return iter(())
 
 
-def show(told: Narrator, words: Words) -> Iterator[str]:
+def show(narrator: Narrator, words: Words) -> Iterator[str]:
     """Yield a line for each running replica. Each fetched snapshot begins an incarnation."""
-    for i, site in enumerate(told.cluster.sites):
+    for i, site in enumerate(narrator.cluster.sites):
         if site.up:
             checkpoints = site.engine.checkpoints
             held = " ".join(str(head.number) for head in checkpoints.snapshots.heads)
             yield (
-                f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}} compacted={checkpoints.deleted}"
+                f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}} compacted={checkpoints.compacted}"
                 f" incarnation={site.incarnation}{' fetching' * checkpoints.needs_snapshot}"
             )

@@ -13,7 +13,7 @@ from typing import Any, Final
 from epaxos.command import READ, Command
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
-from epaxos.packing import decode_run, encode_run
+from epaxos.packing import pack_commands, unpack_commands
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.testing.byhand import LETTERS, SECRET
 from epaxos.testing.events import (
@@ -22,7 +22,7 @@ from epaxos.testing.events import (
     Crash,
     Deliver,
     DiskBehind,
-    DiskRoom,
+    DiskSpace,
     Drop,
     Event,
     HoldDisk,
@@ -131,8 +131,8 @@ class _Writer:
         match event:
             case Submit():
                 yield self._submit(event)
-            case StaleRead(site, number, run, stream):
-                yield f"stale {LETTERS[site]} {self._name(number)} stream={stream} {_command(run)}"
+            case StaleRead(site, number, packed, connection_id):
+                yield f"stale {LETTERS[site]} {self._name(number)} stream={connection_id} {_command(packed)}"
             case Cancel(site, number, only):
                 yield f"cancel {LETTERS[site]} {self._names[number]}" + ("" if only is None else f" only={only}")
             case Deliver(source, target, message):
@@ -189,7 +189,7 @@ class _Writer:
 
 
 def _of_a_site(
-    event: HoldDisk | HoldTurns | Sync | DiskBehind | DiskRoom | Crash | Restart | LinkUp | LinkDown | Measure,
+    event: HoldDisk | HoldTurns | Sync | DiskBehind | DiskSpace | Crash | Restart | LinkUp | LinkDown | Measure,
 ) -> str:
     """Return the line of an event that needs no names."""
     site = LETTERS[event.site]
@@ -198,11 +198,11 @@ def _of_a_site(
             return f"hold-disk {site}"
         case HoldTurns():
             return f"hold-turns {site}"
-        case Sync(_, groups):
-            return f"sync {site} groups={groups}"
+        case Sync(_, write_batches):
+            return f"sync {site} groups={write_batches}"
         case DiskBehind(_, percent):
             return f"backlog {site} {percent}"
-        case DiskRoom(_, megabytes):
+        case DiskSpace(_, megabytes):
             return f"room {site} {megabytes}"
         case Crash(_, keep):
             return f"crash {site}{f' keep={keep}' if keep else ''}"
@@ -216,13 +216,13 @@ def _of_a_site(
             return f"rtt {site}->{LETTERS[peer]} {_time(rtt_us)}"
 
 
-def _command(run: bytes) -> str:
+def _command(packed: bytes) -> str:
     """Return a run as people type it if that gives the same command, else its bytes."""
-    commands = decode_run(run)
+    commands = unpack_commands(packed)
     text = command_text(commands[0])
-    if len(commands) == 1 and encode_run(SECRET, [_untagged(commands[0])]) == _typed(text):
+    if len(commands) == 1 and pack_commands(SECRET, [_untagged(commands[0])]) == _typed(text):
         return text
-    return f"run={run.hex()}"
+    return f"run={packed.hex()}"
 
 
 def _untagged(command: Command) -> Command:
@@ -233,7 +233,7 @@ def _untagged(command: Command) -> Command:
 
 def _typed(text: str) -> bytes | None:
     try:
-        return encode_run(SECRET, [parsed(shlex.split(text))])
+        return pack_commands(SECRET, [parsed(shlex.split(text))])
     except ScenarioError:
         return None
 

@@ -34,7 +34,7 @@ class _Proposal:
 
     def __init__(self, node: Node, configuration: Configuration) -> None:
         self.node = node
-        self.life = node.life
+        self.incarnation = node.incarnation
         self.configuration = configuration
         self.outcome = Outcome.OPEN
 
@@ -46,7 +46,7 @@ class _Proposal:
 
     @property
     def is_open(self) -> bool:
-        return self.outcome is Outcome.OPEN and self.node.up and self.node.life == self.life
+        return self.outcome is Outcome.OPEN and self.node.up and self.node.incarnation == self.incarnation
 
 
 class Operator:
@@ -79,11 +79,11 @@ class Operator:
         if not voters:
             return
         node = pick(rng, current if current and chance(rng, 0.9) else voters)
-        proposal = _Proposal(node, self._draw(node.engine.history.current.configuration))
+        proposal = _Proposal(node, self._draw(node.engine.epoch_log.current.configuration))
         self._proposals.append(proposal)
         following = proposal.configuration
         stage.trace.line(
-            f"{stage.now_us} {node.life} proposes {following.epoch} {following.protocol} {following.names}"
+            f"{stage.now_us} {node.incarnation} proposes {following.epoch} {following.protocol} {following.names}"
         )
         deadline_us = node.mono_us(stage.now_us + log_between(rng, *self._clients.deadlines_us))
         if chance(stage.forks["preflight"], CHECKED):
@@ -99,7 +99,7 @@ class Operator:
         """Let the peers that a replica can hear report to it, before a change that is checked."""
         stage = self._stage
         for hook in stage.watch.requested:
-            hook(node.life, following, set(map(site_of, following.voters)))
+            hook(node.incarnation, following, set(map(site_of, following.voters)))
         for peer in stage.in_reach(node):
             stage.report(node, stage.nodes[peer])
 
@@ -178,7 +178,7 @@ class BareMajority:
                     self._clients.visit(node)
                     self._calls[node] = calls[before:]
                 else:
-                    found.append(f"{node.life}, which has not entered epoch {stage.latest.epoch},")
+                    found.append(f"{node.incarnation}, which has not entered epoch {stage.latest.epoch},")
             if node.me in epoch.lanes:
                 found += [call for call in self._calls.get(node, ()) if call.outcome is Outcome.OPEN]
         return found

@@ -24,7 +24,7 @@ from epaxos.protocols.interface import PeerDown, PeerUp, Protocol, Receive, Rtt
 from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.protocols.view import View
 from epaxos.testing.byhand import LETTERS, site_of
-from epaxos.testing.checkers.record import Life, Record, Violation
+from epaxos.testing.checkers.record import Incarnation, Record, Violation
 from epaxos.testing.invariants import Watch
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.disks import Disks
@@ -167,9 +167,9 @@ class SimCluster:
 
     def send(self, source: Node, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """Send `message` from `source` to each of `peers`."""
-        source.epoch.sends(source.life, peers, message)
+        source.epoch.sends(source.incarnation, peers, message)
         if self.trace.verbose:
-            self.trace.detail(f"{source.life} sends {message} to {peers}")
+            self.trace.detail(f"{source.incarnation} sends {message} to {peers}")
         if self.swarm.codec:
             message = self._decoded.get(message) or self._decode(message, source.engine.n)
         receive = Receive(peer=source.me, message=message, epoch=source.engine.epoch)
@@ -182,7 +182,7 @@ class SimCluster:
             target = nodes[peer]
             self.bytes_to[peer] += size
             for at_us in arrivals(me, peer, now_us, kind, size):
-                self.at(at_us, self._arrive, target, receive, target.life, breaks, breaks[peer])
+                self.at(at_us, self._arrive, target, receive, target.incarnation, breaks, breaks[peer])
 
     def _decode(self, message: Message, n: int) -> Message:
         """Return what comes out of the codec, if it knows that type of message."""
@@ -194,14 +194,14 @@ class SimCluster:
         self._decoded[message] = decoded
         return decoded
 
-    def _arrive(self, target: Node, receive: Receive, life: object, breaks: list[int], unbroken: int) -> None:
+    def _arrive(self, target: Node, receive: Receive, incarnation: object, breaks: list[int], unbroken: int) -> None:
         if breaks[target.me] != unbroken:
             return
         if not target.up:
             if self._haunted and chance(self._link_rng, 0.5):
                 self._ghosts[target.me].append(receive)
             return
-        if life is not target.life and not self._haunted:
+        if incarnation is not target.incarnation and not self._haunted:
             return
         self.delivered += 1
         self.trace.line(f"{self.now_us} {receive.peer}>{target.me} {type(receive.message).__name__}")
@@ -214,7 +214,7 @@ class SimCluster:
         if peer.up:
             self._report_us[node.me][peer.me] = self.now_us + PING_US
             for hook in self.watch.reported:
-                hook(node.life, peer.me, peer.engine)
+                hook(node.incarnation, peer.me, peer.engine)
             node.put(PeerFitness(peer.me, peer.engine.preflight.fitness(peer.mono_us(self.now_us))))
 
     def received(self, protocol: Protocol, message: Message) -> None:
@@ -233,16 +233,16 @@ class SimCluster:
         """Bring up the link from one replica to another if possible, and tell the first."""
         rtt_us = self.network.rtt_us(node.me, peer.me)
         handshake_us = between(self._link_rng, rtt_us, 3 * rtt_us + 5_000)
-        self.after(handshake_us, self._connected, node, node.life, peer, peer.life)
+        self.after(handshake_us, self._connected, node, node.incarnation, peer, peer.incarnation)
 
-    def _connected(self, node: Node, life: Life, peer: Node, peer_life: Life) -> None:
-        if not (node.up and peer.up and node.life == life and peer.life == peer_life):
+    def _connected(self, node: Node, incarnation: Incarnation, peer: Node, peer_incarnation: Incarnation) -> None:
+        if not (node.up and peer.up and node.incarnation == incarnation and peer.incarnation == peer_incarnation):
             return
         if self._is_parted(node, peer):
             return
         if peer.me in node.linked:
             node.put(PeerDown(peer=peer.me))
-        node.linked[peer.me] = peer_life
+        node.linked[peer.me] = peer_incarnation
         self.disks.meet(node.me, node.disk, peer.me)
         self.disks.meet(peer.me, peer.disk, node.me)
         self.tell_epoch(node, peer)
@@ -277,10 +277,10 @@ class SimCluster:
         if rtt.peer in node.linked and rtt.peer in self.in_reach(node):
             node.put(rtt)
 
-    def _disconnect(self, node: Node, peer: Node, peer_life: Life) -> None:
+    def _disconnect(self, node: Node, peer: Node, peer_incarnation: Incarnation) -> None:
         """Tell a replica that its link to that life of a peer is down, unless it came up again."""
-        gone = not peer.up or peer.life != peer_life
-        if node.up and node.linked.get(peer.me) == peer_life and (gone or self._is_parted(node, peer)):
+        gone = not peer.up or peer.incarnation != peer_incarnation
+        if node.up and node.linked.get(peer.me) == peer_incarnation and (gone or self._is_parted(node, peer)):
             node.put(PeerDown(peer=peer.me))
 
     def lose_sent(self, node: Node) -> None:
@@ -301,13 +301,13 @@ class SimCluster:
 
     def kill(self, node: Node, lasts_us: int, *, forgets: bool = False) -> None:
         """Crash a replica, and restart it after that time. With `forgets`, everything unsynced is lost."""
-        life = node.life
+        incarnation = node.incarnation
         node.crash(forgets=forgets)
-        self.died(life)
+        self.died(incarnation)
         for peer in self.nodes:
-            if life.replica in peer.linked:
+            if incarnation.replica in peer.linked:
                 silence_us = 0 if chance(self._link_rng, 0.3) else self.swarm.down_after_us
-                self.after(silence_us, self._disconnect, peer, node, life)
+                self.after(silence_us, self._disconnect, peer, node, incarnation)
         self.after(lasts_us, self.restart, node)
 
     def restart(self, node: Node) -> None:
@@ -316,17 +316,17 @@ class SimCluster:
             return
         self.disks.begin(node.me, node.disk, self.in_reach(node))
         node.start()
-        self.trace.line(f"{self.now_us} {node.life} starts")
+        self.trace.line(f"{self.now_us} {node.incarnation} starts")
         ghosts, self._ghosts[node.me] = self._ghosts[node.me], []
         for ghost in ghosts:
-            self.after(between(self._link_rng, 0, 20_000), self._haunt, node, node.life, ghost)
+            self.after(between(self._link_rng, 0, 20_000), self._haunt, node, node.incarnation, ghost)
         for peer in self.nodes:
             if peer is not node and peer.up:
                 self.connect(node, peer)
         self.born(node)
 
-    def _haunt(self, node: Node, life: object, ghost: Receive) -> None:
-        if node.up and node.life == life:
+    def _haunt(self, node: Node, incarnation: object, ghost: Receive) -> None:
+        if node.up and node.incarnation == incarnation:
             self.delivered += 1
             node.put(ghost)
 
@@ -335,7 +335,7 @@ class SimCluster:
     def born(self, node: Node) -> None:
         """A replica has started a life."""
 
-    def died(self, life: Life) -> None:
+    def died(self, incarnation: Incarnation) -> None:
         """That life is over."""
 
     def noted(self, node: Node, event: str) -> None:

@@ -6,7 +6,7 @@ from random import Random
 from typing import NamedTuple
 
 from epaxos.machines.interface import Database
-from epaxos.testing.checkers.record import Applied, Life
+from epaxos.testing.checkers.record import Applied, Incarnation
 from epaxos.testing.invariants import Watch
 from epaxos.testing.invariants.probes import WatchedMachine
 from epaxos.testing.sim.forks import pick
@@ -15,7 +15,7 @@ from epaxos.testing.sim.forks import pick
 class Commit(NamedTuple):
     """The content of a database at one commit."""
 
-    groups: int
+    sccs: int
     state: tuple[bytes, ...]
     log: tuple[Applied, ...]
     """The execution log of the machine at that commit."""
@@ -28,21 +28,21 @@ class WatchedDatabase(Database):
         self._rng = rng
         self._watch = watch
         self._commits: list[Commit] = []
-        self._life: Life
+        self._incarnation: Incarnation
         self._machine: WatchedMachine
 
-    def open(self, life: Life, machine: WatchedMachine) -> None:
+    def open(self, incarnation: Incarnation, machine: WatchedMachine) -> None:
         """Begin a life, and give the new machine the state that the crash has left."""
-        self._life, self._machine = life, machine
+        self._incarnation, self._machine = incarnation, machine
         lost = min(len(self._commits), pick(self._rng, (0, 0, 0, 1, 2, 5, 20, len(self._commits))))
         del self._commits[len(self._commits) - lost :]
         if self._commits:
             machine.resume(self._commits[-1].state, self._commits[-1].log)
 
     def committed(self) -> int:
-        return self._commits[-1].groups if self._commits else 0
+        return self._commits[-1].sccs if self._commits else 0
 
-    def commit(self, groups: int) -> None:
+    def commit(self, sccs: int) -> None:
         for hook in self._watch.committed:
-            hook(self._life, groups)
-        self._commits.append(Commit(groups, tuple(self._machine.save()), tuple(self._machine.log)))
+            hook(self._incarnation, sccs)
+        self._commits.append(Commit(sccs, tuple(self._machine.save()), tuple(self._machine.log)))

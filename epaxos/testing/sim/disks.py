@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from epaxos.ids import ReplicaId
 from epaxos.peers.hello import Hello, encode_seen, outdated
-from epaxos.storage.identity import DiskHistory, Life, PeerRecord, records_refusal_reason
+from epaxos.storage.identity import DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Violation
@@ -29,23 +29,23 @@ class Directory:
     """A data directory: the records, what they know of themselves, and the file `identity`."""
 
     disk: MemoryDisk
-    past: DiskHistory | None
+    disk_history: DiskHistory | None
     identity: PeerRecord
 
     @property
     def reached(self) -> tuple[int, int]:
         """How far the disk got. The later of two states of one disk has the greater pair."""
-        return (self.past.incarnation if self.past else 0, self.disk.reached)
+        return (self.disk_history.incarnation if self.disk_history else 0, self.disk.reached)
 
 
 class Disks:
     """The data directories of all replicas except their records, and what replicas have seen of each other's."""
 
     def __init__(self, n: int) -> None:
-        self._pasts = [DiskHistory(f"{me + 1:08x}".ljust(32, "0"), ()) for me in range(n)]
-        self._identities = [past.seen(0) for past in self._pasts]
+        self._disk_histories = [DiskHistory(f"{me + 1:08x}".ljust(32, "0"), ()) for me in range(n)]
+        self._identities = [disk_history.seen(0) for disk_history in self._disk_histories]
         self._met: list[list[PeerRecord | None]] = [[None] * n for _ in range(n)]
-        self._lives = 0
+        self._incarnations = 0
 
     def begin(self, me: ReplicaId, disk: MemoryDisk, peers: Iterable[ReplicaId]) -> None:
         """Start a replica on its own disk, with these peers in reach. Raises Violation if a rule refuses the disk."""
@@ -53,13 +53,15 @@ class Disks:
         why = self._refusal_reason_of_identity(now) or self._refusal_reason_of_peers(me, now, peers)
         if why:
             raise Violation("memory", f"replica {me} is refused its own disk: {why}")
-        self._lives += 1
-        self._pasts[me] = past = self._pasts[me].begin(Life(self._pasts[me].incarnation + 1, self._lives, disk.reached))
-        self._identities[me] = past.seen(disk.reached)
+        self._incarnations += 1
+        self._disk_histories[me] = disk_history = self._disk_histories[me].begin(
+            Incarnation(self._disk_histories[me].incarnation + 1, self._incarnations, disk.reached)
+        )
+        self._identities[me] = disk_history.seen(disk.reached)
 
     def meet(self, me: ReplicaId, disk: MemoryDisk, peer: ReplicaId) -> None:
         """Let `peer` learn of the disk of `me`, by a greeting or a ping."""
-        self._met[peer][me] = self._pasts[me].seen(disk.reached)
+        self._met[peer][me] = self._disk_histories[me].seen(disk.reached)
 
     def copy(self, me: ReplicaId, disk: MemoryDisk) -> Directory:
         """Return an image of a data directory: everything that is durable."""
@@ -73,7 +75,7 @@ class Disks:
         if harm == "torn":
             for key, _ in list(disk.scan(b"", END_OF_KEYS))[::2]:
                 disk.remove(key)
-        return Directory(disk, copy.past if harm == "records" else None, self._identities[me])
+        return Directory(disk, copy.disk_history if harm == "records" else None, self._identities[me])
 
     def is_noticeable(self, me: ReplicaId, found: Directory, peers: Sequence[ReplicaId]) -> bool:
         """True if the identity has seen more than the records, or a peer in reach has, where the identity is a copy
@@ -94,22 +96,24 @@ class Disks:
 
     def put_back(self, me: ReplicaId, found: Directory) -> None:
         """Let replica `me` continue with what it finds."""
-        self._pasts[me] = found.past or DiskHistory(found.identity.disk, ())
-        self._identities[me] = self._pasts[me].seen(found.disk.reached)
+        self._disk_histories[me] = found.disk_history or DiskHistory(found.identity.disk, ())
+        self._identities[me] = self._disk_histories[me].seen(found.disk.reached)
         for met in self._met:
             met[me] = None
 
     def _now(self, me: ReplicaId, disk: MemoryDisk) -> Directory:
-        return Directory(disk, self._pasts[me], self._identities[me])
+        return Directory(disk, self._disk_histories[me], self._identities[me])
 
     def _refusal_reason_of_identity(self, found: Directory) -> str:
-        return records_refusal_reason(found.identity, found.past, found.disk.reached)
+        return records_refusal_reason(found.identity, found.disk_history, found.disk.reached)
 
     def _refusal_reason_of_peers(self, me: ReplicaId, found: Directory, peers: Iterable[ReplicaId]) -> str:
-        assert found.past is not None
+        assert found.disk_history is not None
         # each start is a life of its own, and no peer has heard of it yet
-        past = found.past.begin(Life(found.past.incarnation + 1, self._lives + 1, found.disk.reached))
-        said = (outdated(past, found.disk.reached, self._hello(peer), me) for peer in peers)
+        disk_history = found.disk_history.begin(
+            Incarnation(found.disk_history.incarnation + 1, self._incarnations + 1, found.disk.reached)
+        )
+        said = (outdated(disk_history, found.disk.reached, self._hello(peer), me) for peer in peers)
         return next(filter(None, said), "")
 
     def _hello(self, peer: ReplicaId) -> Hello:
@@ -117,9 +121,9 @@ class Disks:
             cluster="sim",
             replica=peer,
             name=str(peer),
-            disk=self._pasts[peer].disk,
-            incarnation=max(1, self._pasts[peer].incarnation),
-            n=len(self._pasts),
+            disk=self._disk_histories[peer].disk,
+            incarnation=max(1, self._disk_histories[peer].incarnation),
+            n=len(self._disk_histories),
             protocol="sim",
             secret=b"",
             seen=encode_seen(self._met[peer]),

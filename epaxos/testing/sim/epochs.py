@@ -14,7 +14,7 @@ from epaxos.messages import ENGINE_CODES, Message
 from epaxos.protocols.interface import Protocol
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import site_of
-from epaxos.testing.checkers.record import Life, Records
+from epaxos.testing.checkers.record import Incarnation, Records
 from epaxos.testing.invariants import Watch
 
 
@@ -59,7 +59,7 @@ class Voter:
     @property
     def protocol(self) -> Protocol:
         """The protocol object, while the node is in this epoch."""
-        history = self._node.engine.history
+        history = self._node.engine.epoch_log
         return history.protocol(history.current)
 
 
@@ -73,10 +73,14 @@ class WatchedEpoch:
         self.lanes = {site_of(voter): lane for lane, voter in enumerate(configuration.voters)}
         self.decided: dict[InstanceId, Payload] = {}
 
-    def sends(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sends(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """As `Watch.sends`, for nodes. In epoch 0 their numbers are their lanes."""
         if not self.configuration.epoch:
-            self.watch.sends(life, peers, message)
+            self.watch.sends(incarnation, peers, message)
         elif message.code not in ENGINE_CODES:
             lanes = self.lanes
-            self.watch.sends(Life(lanes[life.replica], life.number), tuple(map(lanes.__getitem__, peers)), message)
+            self.watch.sends(
+                Incarnation(lanes[incarnation.replica], incarnation.number),
+                tuple(map(lanes.__getitem__, peers)),
+                message,
+            )

@@ -26,8 +26,8 @@ from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import LETTERS, SECRET, site_of
-from epaxos.testing.checkers.record import Life, Record
-from epaxos.testing.events import DiskRoom
+from epaxos.testing.checkers.record import Incarnation, Record
+from epaxos.testing.events import DiskSpace
 from epaxos.testing.invariants import Watch
 from epaxos.testing.invariants.probes import WatchedMachine, WatchedProtocol, witnessed
 from epaxos.testing.sim.databases import WatchedDatabase
@@ -103,13 +103,13 @@ class Node:
     def __init__(self, world: Surroundings, me: ReplicaId) -> None:
         self.me = me
         self.up = False
-        self.life = Life(me, 0)
+        self.incarnation = Incarnation(me, 0)
         self.disk = MemoryDisk()
         self.database: WatchedDatabase | None = None
         """The database of this replica's machine, if machines have databases."""
         self.version = FIRST_VERSION if world.swarm.upgraded_us else NEWEST_VERSION
         """The cluster version, as this replica has it on its disk."""
-        self.linked: dict[ReplicaId, Life] = {}
+        self.linked: dict[ReplicaId, Incarnation] = {}
         """The peers that this replica has links to, and the life of each. It cannot send to others."""
         self.notes: Counter[str] = Counter()
         self.turns = 0
@@ -187,18 +187,18 @@ class Node:
     def start(self) -> None:
         """Start a life from what the disk holds."""
         world = self._world
-        self.life = life = Life(self.me, self.life.number + 1)
+        self.incarnation = incarnation = Incarnation(self.me, self.incarnation.number + 1)
         # the monotonic clock of a machine starts anew when it is switched on
         self._mono_offset_us = between(self._clock_rng, 0, 10**9)
         swarm = self._swarm
-        self.machine = WatchedMachine(world.record, world.watch, life, world.make_machine())
+        self.machine = WatchedMachine(world.record, world.watch, incarnation, world.make_machine())
         if DATABASE in swarm.kinds:
             self.database = self.database or WatchedDatabase(world.forks[f"database.{self.me}"], world.watch)
-            self.database.open(life, self.machine)
+            self.database.open(incarnation, self.machine)
         self.engine = Engine(
             me=self.me,
             founding=world.founding if self.me < world.founding.n else None,
-            incarnation=life.number,
+            incarnation=incarnation.number,
             build=self._build,
             machine=self.machine,
             database=self.database,
@@ -214,7 +214,7 @@ class Node:
         self.resumed += self.engine.checkpoints.snapshots.head is not None
         self.up = True
         if self._tape is not None:
-            self._tape.began(life, self.mono_us(world.now_us))
+            self._tape.began(incarnation, self.mono_us(world.now_us))
         self._schedule(world.now_us)
         if self.version > FIRST_VERSION:
             self.put(Version(self.version))
@@ -228,8 +228,8 @@ class Node:
         build = world.build if is_first else PROTOCOLS[configuration.protocol].build
         protocol, executor = build(config, world.forks[f"core.{self.me}"], log)
         self._protocols.append(WatchedProtocol(protocol, world.received if is_first else lambda *_: None))
-        life = Life(lane, self.life.number)
-        return self._protocols[-1], witnessed(life, executor, self.machine, epoch.watch, epoch.decided)
+        incarnation = Incarnation(lane, self.incarnation.number)
+        return self._protocols[-1], witnessed(incarnation, executor, self.machine, epoch.watch, epoch.decided)
 
     def _enter(self, configuration: Configuration) -> None:
         epoch = self._world.epoch_of(configuration)
@@ -270,7 +270,7 @@ class Node:
         self._backlog_percent = self._awaited_commands = 0
         self._full = ""
         self.linked.clear()
-        self._trace.line(f"{self._world.now_us} {self.life} dies, {keep} of {unsynced}")
+        self._trace.line(f"{self._world.now_us} {self.incarnation} dies, {keep} of {unsynced}")
         if self._tape is not None:
             self._tape.died(self.me, keep)
 
@@ -288,7 +288,7 @@ class Node:
 
     def put(self, item: Input) -> None:
         """Take an input. The replica must be up."""
-        assert self.up, f"{type(item).__name__} arrives at {self.life}, which is dead"
+        assert self.up, f"{type(item).__name__} arrives at {self.incarnation}, which is dead"
         if self._unread is not None and isinstance(item, Receive):
             self._unread.append(item)
             return
@@ -311,10 +311,10 @@ class Node:
             self._turn_at = at_us
             if at_us not in self._calls:
                 self._calls.add(at_us)
-                self._world.at(at_us, self._turn, self.life, at_us)
+                self._world.at(at_us, self._turn, self.incarnation, at_us)
 
-    def _turn(self, life: Life, at_us: int) -> None:
-        if life is not self.life or not self.up:
+    def _turn(self, incarnation: Incarnation, at_us: int) -> None:
+        if incarnation is not self.incarnation or not self.up:
             return
         self._calls.discard(at_us)
         if at_us != self._turn_at:
@@ -332,11 +332,11 @@ class Node:
         batches = len(self.machine.log)
         turn = self.engine.turn(now, inputs)
         if turn.entered is not None and turn.epoch:
-            self._trace.line(f"{at_us} {life} enters {turn.epoch}")
+            self._trace.line(f"{at_us} {incarnation} enters {turn.epoch}")
             if self._tape is not None:
                 self._tape.entered()
             for hook in self._world.watch.entered:
-                hook(life, turn.entered, batches)
+                hook(incarnation, turn.entered, batches)
             self._enter(turn.entered)
             self._world.announce(self)
         self.turns += 1
@@ -354,10 +354,10 @@ class Node:
             self.notes[note.event] += 1
             self._world.noted(self, note.event)
             if self._trace.verbose:
-                self._trace.detail(f"{self.life} notes {note.event} {note.id} {note.detail}")
+                self._trace.detail(f"{self.incarnation} notes {note.event} {note.id} {note.detail}")
         for peers, message in turn.sends:
             for hook in self._world.watch.shared if isinstance(message, Kept | Part) else ():
-                hook(self.life, message)
+                hook(self.incarnation, message)
             self._world.send(self, peers, message)
         if turn.write is not None:
             self._write(turn.write)
@@ -384,11 +384,11 @@ class Node:
         except LogTruncated as error:
             self._cursor = error.first
             for hook in self._world.watch.truncated:
-                hook(self.life, error.first)
+                hook(self.incarnation, error.first)
             entries = self.engine.entries(self._cursor, limit)
         for entry in entries:
             for hook in self._world.watch.delivered:
-                hook(self.life, entry.cursor, (entry.op, entry.keys, entry.payload))
+                hook(self.incarnation, entry.cursor, (entry.op, entry.keys, entry.payload))
             self._cursor = entry.cursor
 
     def state(self) -> tuple[bytes, ...]:
@@ -412,11 +412,11 @@ class Node:
             return
         self._full = full
         self._has_room(0)
-        self._world.after(lasts_us, self.make_room, self.life)
+        self._world.after(lasts_us, self.make_room, self.incarnation)
 
-    def make_room(self, life: Life) -> None:
+    def make_room(self, incarnation: Incarnation) -> None:
         """Give the disk room again, if that life lasts."""
-        if self.up and life == self.life and self._full:
+        if self.up and incarnation == self.incarnation and self._full:
             self._full = ""
             self._has_room(1 << 16)
             self._sync()
@@ -428,14 +428,14 @@ class Node:
 
     def _has_room(self, megabytes: int) -> None:
         self.disk.fit_log(has_room=megabytes > 0)
-        room = DiskRoom(self.me, megabytes).measured()
+        free_space = DiskSpace(self.me, megabytes).measured()
         for hook in self._world.watch.measured:
-            hook(self.life, room)
-        self.put(room)
+            hook(self.incarnation, free_space)
+        self.put(free_space)
 
-    def _write(self, group: WriteBatch) -> None:
+    def _write(self, batch: WriteBatch) -> None:
         try:
-            self.disk.write(group)
+            self.disk.write(batch)
         except StorageError:
             self._world.kill(self, self._room_after_us)
             return
@@ -458,10 +458,10 @@ class Node:
         lasts = self.lag_us + between(rng, 20, max(20, self._world.sync_us))
         if chance(rng, self._world.stuck):
             lasts += between(rng, 20_000, 400_000)
-        self._world.after(lasts, self._synced, self.life, self.disk.newest)
+        self._world.after(lasts, self._synced, self.incarnation, self.disk.newest)
 
-    def _synced(self, life: Life, upto: int) -> None:
-        if life != self.life or not self.up:
+    def _synced(self, incarnation: Incarnation, upto: int) -> None:
+        if incarnation != self.incarnation or not self.up:
             return
         self._syncing = False
         if self._is_hung or self._full == "for all":

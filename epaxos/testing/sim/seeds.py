@@ -129,7 +129,7 @@ def run_seed(
         outcomes={outcome.value: outcomes[outcome.value] for outcome in Outcome},
         faults=world.swarm.kinds,
         struck=dict(sorted(world.struck.items())),
-        lives=sum(node.life.number for node in world.nodes),
+        lives=sum(node.incarnation.number for node in world.nodes),
         resumed=sum(node.resumed for node in world.nodes),
         installed=sum(node.installed for node in world.nodes),
         epochs=tuple(epoch.configuration.protocol for epoch in world.epochs.values()),

@@ -32,7 +32,7 @@ from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import Durable, Now, PeerDown, PeerUp, Receive, Rtt, Timer
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing import events
-from epaxos.testing.checkers.record import Call, Life
+from epaxos.testing.checkers.record import Call, Incarnation
 from epaxos.testing.events import Event
 
 
@@ -59,12 +59,12 @@ class Tape:
     _waiters: list[object] = field(default_factory=list)
     """Keeps the waiters alive, so that no address is reused."""
 
-    def began(self, life: Life, mono_us: int) -> None:
+    def began(self, incarnation: Incarnation, mono_us: int) -> None:
         """Record that a replica starts."""
-        self._clocks[life.replica] = mono_us
-        self._durable[life.replica] = 0
-        if life.number > 1:
-            self.events.append(events.Restart(life.replica, alone=True))
+        self._clocks[incarnation.replica] = mono_us
+        self._durable[incarnation.replica] = 0
+        if incarnation.number > 1:
+            self.events.append(events.Restart(incarnation.replica, alone=True))
 
     def arrived(self, me: ReplicaId, item: Input) -> None:
         """Record an input that arrives at replica `me`."""
@@ -101,22 +101,22 @@ class Tape:
         match item:
             case Receive(peer=peer, message=message):
                 yield events.Deliver(peer, me, message)
-            case StaleRead(waiter=waiter, run=run, stream=stream):
-                yield events.StaleRead(me, self._number(waiter), run, stream)
-            case Submit(waiter, stream, run, count, deadline_us):
+            case StaleRead(waiter=waiter, run=packed, stream=connection_id):
+                yield events.StaleRead(me, self._number(waiter), packed, connection_id)
+            case Submit(waiter, connection_id, packed, count, deadline_us):
                 number, timeout_us = self._number(waiter), max(1, deadline_us - self._clocks[me])
                 self.calls[number] = list(getattr(waiter, "calls", ()))
-                yield events.Submit(me, number, run, count, stream, timeout_us)
+                yield events.Submit(me, number, packed, count, connection_id, timeout_us)
             case Cancel(waiter, only):
                 yield events.Cancel(me, self._number(waiter), only)
-            case Durable(mark=mark):
-                groups, self._durable[me] = mark - self._durable[me], mark
-                if groups:
-                    yield events.Sync(me, groups)
+            case Durable(mark=write_seq):
+                write_batches, self._durable[me] = write_seq - self._durable[me], write_seq
+                if write_batches:
+                    yield events.Sync(me, write_batches)
             case Backlog(percent):
                 yield events.DiskBehind(me, percent)
             case FreeSpace(disk_bytes=disk_bytes):
-                yield events.DiskRoom(me, disk_bytes // 10**6)
+                yield events.DiskSpace(me, disk_bytes // 10**6)
             case PeerUp(peer=peer):
                 yield events.LinkUp(me, peer)
             case PeerDown(peer=peer):

@@ -25,7 +25,7 @@ from epaxos.messages import Message
 from epaxos.protocols.registry import Factory, ProtocolSpec
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.checkers.kv_model import KvModel
-from epaxos.testing.checkers.record import Call, Life, Model, Record, Violation
+from epaxos.testing.checkers.record import Call, Incarnation, Model, Record, Violation
 from epaxos.testing.invariants import ALL, Final as World_at_rest, Invariant, Watch
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.changes import BareMajority, Operator
@@ -77,7 +77,7 @@ class Traitor:
     """A replica that is about to die behind a reply. Its disk and few peers know of that reply."""
 
     node: Node
-    life: Life
+    incarnation: Incarnation
     heard: tuple[ReplicaId, ...]
     cuts: list[tuple[ReplicaId, ReplicaId]]
     betrayal: Betrayal
@@ -130,7 +130,7 @@ class World(SimCluster):
         self._relapses = Doom(forks, "relapses") if faults.RELAPSE in swarm.kinds else None
         self._stutters = Doom(forks, "stutters") if faults.STUTTER in swarm.kinds else None
         self._aimed = Aimed(self, lambda kind: self.struck.update([kind]), lambda node, us: self._crash_one([node], us))
-        self._silenced: Life | None = None
+        self._silenced: Incarnation | None = None
         """A replica that dies while it sends. The rest of this turn is lost."""
         self._images: dict[ReplicaId, Directory] = {}
         """Images of the disks of some replicas."""
@@ -192,10 +192,10 @@ class World(SimCluster):
     def born(self, node: Node) -> None:
         self.clients.arrive(node)
 
-    def died(self, life: Life) -> None:
-        self.clients.lose(life)
+    def died(self, incarnation: Incarnation) -> None:
+        self.clients.lose(incarnation)
         for client in self._session_clients:
-            client.lose(life)
+            client.lose(incarnation)
 
     # -- faults
 
@@ -258,13 +258,13 @@ class World(SimCluster):
         if copy is None or not self._spares_one():
             self._images[node.me] = self.disks.copy(node.me, node.disk)
             return
-        life = node.life
+        incarnation = node.incarnation
         self.kill(node, strike.lasts_us)
-        self.after(strike.lasts_us // 2, self._find, node, life, copy, HARMS[strike.number % len(HARMS)])
+        self.after(strike.lasts_us // 2, self._find, node, incarnation, copy, HARMS[strike.number % len(HARMS)])
 
-    def _find(self, node: Node, life: Life, copy: Directory, harm: Harm) -> None:
+    def _find(self, node: Node, incarnation: Incarnation, copy: Directory, harm: Harm) -> None:
         """Start a replica on this disk before it gets its own back. It must be refused, or do no harm."""
-        if self._healed or node.up or node.life != life:
+        if self._healed or node.up or node.incarnation != incarnation:
             return
         found, peers = self.disks.harmed(node.me, copy, harm), self.in_reach(node)
         if not self.disks.is_noticeable(node.me, found, peers):
@@ -278,7 +278,7 @@ class World(SimCluster):
 
     def _spares_one(self) -> bool:
         """True if a majority stays up when one more replica dies."""
-        return sum(not node.up for node in self.nodes if node.life.number) < (self.n - 1) // 2
+        return sum(not node.up for node in self.nodes if node.incarnation.number) < (self.n - 1) // 2
 
     def _blackout(self, lasts_us: int) -> None:
         for node in self.nodes:
@@ -332,7 +332,7 @@ class World(SimCluster):
         for a, b in pairs:
             self.network.cut(a, b)
         node.lag_us = betrayal.sync_us
-        self._traitor = traitor = Traitor(node, node.life, heard, pairs, betrayal, betrayal.replies)
+        self._traitor = traitor = Traitor(node, node.incarnation, heard, pairs, betrayal, betrayal.replies)
         self.after(2 * betrayal.lasts_us, self._betrayed, traitor)
         for _ in range(betrayal.replies):
             self.clients.visit(node)
@@ -344,7 +344,12 @@ class World(SimCluster):
         self._traitor = None
         node = traitor.node
         node.lag_us = 0
-        if not self._healed and not traitor.replies_left and node.life == traitor.life and self._spares_one():
+        if (
+            not self._healed
+            and not traitor.replies_left
+            and node.incarnation == traitor.incarnation
+            and self._spares_one()
+        ):
             self.struck[faults.BETRAYAL] += 1
             self.lose_sent(node)
             returns, lasts_us = traitor.betrayal.returns, traitor.betrayal.lasts_us
@@ -362,7 +367,7 @@ class World(SimCluster):
         silence_us = 0 if chance(self._fault_rng, 0.5) else self.swarm.down_after_us
         for a, b in pairs:
             for node, peer in ((self.nodes[a], self.nodes[b]), (self.nodes[b], self.nodes[a])):
-                self.after(silence_us, self._disconnect, node, peer, peer.life)
+                self.after(silence_us, self._disconnect, node, peer, peer.incarnation)
         self.after(lasts_us, self._mend, cuts, pairs)
 
     def _mend(self, cuts: list[tuple[int, int]], pairs: list[tuple[int, int]]) -> None:
@@ -376,7 +381,7 @@ class World(SimCluster):
         for hook in self.watch.answered:
             hook(call)
         traitor = self._traitor
-        if traitor is not None and call.life == traitor.life and traitor.replies_left:
+        if traitor is not None and call.incarnation == traitor.incarnation and traitor.replies_left:
             traitor.replies_left -= 1
             if not traitor.replies_left:
                 self.after(0, self._betrayed, traitor)
@@ -385,7 +390,7 @@ class World(SimCluster):
         if not self._healed and self._ambushes and self.clients.replies >= self._ambushes[0]:
             self._ambushes.pop(0)
             # not in the middle of the turn that replies, but right behind it
-            self.after(0, self._ambush, call.life.replica)
+            self.after(0, self._ambush, call.incarnation.replica)
 
     def _ambush(self, victim: ReplicaId) -> None:
         self.struck[faults.AMBUSH] += 1
@@ -399,7 +404,7 @@ class World(SimCluster):
         if self._healed:
             super().send(source, peers, message)
             return
-        if source.life == self._silenced:
+        if source.incarnation == self._silenced:
             return
         kind = type(message).__name__
         if self._stutters is not None and self._stutters.is_fatal(kind):
@@ -410,23 +415,23 @@ class World(SimCluster):
         if self._relapses is not None:
             what = said(message)
             if self._relapses.is_fatal(what):
-                self.after(0, self._relapse, self._relapses, source, source.life, what, True)
+                self.after(0, self._relapse, self._relapses, source, source.incarnation, what, True)
         numbers = self._interrupts.get(kind)
         if numbers:
             self._sent[kind] += 1
             if self._sent[kind] == numbers[0]:
                 numbers.pop(0)
-                self.after(0, self._interrupt, source, source.life)
+                self.after(0, self._interrupt, source, source.incarnation)
 
     def noted(self, node: Node, event: str) -> None:
         self._aimed.noted(node, event)
         doom = self._relapses
         if doom is not None and not self._healed and doom.is_fatal(event):
             # the record that it rests on may have reached the disk by then, or not
-            self.after(log_between(doom.rng, 1, 20_000), self._relapse, doom, node, node.life, event, False)
+            self.after(log_between(doom.rng, 1, 20_000), self._relapse, doom, node, node.incarnation, event, False)
 
-    def _relapse(self, doom: Doom, node: Node, life: Life, what: str, forgets: bool) -> None:
-        if not self._healed and node.up and node.life == life and doom.strikes(what):
+    def _relapse(self, doom: Doom, node: Node, incarnation: Incarnation, what: str, forgets: bool) -> None:
+        if not self._healed and node.up and node.incarnation == incarnation and doom.strikes(what):
             self.struck[faults.RELAPSE] += 1
             self._crash_one([node], between(doom.rng, 50, 3_000), forgets=forgets)
 
@@ -435,22 +440,22 @@ class World(SimCluster):
         if not self._spares_one() or not doom.strikes(what):
             return peers
         self.struck[faults.STUTTER] += 1
-        self._silenced = node.life
-        self.after(0, self._fall_silent, node, node.life, log_between(doom.rng, 1_000, 500_000))
+        self._silenced = node.incarnation
+        self.after(0, self._fall_silent, node, node.incarnation, log_between(doom.rng, 1_000, 500_000))
         return peers[: between(doom.rng, 0, len(peers) - 1)]
 
-    def _fall_silent(self, node: Node, life: Life, lasts_us: int) -> None:
+    def _fall_silent(self, node: Node, incarnation: Incarnation, lasts_us: int) -> None:
         """End the turn and the life of the replica, unless another one died at this very moment."""
         self._silenced = None
-        if not self._healed and node.up and node.life == life:
+        if not self._healed and node.up and node.incarnation == incarnation:
             self._crash_one([node], lasts_us)
 
-    def _interrupt(self, node: Node, life: Life) -> None:
-        if self._healed or not node.up or node.life != life:
+    def _interrupt(self, node: Node, incarnation: Incarnation) -> None:
+        if self._healed or not node.up or node.incarnation != incarnation:
             return
         self.struck[faults.INTERRUPT] += 1
         lasts_us = log_between(self._fault_rng, 5_000, 1_000_000)
-        self.trace.line(f"{self.now_us} interrupts {life} for {lasts_us}")
+        self.trace.line(f"{self.now_us} interrupts {incarnation} for {lasts_us}")
         what = pick(self._fault_rng, (faults.CRASH, faults.CRASH, faults.PARTITION, faults.PAUSE))
         if what == faults.CRASH:
             self._crash_one([node], lasts_us)
@@ -471,13 +476,13 @@ class World(SimCluster):
         self.clients.deadlines_us = (2 * SETTLE_US, 2 * SETTLE_US)
         for node in self.nodes:
             node.lag_us = 0
-            node.make_room(node.life)
+            node.make_room(node.incarnation)
             if node.up and node.disk.failure is not None:
                 self.kill(node, 0)
             self.restart(node)
             node.resume()
         for node, peer in permutations(self.nodes, 2):
-            if node.linked.get(peer.me) == peer.life:
+            if node.linked.get(peer.me) == peer.incarnation:
                 self.tell_epoch(node, peer)
                 self.measure(node, peer)
             else:
@@ -540,13 +545,13 @@ class World(SimCluster):
             return False
         for node in self.nodes:
             node.consume(1_000_000)
-        return all(node.delivered == node.engine.applier.cursor for node in self.nodes if node.engine.applier.groups)
+        return all(node.delivered == node.engine.applier.cursor for node in self.nodes if node.engine.applier.sccs)
 
     def _judge(self) -> None:
         states = {node.me: node.state() for node in self.nodes}
         for node in self.nodes:
             ends_as = b"".join(states[node.me])
-            self.trace.line(f"{node.life} ends as {ends_as!r} {node.engine.protocol.digest().hex()}")
+            self.trace.line(f"{node.incarnation} ends as {ends_as!r} {node.engine.protocol.digest().hex()}")
         final = World_at_rest(
             states=states,
             frontiers={node.me: node.executor.executed() for node in self.nodes},

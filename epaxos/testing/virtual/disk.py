@@ -25,7 +25,7 @@ from epaxos.storage.identity import (
     FIRST_VERSION,
     JOINING_VERSION,
     DiskHistory,
-    Life,
+    Incarnation,
     Owner,
     PeerRecord,
 )
@@ -45,7 +45,7 @@ class VirtualDisk:
         self.sync_us = sync_us
         """The duration of a sync."""
         self.backlog_bytes_max = backlog_bytes_max
-        self.past = DiskHistory(f"{next(_IDS):08x}".ljust(2 * DISK_ID_BYTES, "0"), ())
+        self.disk_history = DiskHistory(f"{next(_IDS):08x}".ljust(2 * DISK_ID_BYTES, "0"), ())
         self.unusable = ""
         """Why no replica may start on it any more, or an empty text."""
         self.stuck = False
@@ -69,20 +69,20 @@ class VirtualDisk:
     @property
     def id(self) -> str:
         """As `PeerRecord.disk`."""
-        return self.past.disk
+        return self.disk_history.disk
 
     @property
     def incarnation(self) -> int:
         """The number of times that it was opened."""
-        return self.past.incarnation
+        return self.disk_history.incarnation
 
     def image(self) -> VirtualDisk:
         """Return an image of the disk as of now: everything that is durable."""
-        twin = VirtualDisk(sync_us=self.sync_us, backlog_bytes_max=self.backlog_bytes_max)
-        twin.past, twin._owner, twin._met = self.past, self._owner, self._met.copy()
-        twin.agreed, twin.in_use = self.agreed, self.in_use
-        twin._disk = self._disk.copy().crash()
-        return twin
+        clone = VirtualDisk(sync_us=self.sync_us, backlog_bytes_max=self.backlog_bytes_max)
+        clone.disk_history, clone._owner, clone._met = self.disk_history, self._owner, self._met.copy()
+        clone.agreed, clone.in_use = self.agreed, self.in_use
+        clone._disk = self._disk.copy().crash()
+        return clone
 
     @contextmanager
     def open(self, owner: Owner, *, map_bytes: int) -> Iterator[Mounted]:
@@ -99,12 +99,12 @@ class VirtualDisk:
         if self._owner.joined and not self._met:
             self.agreed = self.in_use = JOINING_VERSION
         # a token that is as good as random, and the same in every run
-        token = crc32(f"{self.past} {next(_TOKENS)}".encode()) | 1 << 31
-        self.past = self.past.begin(Life(self.incarnation + 1, token, self._disk.reached))
+        token = crc32(f"{self.disk_history} {next(_TOKENS)}".encode()) | 1 << 31
+        self.disk_history = self.disk_history.begin(Incarnation(self.incarnation + 1, token, self._disk.reached))
         self._open = store = VirtualStore(self, self._disk, map_bytes)
         self._seen = self._met.copy()
         try:
-            yield Mounted(store, self.past, self, self._owner)
+            yield Mounted(store, self.disk_history, self, self._owner)
         finally:
             store.close()
             if not self.stuck:
@@ -207,13 +207,13 @@ class VirtualStore(LiveStore):
 
     # -- the store
 
-    def write(self, group: WriteBatch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         """As `Store.write`."""
-        size_bytes = sum(len(key) + len(value) for key, value in group.puts) + sum(map(len, group.drops))
+        size_bytes = sum(len(key) + len(value) for key, value in batch.puts) + sum(map(len, batch.drops))
         if self._disk.failure is None and self._backlog_bytes + size_bytes > self.backlog_bytes_max:
             self._fail(f"{self._backlog_bytes} bytes wait for the disk and {self.backlog_bytes_max} are allowed")
-        self._disk.write(group)
-        self._waiting.append((group.mark, len(group.puts) + len(group.drops), size_bytes))
+        self._disk.write(batch)
+        self._waiting.append((batch.write_seq, len(batch.puts) + len(batch.drops), size_bytes))
         self._backlog_bytes += size_bytes
         self._written.set()
 
@@ -264,13 +264,13 @@ class VirtualStore(LiveStore):
         return self._max_bytes
 
     @property
-    def room(self) -> FreeSpace:
-        """As `LiveStore.room`."""
+    def free_space(self) -> FreeSpace:
+        """As `LiveStore.free_space`."""
         room_bytes = self._volume.room_bytes
         return FreeSpace(self._max_bytes if room_bytes is None else room_bytes, self._max_bytes, self._max_bytes)
 
-    def look_for_room(self) -> None:
-        """As `LiveStore.look_for_room`."""
+    def measure_free_space(self) -> None:
+        """As `LiveStore.measure_free_space`."""
         self._volume.retry()
 
     @property
@@ -306,13 +306,13 @@ class VirtualStore(LiveStore):
     def _sync(self, upto: int | None) -> None:
         """Make groups durable as far as there is room."""
         while self._waiting and (upto is None or self._waiting[0][0] <= upto):
-            mark, records, size_bytes = self._waiting[0]
+            write_seq, records, size_bytes = self._waiting[0]
             if not self._volume.fits(size_bytes):
                 break
             self._volume.take(size_bytes)
             self._waiting.popleft()
             self._backlog_bytes -= size_bytes
-            self._disk.sync(mark)
+            self._disk.sync(write_seq)
             before = self._counters
             self._counters = before._replace(
                 records=before.records + records,

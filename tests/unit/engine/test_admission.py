@@ -12,7 +12,7 @@ from epaxos.engine.batching.slices import ProposedBatch
 from epaxos.engine.submission import Cancel, Limits, Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.limits import INTERNAL_LIMITS
-from epaxos.packing import barrier_run, count_commands, decode_run, encode_run
+from epaxos.packing import count_commands, pack_barrier, pack_commands, unpack_commands
 
 SECRET = bytes(16)
 FAR_US = 10**9
@@ -44,40 +44,40 @@ def read(key: bytes) -> tuple[Entry, ...]:
 
 
 def run(*commands: tuple[Entry, ...]) -> bytes:
-    return encode_run(SECRET, commands)
+    return pack_commands(SECRET, commands)
 
 
 def blocked_keys(*keys: bytes) -> Callable[[bytes], bytes]:
     """An executor for which commands on these keys are entangled."""
 
-    def entangled(packed: bytes) -> bytes:
-        return bytes(any(entry.key in keys for entry in command) for command in decode_run(packed))
+    def contended(packed: bytes) -> bytes:
+        return bytes(any(entry.key in keys for entry in command) for command in unpack_commands(packed))
 
-    return entangled
+    return contended
 
 
 def admission(*hot: bytes, credit: int = 100, reads_apart: bool = False, **limits: int) -> Admission:
     made = Admission(
-        me=1, incarnation=3, limits=Limits(**limits), entangled=blocked_keys(*hot), reads_apart=reads_apart
+        me=1, incarnation=3, limits=Limits(**limits), contended=blocked_keys(*hot), reads_apart=reads_apart
     )
     made.in_flight.credit = credit
     return made
 
 
 def submit(
-    to: Admission, *commands: tuple[Entry, ...], stream: int = 1, now_us: int = 0, deadline_us: int = FAR_US
+    to: Admission, *commands: tuple[Entry, ...], connection_id: int = 1, now_us: int = 0, deadline_us: int = FAR_US
 ) -> Waiter:
     waiter = Waiter()
-    to.queue.submit(now_us, Submit(waiter, stream, run(*commands), len(commands), deadline_us))
+    to.queue.submit(now_us, Submit(waiter, connection_id, run(*commands), len(commands), deadline_us))
     return waiter
 
 
 def spans(outstanding):
-    return [span for piece in outstanding.pieces for span in zip(*piece.spans(), strict=True)]
+    return [span for slice_ in outstanding.slices for span in zip(*slice_.spans(), strict=True)]
 
 
 def keys(outstanding: ProposedBatch) -> list[bytes]:
-    return [entry.key for command in decode_run(outstanding.batch.data, HEADER.size) for entry in command]
+    return [entry.key for command in unpack_commands(outstanding.batch.data, HEADER.size) for entry in command]
 
 
 def test_a_lone_command_does_not_wait() -> None:
@@ -133,7 +133,7 @@ def test_an_entangled_command_that_became_clean_joins_the_others() -> None:
     adm = admission(b"hot")
     submit(adm, write(b"hot"))
     assert adm.close(0) == []
-    adm._entangled = blocked_keys()
+    adm._contended = blocked_keys()
     submit(adm, write(b"cold"), now_us=500)
     (outstanding,) = adm.close(500)
     assert keys(outstanding) == [b"hot", b"cold"]
@@ -141,10 +141,10 @@ def test_an_entangled_command_that_became_clean_joins_the_others() -> None:
 
 def test_a_stream_keeps_its_order_across_a_command_that_stays() -> None:
     adm = admission(b"hot")
-    submit(adm, write(b"hot", b"x"), stream=7)
-    submit(adm, write(b"x"), stream=7)
-    submit(adm, write(b"y"), stream=7)
-    submit(adm, write(b"x"), stream=8)
+    submit(adm, write(b"hot", b"x"), connection_id=7)
+    submit(adm, write(b"x"), connection_id=7)
+    submit(adm, write(b"y"), connection_id=7)
+    submit(adm, write(b"x"), connection_id=8)
     (clean,) = adm.close(0)
     assert keys(clean) == [b"y", b"x"], "stream 7's x waits behind its multi-key command; stream 8 does not"
     batches = adm.close(1_000)
@@ -155,14 +155,14 @@ def test_a_stream_keeps_its_order_across_a_command_that_stays() -> None:
 
 def test_a_conflicting_command_of_the_stream_waits_until_its_predecessor_is_decided() -> None:
     adm = admission()
-    submit(adm, write(b"k"), stream=1)
+    submit(adm, write(b"k"), connection_id=1)
     (first,) = adm.close(0)
-    submit(adm, write(b"k"), stream=1)
-    submit(adm, write(b"k"), stream=2)
-    submit(adm, read(b"other"), stream=1)
+    submit(adm, write(b"k"), connection_id=1)
+    submit(adm, write(b"k"), connection_id=2)
+    submit(adm, read(b"other"), connection_id=1)
     (second,) = adm.close(0)
     assert keys(second) == [b"k", b"other"]
-    assert [piece.stream for piece in second.pieces] == [2, 1]
+    assert [slice_.connection_id for slice_ in second.slices] == [2, 1]
     assert adm.in_flight.decided(first.batch.name) is first
     assert adm.in_flight.decided(first.batch.name) is None, "a decision counts once"
     (third,) = adm.close(0)
@@ -171,10 +171,10 @@ def test_a_conflicting_command_of_the_stream_waits_until_its_predecessor_is_deci
 
 def test_a_barrier_stands_alone() -> None:
     adm = admission()
-    submit(adm, write(b"a"), stream=1)
+    submit(adm, write(b"a"), connection_id=1)
     waiter = Waiter()
-    for stream in (2, 3):
-        adm.queue.submit(0, Submit(waiter, stream, barrier_run(), 1, FAR_US))
+    for connection_id in (2, 3):
+        adm.queue.submit(0, Submit(waiter, connection_id, pack_barrier(), 1, FAR_US))
     batches = adm.close(0)
     assert [batch.batch.is_barrier for batch in batches] == [False, True]
     assert [batch.batch.is_barrier for batch in adm.close(0)] == [True]
@@ -182,14 +182,14 @@ def test_a_barrier_stands_alone() -> None:
 
 def test_reads_go_apart_when_the_protocol_serves_them() -> None:
     adm = admission(reads_apart=True, credit=0)
-    submit(adm, write(b"a"), read(b"a"), stream=1)
-    submit(adm, read(b"b"), stream=2)
+    submit(adm, write(b"a"), read(b"a"), connection_id=1)
+    submit(adm, read(b"b"), connection_id=2)
     (reads,) = adm.close(0)
     assert reads.read and keys(reads) == [b"b"]
     adm.in_flight.credit = 1
     (writes,) = adm.close(0)
     assert not writes.read and keys(writes) == [b"a", b"a"], "apart, the read would take a second round trip"
-    submit(adm, read(b"a"), stream=1)
+    submit(adm, read(b"a"), connection_id=1)
     assert adm.close(0) == [], "the read of a waits for the write before it"
     adm.in_flight.answered(writes.batch.name)
     (late,) = adm.close(0)
@@ -199,31 +199,31 @@ def test_reads_go_apart_when_the_protocol_serves_them() -> None:
 def test_unanswered_batches_of_reads_are_bounded_and_then_clients_are_told_busy() -> None:
     adm = admission(reads_apart=True, credit=0, window=2, pending_commands=1)
     sealed = []
-    for stream in (1, 2, 3):
-        submit(adm, read(b"a"), stream=stream)
+    for connection_id in (1, 2, 3):
+        submit(adm, read(b"a"), connection_id=connection_id)
         sealed += close(adm)
     assert len(sealed) == 2
-    assert submit(adm, read(b"a"), stream=4).reason == "busy"
+    assert submit(adm, read(b"a"), connection_id=4).reason == "busy"
     adm.in_flight.answered(sealed[0].batch.name)
-    assert [len(outstanding.pieces) for outstanding in close(adm)] == [1]
+    assert [len(outstanding.slices) for outstanding in close(adm)] == [1]
 
 
 def test_a_batch_is_bounded_in_commands_and_bytes() -> None:
     adm = admission(batch_commands=3)
-    for stream in range(2):
-        submit(adm, write(b"a"), write(b"b"), stream=stream)
+    for connection_id in range(2):
+        submit(adm, write(b"a"), write(b"b"), connection_id=connection_id)
     assert [count_commands(b.batch.data, HEADER.size) for b in adm.close(0)] == [2]
     assert adm.queue.wake_us == 0, "the rest goes in the next turn"
     assert len(adm.close(0)) == 1
     wide = admission(batch_bytes=1 << 25)
-    for stream in range(3):
-        submit(wide, write(*[b"k"] * 30_000), stream=stream)
+    for connection_id in range(3):
+        submit(wide, write(*[b"k"] * 30_000), connection_id=connection_id)
     assert [len(keys(batch)) for batch in wide.close(0) + wide.close(0)] == [60_000, 30_000]
     small = admission(batch_bytes=100)
-    for stream in range(5):
-        submit(small, write(b"abcdefgh"), stream=stream)
+    for connection_id in range(5):
+        submit(small, write(b"abcdefgh"), connection_id=connection_id)
     while batches := small.close(0):
-        assert all(len(batch.batch.run) <= 100 for batch in batches)
+        assert all(len(batch.batch.packed) <= 100 for batch in batches)
     assert small.queue.commands == 0
 
 
@@ -252,11 +252,11 @@ def test_past_the_deadline_waiting_is_rejected_and_proposed_is_unknown() -> None
 def test_single_commands_are_withdrawn_from_a_run_until_it_is_proposed():
     adm = admission()
     pool = submit(adm, *(write(bytes([key])) for key in b"abcde"), deadline_us=50)
-    empty = submit(adm, write(b"x"), write(b"y"), stream=2)
+    empty = submit(adm, write(b"x"), write(b"y"), connection_id=2)
     adm.cancel([Cancel(pool, 1), Cancel(empty, 0), Cancel(empty, 1)])
     adm.cancel([Cancel(pool, 3)])
     (batch,) = adm.close(0)
-    assert decode_run(batch.batch.run) == [write(b"a"), write(b"c"), write(b"e")]
+    assert unpack_commands(batch.batch.packed) == [write(b"a"), write(b"c"), write(b"e")]
     assert (adm.queue.commands, adm.queue.bytes) == (0, 0)
     adm.cancel([Cancel(pool, 0)])
     adm.queue.expire(50)
@@ -328,11 +328,11 @@ def close(adm: Admission) -> list[ProposedBatch]:
 def test_a_busy_key_has_so_many_batches_under_way_and_what_waits_travels_together() -> None:
     adm = admission(b"hot", entangled_window=2, batch_inflight=64)
     sealed = []
-    for stream in (8, 9):
-        submit(adm, write(b"hot"), stream=stream)
+    for connection_id in (8, 9):
+        submit(adm, write(b"hot"), connection_id=connection_id)
         sealed += close(adm)
-    for stream in (1, 2, 3):
-        submit(adm, write(b"hot"), stream=stream)
+    for connection_id in (1, 2, 3):
+        submit(adm, write(b"hot"), connection_id=connection_id)
     assert len(sealed) == 2 and close(adm) == []
     adm.in_flight.decided(sealed[0].batch.name)
     assert close(adm) == [], "decided is not executed: it may still come to depend on what follows"
@@ -353,19 +353,19 @@ def test_the_window_of_one_busy_key_holds_back_no_other() -> None:
 def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
     hot = {b"hot"}
 
-    def entangled(packed: bytes) -> bytes:
-        return bytes(any(entry.key in hot for entry in command) for command in decode_run(packed))
+    def contended(packed: bytes) -> bytes:
+        return bytes(any(entry.key in hot for entry in command) for command in unpack_commands(packed))
 
-    adm = Admission(me=1, incarnation=3, limits=Limits(entangled_window=1), entangled=entangled, reads_apart=False)
+    adm = Admission(me=1, incarnation=3, limits=Limits(entangled_window=1), contended=contended, reads_apart=False)
     adm.in_flight.credit = 100
     submit(adm, write(b"hot"))
     (first,) = close(adm)
-    submit(adm, write(b"hot", b"a"), stream=7)
+    submit(adm, write(b"hot", b"a"), connection_id=7)
     assert close(adm) == []
-    submit(adm, write(b"a"), stream=7)
-    submit(adm, write(b"a"), stream=8)
+    submit(adm, write(b"a"), connection_id=7)
+    submit(adm, write(b"a"), connection_id=8)
     (other,) = close(adm)
-    assert [piece.stream for piece in other.pieces] == [8], "stream 7 said hot first"
+    assert [slice_.connection_id for slice_ in other.slices] == [8], "stream 7 said hot first"
     adm.in_flight.answered(first.batch.name)
     hot.clear()
     (both,) = close(adm)
@@ -374,8 +374,8 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
 
 def test_barriers_have_a_window_too() -> None:
     adm = admission(entangled_window=1)
-    for stream in (1, 2):
-        adm.queue.submit(0, Submit(Waiter(), stream, barrier_run(), 1, FAR_US))
+    for connection_id in (1, 2):
+        adm.queue.submit(0, Submit(Waiter(), connection_id, pack_barrier(), 1, FAR_US))
     (first,) = close(adm)
     assert close(adm) == []
     adm.in_flight.answered(first.batch.name)
@@ -386,9 +386,9 @@ def test_who_waits_for_the_window_is_told_when_he_leaves_when_it_is_late_and_whe
     adm = admission(b"hot", entangled_window=1)
     submit(adm, write(b"hot"))
     (first,) = close(adm)
-    leaves = submit(adm, write(b"hot"), stream=2)
-    late = submit(adm, write(b"hot"), stream=3, deadline_us=5)
-    stays = submit(adm, write(b"hot"), stream=4)
+    leaves = submit(adm, write(b"hot"), connection_id=2)
+    late = submit(adm, write(b"hot"), connection_id=3, deadline_us=5)
+    stays = submit(adm, write(b"hot"), connection_id=4)
     assert close(adm) == []
     adm.cancel([Cancel(leaves)])
     adm.queue.expire(5)
@@ -417,12 +417,12 @@ def tell(key: bytes) -> tuple[Entry, ...]:
 
 def test_a_message_shares_the_batch_of_what_its_stream_did_or_waits_until_that_has_executed() -> None:
     adm = admission()
-    adm.telling = b"\x09"
+    adm.publishing_ops = b"\x09"
     submit(adm, write(b"a"))
     submit(adm, tell(b"news"))
     (first,) = adm.close(0)
     assert keys(first) == [b"a", b"news"]
-    submit(adm, tell(b"news of others"), stream=2)
+    submit(adm, tell(b"news of others"), connection_id=2)
     submit(adm, write(b"b"), tell(b"old"), write(b"c"))
     (second,) = adm.close(0)
     assert keys(second) == [b"news of others"]
@@ -435,7 +435,7 @@ def test_a_message_shares_the_batch_of_what_its_stream_did_or_waits_until_that_h
 
 def test_a_message_does_not_wait_for_what_its_stream_does_later() -> None:
     adm = admission()
-    adm.telling = b"\x09"
+    adm.publishing_ops = b"\x09"
     submit(adm, write(b"a"))
     (first,) = adm.close(0)
     submit(adm, tell(b"news"))
@@ -449,7 +449,7 @@ def test_a_message_does_not_wait_for_what_its_stream_does_later() -> None:
 
 def test_a_message_waits_for_an_earlier_command_that_goes_apart_or_stays() -> None:
     adm = admission(b"hot")
-    adm.telling = b"\x09"
+    adm.publishing_ops = b"\x09"
     submit(adm, write(b"hot"), tell(b"news"))
     assert adm.close(0) == []
     (hot,) = adm.close(1_000)
@@ -465,33 +465,39 @@ def test_only_reads_of_one_key_leave_the_log_and_only_from_their_version_on() ->
     adm = admission(b"hot", batch_age_us=0)
     adm.one_key_reads_since = 3
     for adm.version, expected in ((2, []), (3, [[b"a"], [b"hot"]])):
-        submit(adm, read(b"a"), read(b"hot"), stream=1)
-        submit(adm, (*read(b"b"), *read(b"c")), stream=2)
-        submit(adm, (Entry(2, READ | WHOLE, b"", b""),), stream=3)
+        submit(adm, read(b"a"), read(b"hot"), connection_id=1)
+        submit(adm, (*read(b"b"), *read(b"c")), connection_id=2)
+        submit(adm, (Entry(2, READ | WHOLE, b"", b""),), connection_id=3)
         assert [keys(each) for each in adm.close(0) if each.read] == expected
 
 
 def test_blocked_reads_leave_room_for_others() -> None:
     adm = admission(b"hot", reads_apart=True, window=2)
-    for stream in range(5):
-        submit(adm, read(b"hot"), stream=stream)
+    for connection_id in range(5):
+        submit(adm, read(b"hot"), connection_id=connection_id)
         close(adm)
-    submit(adm, read(b"cold"), stream=9)
+    submit(adm, read(b"cold"), connection_id=9)
     assert [keys(each) for each in close(adm)] == [[b"cold"]]
 
 
 def test_a_run_is_cut_in_two_unless_the_halves_conflict() -> None:
     adm = admission(b"hot", batch_age_us=0)
     waiter = submit(adm, *[write(b"a"), write(b"b"), write(b"hot")] * 2, deadline_us=9)
-    assert [len(each.pieces) for each in adm.close(0)] == [1, 1]
+    assert [len(each.slices) for each in adm.close(0)] == [1, 1]
     adm.queue.expire(9)
     assert sorted(failure[:2] for failure in waiter.failures) == [(0, 2), (2, 1), (3, 2), (5, 1)]
-    submit(adm, write(b"y"), write(b"hot", b"x"), write(b"x"), stream=2)
+    submit(adm, write(b"y"), write(b"hot", b"x"), write(b"x"), connection_id=2)
     assert [keys(each) for each in adm.close(9)] == [[b"y"], [b"hot", b"x"]]
 
 
-def crowd(adm: Admission, stream: int, now_us: int) -> list[ProposedBatch]:
-    submit(adm, *[write(b"cold")] * INTERNAL_LIMITS.round_commands, write(b"hot"), stream=stream, now_us=now_us)
+def crowd(adm: Admission, connection_id: int, now_us: int) -> list[ProposedBatch]:
+    submit(
+        adm,
+        *[write(b"cold")] * INTERNAL_LIMITS.round_commands,
+        write(b"hot"),
+        connection_id=connection_id,
+        now_us=now_us,
+    )
     return adm.close(now_us)
 
 
@@ -512,8 +518,8 @@ def test_near_replicas_go_in_rounds_that_a_blocked_key_does_not_stop() -> None:
 def test_few_commands_and_far_replicas_have_no_rounds() -> None:
     adm = admission()
     adm.rounds.measured(0, 100)
-    for stream in (1, 2):
-        submit(adm, write(b"a"), stream=stream)
+    for connection_id in (1, 2):
+        submit(adm, write(b"a"), connection_id=connection_id)
         assert adm.close(0)
     adm.rounds.measured(2, 70_000)
     assert crowd(adm, 3, 0) and crowd(adm, 4, 0)

@@ -6,7 +6,7 @@ from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.errors import StorageError
 from epaxos.ids import InstanceId
 from epaxos.storage.memory import MemoryDisk
-from epaxos.testing.conformance import group
+from epaxos.testing.conformance import write_batch
 
 
 @pytest.mark.parametrize("lost", [1, 2])
@@ -14,8 +14,8 @@ def test_a_missing_applied_record_is_found(lost: int) -> None:
     disk = MemoryDisk()
     log = ExecutedLog(disk, lambda *_: None, found_max=1)
     for number in sorted({1, 2, 3} - {lost}):
-        disk.write(group(number, log.mark(number, [[InstanceId(0, number, 0)]], []).items()))
+        disk.write(write_batch(number, log.applied_records(number, [[InstanceId(0, number, 0)]], []).items()))
     disk.sync()
-    assert len(list(log.groups(lost + 1))) == 3 - lost
+    assert len(list(log.sccs(lost + 1))) == 3 - lost
     with pytest.raises(StorageError, match=f"the applied records {lost} to {lost} are missing"):
-        list(log.groups(1))
+        list(log.sccs(1))

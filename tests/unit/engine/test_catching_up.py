@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 
 from epaxos.engine.core import Engine
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot.holders import SnapshotHolders
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.store import HEADS, PARTS_END
 from epaxos.errors import MachineError, Rejected, StorageError
 from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Receive
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
@@ -36,7 +36,7 @@ def damage(cluster: ByHand, i: int) -> None:
 def writing() -> ByHand:
     """Return a cluster that has just begun snapshots of 3 MB."""
     cluster = begun(keys=50)
-    cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+    cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
     cluster.settle()
     assert (status(cluster, 0)["executed"], status(cluster, 0)["kept"]) == (1, 0)
     return cluster
@@ -123,7 +123,7 @@ def test_a_fetch_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_fetch_resumes_after_a_stall_in_which_checkpoints_pass(protocol: str) -> None:
     cluster, parts = half_fetched(protocol), []
     for _ in range(4):
-        cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+        cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
         run(cluster, 5, lambda flight: 2 not in (flight.source, flight.target))
     assert "fetch_stalled" in cluster.events(2)
 
@@ -206,7 +206,7 @@ def test_a_diverged_replica_stays_down_until_its_state_is_reset(protocol: str, l
     cluster.reset_state(2)
     cluster.restart(2)
     early = cluster.submit(2, get("balance"))
-    cluster.read_here(2, encode_run(SECRET, [get("balance")]), early)
+    cluster.read_here(2, pack_commands(SECRET, [get("balance")]), early)
     assert [type(error) for error in early.errors] == [Rejected, Rejected]
     run(cluster, 10)
     assert balance(cluster, 2) == SOUND
@@ -246,7 +246,7 @@ def test_ignoring_the_snapshot_does_not_clear_a_diverged_database(monkeypatch: p
 
 def test_a_cursor_beyond_64_bits_survives_compaction_and_a_restart() -> None:
     cluster = begun()
-    cluster.sites[0].engine.applier.groups = 1 << 33
+    cluster.sites[0].engine.applier.sccs = 1 << 33
     checkpoint(cluster)
     cluster.crash(0)
     engine = cluster.restart(0).engine
@@ -256,7 +256,7 @@ def test_a_cursor_beyond_64_bits_survives_compaction_and_a_restart() -> None:
 
 def test_hashes_of_different_snapshot_versions_are_not_compared() -> None:
     holders = SnapshotHolders(0, 3)
-    holders.take(0, KeptAs(number=1, digest=7, deleted=0, version=2))
+    holders.on_held(0, KeptAs(number=1, digest=7, deleted=0, version=2))
     for peer in 1, 2:
-        holders.take(peer, Kept(number=1, digest=8, deleted=0))
+        holders.on_held(peer, Kept(number=1, digest=8, deleted=0))
         assert (holders.differing(1), holders.is_outvoted(1), holders.common()) == (0, False, 1)

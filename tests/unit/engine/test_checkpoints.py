@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import pytest
 
 from epaxos.command import NOP, Batch
-from epaxos.engine.epochs.position import CHECKPOINT_RUN, CheckpointPosition, floor_of, is_checkpoint
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT, CheckpointPosition, is_checkpoint, low_watermark_of
 from epaxos.engine.snapshot import checkpoints
 from epaxos.engine.snapshot.holders import SnapshotHolders
 from epaxos.engine.snapshot.parts import PART_BYTES
@@ -27,10 +27,10 @@ from epaxos.errors import ConfigError, LogTruncated, MachineError, StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Frozen, FrozenChunks
 from epaxos.messages import Kept, Part
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Install, Now, Receive, Save
-from epaxos.sessions.stamps import Ended, SessionId, end_run
+from epaxos.sessions.stamps import Ended, SessionId, pack_end
 from epaxos.storage.interface import FreeSpace, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import SECRET, ByHand, append, set_
@@ -152,16 +152,18 @@ def test_a_fetched_state_leaves_what_a_replica_has_registered() -> None:
         cluster.drop(target=2)
     cluster.heal()
     source, site = cluster.sites[0].engine, cluster.sites[2]
-    floor = (0, 0, 0)
-    assert site.protocol.recall(InstanceId(0, 1, 0)) == (NOP, floor)
-    event = Install(floor=floor, memory=source.protocol.memory(floor, source.executor.executed()))
+    low_watermark = (0, 0, 0)
+    assert site.protocol.recall(InstanceId(0, 1, 0)) == (NOP, low_watermark)
+    event = Install(
+        low_watermark=low_watermark, memory=source.protocol.memory(low_watermark, source.executor.executed())
+    )
     saves = [effect for effect in site.protocol.step(Now(0, 0), event) if isinstance(effect, Save)]
     puts = tuple(put for save in saves for put in save.puts)
-    site.disk.write(WriteBatch(puts=puts, drops=(), mark=site.disk.newest + 1))
+    site.disk.write(WriteBatch(puts=puts, drops=(), write_seq=site.disk.newest + 1))
     site.disk.sync()
     cluster.crash(2)
     protocol = cluster.restart(2).protocol
-    batch = Batch.of(BatchNumber(1, 1, 1), encode_run(SECRET, [append("k", "y")]))
+    batch = Batch.of(BatchNumber(1, 1, 1), pack_commands(SECRET, [append("k", "y")]))
     assert protocol.state.index.conflicts(batch) == (1, 0, 0)
 
 
@@ -302,9 +304,9 @@ def test_the_status_blames_a_full_disk_until_a_snapshot_fits() -> None:
 def test_a_slower_replica_is_compared_later() -> None:
     holders = SnapshotHolders(0, 3)
     for peer in 1, 2:
-        holders.take(peer, Kept(number=5, digest=1, deleted=0))
+        holders.on_held(peer, Kept(number=5, digest=1, deleted=0))
     assert not holders.is_outvoted(5)
-    holders.take(0, Kept(number=5, digest=2, deleted=0))
+    holders.on_held(0, Kept(number=5, digest=2, deleted=0))
     assert holders.is_outvoted(5)
     assert holders.numbers == [5, 5, 5]
 
@@ -312,22 +314,22 @@ def test_a_slower_replica_is_compared_later() -> None:
 # ------------------------------------------------------------------------------------------------------------ snapshots
 
 
-def write(disk: MemoryDisk, snapshots: Snapshots, groups: int = 1_000) -> None:
+def write(disk: MemoryDisk, snapshots: Snapshots, sccs: int = 1_000) -> None:
     """Write the steps of a snapshot until it is complete, or so many."""
-    for _ in range(groups):
+    for _ in range(sccs):
         snapshots.read(1)
         steps = snapshots.step()
         puts = tuple((key, value) for key, value in steps.items() if value is not None)
         drops = tuple(key for key, value in steps.items() if value is None)
-        disk.write(WriteBatch(mark=disk.newest + 1, puts=puts, drops=drops))
+        disk.write(WriteBatch(write_seq=disk.newest + 1, puts=puts, drops=drops))
         snapshots.written(disk.newest)
         if snapshots.durable(disk.sync()):
             return
 
 
 def begin(snapshots: Snapshots, number: int, chunks: list[bytes], version: int | None = None) -> None:
-    mark = CheckpointPosition(number, (1, 2, 3), 4, 5, 6)
-    snapshots.begin(FrozenChunks(chunks), 7, Frontier((1, 2, 3), frozenset()), [mark], version)
+    write_seq = CheckpointPosition(number, (1, 2, 3), 4, 5, 6)
+    snapshots.begin(FrozenChunks(chunks), 7, Frontier((1, 2, 3), frozenset()), [write_seq], version)
 
 
 @pytest.mark.parametrize("version", [None, 0, 7])
@@ -348,18 +350,18 @@ def test_a_snapshot_stays_until_the_next_one_is_enough_and_a_torn_one_counts_for
     begin(snapshots, 1, [b"one"])
     write(disk, snapshots)
     begin(snapshots, 2, [b"two", b"more", b"much more"])
-    write(disk, snapshots, groups=2)
+    write(disk, snapshots, sccs=2)
     disk = disk.crash()
     snapshots = Snapshots(disk, 1)
     assert list(snapshots.load()) == [b"one"] and snapshots.has_work, "parts of the second one are to be deleted"
-    write(disk, snapshots, groups=1)
+    write(disk, snapshots, sccs=1)
     begin(snapshots, 3, [b"three"])
     write(disk, snapshots)
     assert list(snapshots.load()) == [b"three"] and snapshots.part(1, 0) == b"\1one"
     found = [snapshots.upto(number) for number in range(4)]
     assert [head and head.number for head in found] == [None, 1, 1, 3]
     snapshots.drop(snapshots.heads[0])
-    write(disk, snapshots, groups=1)
+    write(disk, snapshots, sccs=1)
     assert sum(1 for _ in disk.scan(HEADS, PARTS_END)) == 2, "the heads and one part: nothing is left of older ones"
     assert list(Snapshots(disk.crash(), 1).load()) == [b"three"]
 
@@ -369,7 +371,7 @@ def test_a_snapshot_without_one_of_its_parts_is_refused() -> None:
     snapshots = Snapshots(disk, 1)
     begin(snapshots, 1, [b"one", b"two"])
     write(disk, snapshots)
-    disk.write(WriteBatch(mark=disk.newest + 1, puts=(), drops=(part_key(1, 0),)))
+    disk.write(WriteBatch(write_seq=disk.newest + 1, puts=(), drops=(part_key(1, 0),)))
     disk.sync()
     with pytest.raises(StorageError, match="part 0 of 2"):
         list(Snapshots(disk, 1).load())
@@ -380,14 +382,14 @@ def test_a_snapshot_without_one_of_its_parts_is_refused() -> None:
 
 def test_a_barrier_that_ends_a_session_is_no_checkpoint() -> None:
     name = BatchNumber(0, 1, 1)
-    assert is_checkpoint(Batch.of(name, CHECKPOINT_RUN, engine_entries=1))
-    assert not is_checkpoint(Batch.of(name, end_run([Ended(SessionId(0, 1, 1), None)]), engine_entries=1))
+    assert is_checkpoint(Batch.of(name, PACKED_CHECKPOINT, engine_entries=1))
+    assert not is_checkpoint(Batch.of(name, pack_end([Ended(SessionId(0, 1, 1), None)]), engine_entries=1))
 
 
 def test_a_floor_never_falls() -> None:
-    assert floor_of((1, 5), None) == (1, 5)
-    assert floor_of((1, 5), (3, 4)) == (3, 5)
-    assert floor_of(9, 4) == 8
+    assert low_watermark_of((1, 5), None) == (1, 5)
+    assert low_watermark_of((1, 5), (3, 4)) == (3, 5)
+    assert low_watermark_of(9, 4) == 8
 
 
 # ------------------------------------------------------------------------------------------------------------ verdicts
@@ -399,7 +401,7 @@ def test_a_compacted_log_proves_a_snapshot_confirmed_that_has_no_stored_verdict(
     cluster.heal()
     cluster.crash(0)
     disk = cluster.sites[0].disk
-    disk.write(WriteBatch(mark=disk.newest + 1, puts=(), drops=(VERDICTS,)))  # as 0.2.0 leaves it
+    disk.write(WriteBatch(write_seq=disk.newest + 1, puts=(), drops=(VERDICTS,)))  # as 0.2.0 leaves it
     disk.sync()
     cluster.crash(0)
     assert cluster.restart(0, alone=True).engine.checkpoints.confirmed() is not None
@@ -412,7 +414,7 @@ def test_a_verdict_is_not_taken_for_the_snapshot_that_an_earlier_release_has_put
     write(disk, snapshots)
     (head,) = snapshots.heads
     snapshots.judge(head, agreed := Verdict(is_confirmed=True, comparison=Comparison.AGREED))
-    write(disk, snapshots, groups=1)
+    write(disk, snapshots, sccs=1)
     again = Snapshots(disk.crash(), 1)
     assert not again.has_work and part_key(0, 0) > VERDICTS, "the record is no leftover part"
     assert (again.verdict(head), again.verdict(head._replace(digest=7))) == (agreed, Verdict())
@@ -428,7 +430,7 @@ def test_a_reset_is_not_undone_once_a_fetch_has_overwritten_a_part() -> None:
     (disk := disk.crash()).write(reset_records(disk))
     disk.sync()
     assert undo_records(disk).drops == (CONDITION,)
-    disk.write(WriteBatch(mark=2, puts=((part_key(1, 0), b"\1other"),), drops=()))
+    disk.write(WriteBatch(write_seq=2, puts=((part_key(1, 0), b"\1other"),), drops=()))
     disk.sync()
     with pytest.raises(ConfigError, match="begun to overwrite"):
         undo_records(disk)

@@ -55,10 +55,10 @@ def test_a_restart_applies_only_what_the_database_lacks() -> None:
     decide(old, 1, 2, 3)
     old.turn(at_us=5_000)
     old.synced()
-    for groups in range(4):
-        database = Kept(groups)
+    for sccs in range(4):
+        database = Kept(sccs)
         rig = restarted(old, database)
-        assert rig.machine.applied == [batch(slot) for slot in range(groups + 1, 4)]
+        assert rig.machine.applied == [batch(slot) for slot in range(sccs + 1, 4)]
         assert database.committed() == 3 and rig.engine.status()["executed"] == 3
         decide(rig, 4)
         assert rig.machine.applied[-1] == batch(4)
@@ -78,9 +78,9 @@ def test_a_long_replay_commits_on_the_way_and_goes_on_without_a_wait() -> None:
     decide(old, *range(1, 8))
     old.turn(at_us=5_000)
     old.synced()
-    for groups, commits in ((0, [0, 3, 6, 7]), (5, [5, 6, 7]), (7, [7])):
-        database = Kept(groups)
+    for sccs, commits in ((0, [0, 3, 6, 7]), (5, [5, 6, 7]), (7, [7])):
+        database = Kept(sccs)
         rig = restarted(old, database, uncommitted_commands=3)
         assert database.commits == commits
         decide(rig, 8, 9)
-        assert len(rig.machine.applied) == 9 - groups
+        assert len(rig.machine.applied) == 9 - sccs

@@ -12,7 +12,7 @@ from epaxos.engine.submission import NO_CLIENT, Backlog, Cancel, Submit, Version
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.ids import BatchNumber
 from epaxos.messages import Message
-from epaxos.packing import barrier_run, decode_run, encode_run
+from epaxos.packing import pack_barrier, pack_commands, unpack_commands
 from epaxos.protocols.interface import (
     NOTHING,
     Blocked,
@@ -54,8 +54,8 @@ class Waiter:
         self.heard.append(type(error))
 
 
-def submit(waiter: Waiter, packed: bytes | None = None, *, stream: int = 1, deadline_us: int = 10**9) -> Submit:
-    return Submit(waiter, stream, packed or run(), 1, deadline_us)
+def submit(waiter: Waiter, packed: bytes | None = None, *, connection_id: int = 1, deadline_us: int = 10**9) -> Submit:
+    return Submit(waiter, connection_id, packed or run(), 1, deadline_us)
 
 
 def test_clients_that_leave_together_are_forgotten_in_one_pass() -> None:
@@ -99,7 +99,7 @@ def test_nothing_leaves_before_it_is_durable() -> None:
     message = TimeoutNow(term=1)
     rig.does(
         Start,
-        Save(puts=((b"x", b"1"),), mark=1),
+        Save(puts=((b"x", b"1"),), write_seq=1),
         Send(peers=(1,), message=message),
         Decide(id=id_(1), payload=batch(1), order=1),
         Send(peers=(2,), message=message, after=NOTHING),
@@ -137,7 +137,7 @@ def test_what_the_protocol_settles_is_told() -> None:
 def test_a_cancelled_or_late_waiter_hears_no_result() -> None:
     rig, cancelled, late = Rig(), Waiter(), Waiter()
     rig.turn()
-    rig.turn(submit(cancelled), submit(late, stream=2, deadline_us=100))
+    rig.turn(submit(cancelled), submit(late, connection_id=2, deadline_us=100))
     (propose,) = rig.puppet.of(Propose)
     rig.turn(Cancel(cancelled))
     rig.turn(at_us=100)
@@ -151,7 +151,9 @@ def test_a_batch_has_the_soonest_deadline_of_its_commands_and_a_batch_of_reads_t
     rig = Rig(ReadingPuppet())
     rig.turn()
     for flags in (0, READ):
-        rig.turn(*[submit(Waiter(), run(flags=flags), stream=us + flags, deadline_us=us) for us in (9_000_000, 1_000)])
+        rig.turn(
+            *[submit(Waiter(), run(flags=flags), connection_id=us + flags, deadline_us=us) for us in (9_000_000, 1_000)]
+        )
     (propose,), (read,) = rig.puppet.of(Propose), rig.puppet.of(Read)
     assert isinstance(propose, Propose) and isinstance(read, Read)
     assert (propose.deadline_us, read.deadline_us) == (1_000, 9_000_000)
@@ -164,7 +166,7 @@ def test_a_disk_that_is_behind_holds_up_peers_first_and_then_clients() -> None:
     assert rig.turn(Backlog(CLIENTS_WAIT_PERCENT), submit(late)).peers_wait
     assert early.heard == [] and late.heard == [Rejected]
     assert len(rig.puppet.of(Propose)) == 1
-    assert not rig.turn(Backlog(0), submit(early, stream=2)).peers_wait
+    assert not rig.turn(Backlog(0), submit(early, connection_id=2)).peers_wait
     assert len(rig.puppet.of(Propose)) == 2
 
 
@@ -173,8 +175,13 @@ def test_a_full_disk_refuses_writes_of_clients_until_there_is_room() -> None:
     rig.turn()
     full, roomy = FreeSpace(10**6, 1 << 36, 1 << 36), FreeSpace(1 << 36, 1 << 36, 1 << 36)
     writer, reader, waiter = Waiter(), Waiter(), Waiter()
-    rig.turn(full, submit(writer), submit(reader, run(flags=READ), stream=2), submit(waiter, barrier_run(), stream=3))
-    rig.turn(submit(NO_CLIENT, stream=4))
+    rig.turn(
+        full,
+        submit(writer),
+        submit(reader, run(flags=READ), connection_id=2),
+        submit(waiter, pack_barrier(), connection_id=3),
+    )
+    rig.turn(submit(NO_CLIENT, connection_id=4))
     assert writer.heard == [Rejected] and reader.heard == waiter.heard == []
     assert len(rig.puppet.of(Propose)) == 3
     rig.turn(roomy, submit(writer))
@@ -184,7 +191,7 @@ def test_a_full_disk_refuses_writes_of_clients_until_there_is_room() -> None:
 def test_a_barrier_is_ordered_answered_and_not_applied() -> None:
     rig, waiter = Rig(), Waiter()
     rig.turn()
-    rig.turn(submit(waiter, barrier_run()))
+    rig.turn(submit(waiter, pack_barrier()))
     (propose,) = rig.puppet.of(Propose)
     rig.does(PeerUp, Decide(id=id_(1), payload=propose.batch, order=1))
     rig.turn(PeerUp(peer=1))
@@ -298,7 +305,7 @@ def test_shutting_down_answers_everybody() -> None:
     rig.does(Start, Credit(n=1))
     rig.turn()
     rig.turn(submit(proposed))
-    rig.turn(submit(waiting, stream=2))
+    rig.turn(submit(waiting, connection_id=2))
     rig.engine.shut()
     assert proposed.heard == [Unknown] and waiting.heard == [Rejected]
 
@@ -316,17 +323,17 @@ def test_a_command_waits_for_the_cluster_version_that_it_came_with() -> None:
     rig = Rig(machine=LaterEcho())
     old, new = (Entry(0x01, 0, b"a", b""),), (Entry(NEW_OP, 0, b"b", b""),)
     around = (Entry(0x50, 0, b"b", b""), *new)
-    run = encode_run(SECRET, [old, new, around, old])
+    packed = pack_commands(SECRET, [old, new, around, old])
     early, late = Waiter(), Waiter()
-    rig.turn(Submit(early, 1, run, 4, 10**9))
+    rig.turn(Submit(early, 1, packed, 4, 10**9))
     assert early.heard == [Rejected, Rejected]
     assert rig.engine.status()["cluster_version"] == 1
     (proposed,) = rig.puppet.of(Propose)
-    assert isinstance(proposed, Propose) and decode_run(proposed.batch.run) == [old, old]
-    rig.turn(Version(2), Submit(late, 2, run, 4, 10**9))
+    assert isinstance(proposed, Propose) and unpack_commands(proposed.batch.packed) == [old, old]
+    rig.turn(Version(2), Submit(late, 2, packed, 4, 10**9))
     assert late.heard == []
     assert rig.engine.status()["cluster_version"] == 2
-    assert decode_run(rig.puppet.of(Propose)[1].batch.run) == [old, new, around, old]  # type: ignore[attr-defined]
+    assert unpack_commands(rig.puppet.of(Propose)[1].batch.packed) == [old, new, around, old]  # type: ignore[attr-defined]
 
 
 def test_a_message_is_lost_below_the_cluster_version_that_it_came_with() -> None:

@@ -8,8 +8,8 @@ from epaxos.command import Command, Entry
 from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.keyspace.codes import INCREMENT, Op
-from epaxos.packing import encode_run
-from epaxos.sessions.stamps import Ended, SessionId, Stamp, end_run, open_run, stamped
+from epaxos.packing import pack_commands
+from epaxos.sessions.stamps import Ended, SessionId, Stamp, pack_end, pack_open, stamped
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, set_
 
 PROTOCOLS = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
@@ -19,24 +19,28 @@ INCR: Command = (Entry(Op.INCRBY, 0, b"k", INCREMENT.pack(1)),)
 class Cluster(ByHand):
     """A cluster by hand, and what a client of sessions does with it."""
 
-    def submit_run(self, i: int, run: bytes, *, timeout_us: int = FOREVER_US) -> Waiter:
+    def submit_packed(self, i: int, packed: bytes, *, timeout_us: int = FOREVER_US) -> Waiter:
         waiter = Waiter()
-        self.turn(i, Submit(waiter, 7, run, 1, self.now_us + timeout_us))
+        self.turn(i, Submit(waiter, 7, packed, 1, self.now_us + timeout_us))
         return waiter
 
     def open(self, i: int = 0, *, fifo: bool = False) -> SessionId:
         session = self.sites[i].engine.new_session()
-        waiter = self.submit_run(i, open_run(SECRET, session, fifo=fifo))
+        waiter = self.submit_packed(i, pack_open(SECRET, session, fifo=fifo))
         self.heal(1_000_000)
         assert waiter.replies == [b""]
         return session
 
     def end(self, i: int, session: SessionId, unless_after: int | None = None) -> None:
-        self.submit_run(i, end_run([Ended(session, unless_after)]))
+        self.submit_packed(i, pack_end([Ended(session, unless_after)]))
         self.heal(1_000_000)
 
-    def send(self, i: int, session: SessionId, number: int, command: Command, floor: int = 0, **more: int) -> Waiter:
-        return self.submit_run(i, encode_run(SECRET, [stamped(command, Stamp(session, number, floor))]), **more)
+    def send(
+        self, i: int, session: SessionId, number: int, command: Command, low_watermark: int = 0, **more: int
+    ) -> Waiter:
+        return self.submit_packed(
+            i, pack_commands(SECRET, [stamped(command, Stamp(session, number, low_watermark))]), **more
+        )
 
     def values(self) -> list[bytes | None]:
         return [site.machine.get(b"k") for site in self.sites]
@@ -74,8 +78,8 @@ def test_two_copies_in_one_batch_share_the_result(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     waiters = [Waiter(), Waiter()]
-    run = encode_run(SECRET, [stamped(INCR, Stamp(session, 1, 0))])
-    cluster.turn(0, *(Submit(waiter, at, run, 1, FOREVER_US) for at, waiter in enumerate(waiters)))
+    packed = pack_commands(SECRET, [stamped(INCR, Stamp(session, 1, 0))])
+    cluster.turn(0, *(Submit(waiter, at, packed, 1, FOREVER_US) for at, waiter in enumerate(waiters)))
     cluster.heal()
     assert [waiter.replies for waiter in waiters] == [[b":1\r\n"]] * 2
     assert cluster.values() == [b"1"] * 3
@@ -99,10 +103,10 @@ def test_a_straggler_of_a_closed_session_is_void(protocol: str) -> None:
     """S42."""
     cluster = ready(protocol)
     session = cluster.open()
-    cluster.send(1, session, 7, INCR, floor=6)
+    cluster.send(1, session, 7, INCR, low_watermark=6)
     cluster.heal()
     cluster.end(1, session)
-    straggler = cluster.send(0, session, 7, INCR, floor=6)
+    straggler = cluster.send(0, session, 7, INCR, low_watermark=6)
     cluster.heal()
     assert [str(error).partition(":")[0] for error in straggler.errors] == ["session_closed"]
     assert cluster.values() == [b"1"] * 3
@@ -116,7 +120,7 @@ def test_commands_of_a_session_and_others_share_batches(protocol: str) -> None:
     waiter = Waiter()
     commands = [set_("k", "a"), stamped(append("k", "b"), Stamp(session, 1, 0)), append("k", "c")]
     for _ in range(2):
-        cluster.turn(0, Submit(waiter, 1, encode_run(SECRET, commands), 3, FOREVER_US))
+        cluster.turn(0, Submit(waiter, 1, pack_commands(SECRET, commands), 3, FOREVER_US))
         cluster.heal()
     assert waiter.replies == [b"+OK\r\n", b":2\r\n", b":3\r\n", b"+OK\r\n", b":2\r\n", b":2\r\n"]
     assert cluster.values() == [b"ac"] * 3, "the second time, b has no effect"
@@ -163,8 +167,8 @@ def test_a_fifo_session_refuses_a_number_out_of_order(protocol: str) -> None:
     session = cluster.open(fifo=True)
     outcomes = []
     for number in (2, 1, 2):
-        run = encode_run(SECRET, [stamped(append("k", str(number)), Stamp(session, number, 0, fifo=True))])
-        waiter = cluster.submit_run(number % 3, run)
+        packed = pack_commands(SECRET, [stamped(append("k", str(number)), Stamp(session, number, 0, fifo=True))])
+        waiter = cluster.submit_packed(number % 3, packed)
         cluster.heal()
         outcomes += [*waiter.replies, *(error.reason for error in waiter.errors if isinstance(error, Rejected))]
     assert outcomes == ["out_of_order", b":1\r\n", b":2\r\n"]
@@ -176,7 +180,7 @@ def test_a_session_that_is_idle_for_long_ends_everywhere(protocol: str) -> None:
     cluster = ready(protocol, session_idle_ms=2_000)
     idle, busy = cluster.open(), cluster.open(1)
     for number in range(1, 8):
-        cluster.send(1, busy, number, append("k", "x"), floor=number - 1)
+        cluster.send(1, busy, number, append("k", "x"), low_watermark=number - 1)
         cluster.heal(500_000)
     assert [(idle in site.engine.applier.sessions) for site in cluster.sites] == [False] * 3
     assert [(busy in site.engine.applier.sessions) for site in cluster.sites] == [True] * 3
@@ -196,13 +200,13 @@ def test_the_sessions_of_a_replica_that_is_gone_are_ended_by_others() -> None:
 def test_a_further_session_is_refused_until_an_idle_one_has_made_room() -> None:
     cluster = ready("epaxos", sessions=2, session_idle_ms=60_000)
     first, second = cluster.open(0), cluster.open(1)
-    refused = cluster.submit_run(0, open_run(SECRET, cluster.sites[0].engine.new_session()))
+    refused = cluster.submit_packed(0, pack_open(SECRET, cluster.sites[0].engine.new_session()))
     assert [error.reason for error in refused.errors if isinstance(error, Rejected)] == ["busy"]
     cluster.heal(10_000_000)
     assert all(first in site.engine.applier.sessions for site in cluster.sites), "in use until lately: it stays"
     cluster.send(0, first, 1, INCR)
     cluster.heal()
-    cluster.submit_run(0, open_run(SECRET, cluster.sites[0].engine.new_session()))
+    cluster.submit_packed(0, pack_open(SECRET, cluster.sites[0].engine.new_session()))
     cluster.heal()
     assert [second in site.engine.applier.sessions for site in cluster.sites] == [False] * 3
     cluster.open(0)

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from epaxos.command import Batch
-from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_run
+from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, pack_stop
 from epaxos.engine.epochs.fitness import REPORT_US, Fitness, PeerFitness
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.keys import split_key
@@ -19,10 +19,10 @@ from epaxos.engine.submission import Change, Version
 from epaxos.errors import ProtocolError
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.messages import Pull, Pulled
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Blocked, Now, PeerDown, Receive, Reconfigure
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.sessions.stamps import open_run
+from epaxos.sessions.stamps import pack_open
 from epaxos.storage.interface import FreeSpace, WriteBatch
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, append, get, set_, voters_of
 from tests.support.epochs import SECOND_US, A, B, C, D, E, checkpoint, cluster_of, outcome, write
@@ -83,7 +83,7 @@ def test_a_former_learner_alone_brings_an_old_voter_into_the_next_epoch(protocol
     cluster.heal(SECOND_US)
     for site in (A, B, D):
         cluster.crash(site)
-    assert cluster.restart(D).engine.checkpoints.deleted == 1
+    assert cluster.restart(D).engine.checkpoints.compacted == 1
     cluster.restart(C)
     assert outcome(cluster, cluster.submit(D, get("k"))) == b"$2\r\nxx\r\n"
 
@@ -115,9 +115,9 @@ def test_a_joiner_fetches_before_it_uses_its_machine_and_then_knows_its_age() ->
     first = cluster.restart(D).engine
     assert first.configuration is None and first.lag_us(cluster.now_us) is None
     cluster.heal(2 * SECOND_US)
-    assert first.applier.groups == 0 and cluster.sites[D].incarnation == 2
+    assert first.applier.sccs == 0 and cluster.sites[D].incarnation == 2
     assert cluster.sites[D].engine.lag_us(cluster.now_us) in range(SECOND_US // 2)
-    cluster.read_here(D, encode_run(SECRET, [get("k")]), read := Waiter())
+    cluster.read_here(D, pack_commands(SECRET, [get("k")]), read := Waiter())
     assert read.replies == [b"$1\r\nx\r\n"] and read.ages[0] in range(2_000)
 
 
@@ -271,7 +271,7 @@ def test_a_session_that_a_learner_has_named_never_opens() -> None:
     outcome(cluster, cluster.change(A, [A, B, C, D]))
     cluster.heal(SECOND_US)
     for session, expected in ((early, "busy"), (engine.new_session(), b"")):
-        cluster.submit_run(D, open_run(SECRET, session), waiter := Waiter())
+        cluster.submit_packed(D, pack_open(SECRET, session), waiter := Waiter())
         assert outcome(cluster, waiter) == expected
 
 
@@ -283,7 +283,7 @@ def test_a_directory_of_staged_segments_enters_its_last_epoch_without_peers() ->
     cluster.heal(SECOND_US)
     last = cluster.configurations[1]
     alone = last.successor(voters=voters_of(last, [D]))._replace(base=500, restored=True)
-    stop = Scc([InstanceId(0, 99, 0)], [Batch.of(BatchNumber(0, 0, 1), stop_run(alone), 1, version=3)])
+    stop = Scc([InstanceId(0, 99, 0)], [Batch.of(BatchNumber(0, 0, 1), pack_stop(alone), 1, version=3)])
     records = seed_records(FOUNDING)
     for number, epoch, scc in [*source.pull_server.sccs(0), (99, 1, stop)]:
         records |= staged_records(LogSegment(epoch, [scc]), number)

@@ -8,8 +8,8 @@ from epaxos.protocols.interface import NEVER, NOTHING, Save, Send
 from epaxos.protocols.leader.messages import TimeoutNow
 
 
-def save(mark: int, *, key: bytes = b"k", urgent: bool = True) -> Save:
-    return Save(puts=((key, b"%d" % mark),), mark=mark, urgent=urgent)
+def save(write_seq: int, *, key: bytes = b"k", urgent: bool = True) -> Save:
+    return Save(puts=((key, b"%d" % write_seq),), write_seq=write_seq, urgent=urgent)
 
 
 def send(**after: int) -> Send:
@@ -20,10 +20,10 @@ def test_a_send_waits_for_the_urgent_save_before_it() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1))
     assert not gate.passes(send())
-    group = gate.flush(0, cursor=0)
-    assert group is not None and group.puts == ((b"k", b"1"),)
+    scc = gate.flush(0, cursor=0)
+    assert scc is not None and scc.puts == ((b"k", b"1"),)
     assert list(gate.release()) == []
-    assert gate.durable(group.mark) == 1
+    assert gate.durable(scc.write_seq) == 1
     assert list(gate.release()) == [send()]
 
 
@@ -43,9 +43,9 @@ def test_held_effects_leave_in_order_and_only_as_far_as_the_disk_is() -> None:
     assert not gate.passes(send())
     second = gate.flush(0, cursor=0)
     assert first is not None and second is not None
-    assert gate.durable(first.mark) == 1
+    assert gate.durable(first.write_seq) == 1
     assert len(list(gate.release())) == 1
-    assert gate.durable(second.mark) == 2
+    assert gate.durable(second.write_seq) == 2
     assert len(list(gate.release())) == 1
 
 
@@ -56,42 +56,42 @@ def test_lazy_records_ride_along_or_wait_for_the_lazy_timer() -> None:
     assert gate.flush(100, cursor=0) is None
     assert gate.wake_us == 5_100
     assert gate.flush(5_099, cursor=0) is None
-    group = gate.flush(5_100, cursor=0)
-    assert group is not None and gate.wake_us == NEVER
+    scc = gate.flush(5_100, cursor=0)
+    assert scc is not None and gate.wake_us == NEVER
     gate.save(save(2, key=b"lazy", urgent=False))
     gate.save(save(3, key=b"urgent"))
-    group = gate.flush(5_200, cursor=0)
-    assert group is not None and {key for key, _ in group.puts} == {b"lazy", b"urgent"}
+    scc = gate.flush(5_200, cursor=0)
+    assert scc is not None and {key for key, _ in scc.puts} == {b"lazy", b"urgent"}
 
 
 def test_waiting_for_a_lazy_mark_makes_it_urgent() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1, urgent=False))
     assert not gate.passes(send(after=1))
-    group = gate.flush(0, cursor=0)
-    assert group is not None
-    assert gate.durable(group.mark) == 1
+    scc = gate.flush(0, cursor=0)
+    assert scc is not None
+    assert gate.durable(scc.write_seq) == 1
     assert list(gate.release()) == [send(after=1)]
 
 
 def test_of_puts_and_drops_of_one_key_the_last_counts() -> None:
     gate = Gate(lazy_us=5_000)
-    gate.save(Save(puts=((b"a", b"1"), (b"b", b"1")), mark=1))
-    gate.save(Save(puts=(), drops=(b"a", b"c"), mark=2))
-    gate.save(Save(puts=((b"c", b"3"),), mark=3))
-    group = gate.flush(0, cursor=0)
-    assert group is not None
-    assert dict(group.puts) == {b"b": b"1", b"c": b"3"} and group.drops == (b"a",)
+    gate.save(Save(puts=((b"a", b"1"), (b"b", b"1")), write_seq=1))
+    gate.save(Save(puts=(), drops=(b"a", b"c"), write_seq=2))
+    gate.save(Save(puts=((b"c", b"3"),), write_seq=3))
+    scc = gate.flush(0, cursor=0)
+    assert scc is not None
+    assert dict(scc.puts) == {b"b": b"1", b"c": b"3"} and scc.drops == (b"a",)
 
 
 def test_apply_marks_move_the_log_only_when_durable() -> None:
     gate = Gate(lazy_us=5_000)
     gate.records[b"a1"] = b"x"
     assert gate.flush(0, cursor=7) is None
-    group = gate.flush(5_000, cursor=7)
-    assert group is not None and group.puts == ((b"a1", b"x"),)
+    scc = gate.flush(5_000, cursor=7)
+    assert scc is not None and scc.puts == ((b"a1", b"x"),)
     assert gate.delivered == 0
-    assert gate.durable(group.mark) is None, "the protocol saved nothing"
+    assert gate.durable(scc.write_seq) is None, "the protocol saved nothing"
     assert gate.delivered == 7
 
 

@@ -22,12 +22,12 @@ from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.ids import InstanceId
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Kept, Part, Pull, Pulled
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Receive, Save
-from epaxos.sessions.stamps import Stamp, open_run, stamped
+from epaxos.sessions.stamps import Stamp, pack_open, stamped
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, get, set_
-from epaxos.testing.conformance import group
+from epaxos.testing.conformance import write_batch
 from tests.support.epochs import SECOND_US, A, B, D, checkpoint, cluster_of, write
 from tests.support.fetching import SOUND, balance, half_fetched, run
 
@@ -48,7 +48,7 @@ def test_a_record_of_a_newer_release_is_not_read_as_one_of_this(key: bytes, reco
     cluster = ByHand(1)
     write(cluster, A)
     disk = cluster.sites[A].disk
-    disk.write(group(disk.newest + 1, [(key, cbor2.dumps(record))]))
+    disk.write(write_batch(disk.newest + 1, [(key, cbor2.dumps(record))]))
     disk.sync()
     cluster.crash(A)
     with pytest.raises(StorageError, match=str(NEWER)):
@@ -103,7 +103,7 @@ def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:
     """Release 0.2.0 began a series in each incarnation, and only one series is applied."""
     disk, ids = MemoryDisk(), [InstanceId(0, 1, lane) for lane in range(2)]
     for series, id_ in enumerate(ids, 1):
-        disk.write(group(series, staged_records(LogSegment(0, [Scc([id_], [NOP])]), 1, series).items()))
+        disk.write(write_batch(series, staged_records(LogSegment(0, [Scc([id_], [NOP])]), 1, series).items()))
     disk.sync()
     pulled = Staged(disk, 0, 3).ids.executed()
     assert [id_ in pulled for id_ in ids] == [False, True]
@@ -153,14 +153,14 @@ class _Fragile:
 def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path: str) -> None:
     cluster, waiter = Breaking(1, batch_age_us=0), Waiter()
     session = cluster.sites[A].engine.new_session()
-    cluster.submit_run(A, open_run(SECRET, session, fifo=False), Waiter())
+    cluster.submit_packed(A, pack_open(SECRET, session, fifo=False), Waiter())
     cluster.machine.is_broken = True
     with pytest.raises(MachineError, match="broken"):
         if path == "stale":
-            cluster.read_here(A, encode_run(SECRET, [get("k")]), waiter)
+            cluster.read_here(A, pack_commands(SECRET, [get("k")]), waiter)
         else:
             command = set_("k", "v") if path == "write" else stamped(set_("k", "v"), Stamp(session, 1, 0))
-            cluster.submit_run(A, encode_run(SECRET, [command]), waiter)
+            cluster.submit_packed(A, pack_commands(SECRET, [command]), waiter)
     assert [type(error) for error in waiter.errors] == [Unknown]
 
 
@@ -169,22 +169,22 @@ def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path:
 def test_a_state_is_agreed_or_outvoted_by_exactly_a_majority_of_the_voters(n: int, me: int | None) -> None:
     same, other = SnapshotHolders(me, n), SnapshotHolders(me, n)
     for holders in (same, other):
-        holders.take(me, Kept(number=1, digest=1, deleted=0))
+        holders.on_held(me, Kept(number=1, digest=1, deleted=0))
     for count, lane in enumerate(range(me is not None, n), 1):
-        same.take(lane, Kept(number=1, digest=1, deleted=0))
-        other.take(lane, Kept(number=1, digest=2, deleted=0))
+        same.on_held(lane, Kept(number=1, digest=1, deleted=0))
+        other.on_held(lane, Kept(number=1, digest=2, deleted=0))
         assert same.is_agreed(1) == (count + (me is not None) > n // 2)
         assert other.is_outvoted(1) == (count > n // 2)
 
 
 def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:
     gate = Gate(lazy_us=0)
-    gate.save(Save(puts=((b"old", b"vote"),), drops=(), mark=5, urgent=True))
+    gate.save(Save(puts=((b"old", b"vote"),), drops=(), write_seq=5, urgent=True))
     old = gate.flush(0, 0)
     gate.enter(b"next")
-    gate.save(Save(puts=((b"new", b"vote"),), drops=(), mark=1, urgent=True))
+    gate.save(Save(puts=((b"new", b"vote"),), drops=(), write_seq=1, urgent=True))
     assert old is not None and gate.flush(0, 0) is not None
-    assert gate.durable(old.mark) is None and gate.durable(old.mark + 1) == 1
+    assert gate.durable(old.write_seq) is None and gate.durable(old.write_seq + 1) == 1
 
 
 def test_a_source_vouches_for_no_scc_that_is_not_on_its_disk() -> None:
@@ -194,7 +194,7 @@ def test_a_source_vouches_for_no_scc_that_is_not_on_its_disk() -> None:
     write(cluster, A)
     cluster.heal(SECOND_US)
     source = cluster.sites[B].engine
-    assert source.applier.groups == 1
+    assert source.applier.sccs == 1
     executed = cbor2.dumps([source.executor.executed().watermark, []])
     pull = Pull(incarnation=1, request=1, epoch=0, checkpoint=0, executed=executed, after=0, offset=0, window=1 << 16)
     cluster.turn(B, Receive(peer=D, message=pull))

@@ -10,7 +10,7 @@ import pytest
 
 from epaxos.engine.submission import Clock, SubmitSingly
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter
 from tests.support.kv import command
@@ -51,8 +51,10 @@ def begun(protocol: str) -> ByHand:
 
 
 def send(cluster: ByHand, texts: list[str], *, stale: bool = False) -> Connection:
-    waiter, run = Connection(), encode_run(SECRET, map(command, texts))
-    (cluster.read_here if stale else cluster.submit_run)(READER, run, waiter, count=len(texts), stream=STREAM)
+    waiter, packed = Connection(), pack_commands(SECRET, map(command, texts))
+    (cluster.read_here if stale else cluster.submit_packed)(
+        READER, packed, waiter, count=len(texts), connection_id=STREAM
+    )
     return waiter
 
 
@@ -61,19 +63,19 @@ def send(cluster: ByHand, texts: list[str], *, stale: bool = False) -> Connectio
 def test_a_counter_never_falls_whatever_the_order_of_messages(protocol: str, seed: int) -> None:
     cluster, rng = begun(protocol), random.Random(seed)
     reads = ("get n", "get n", "mget n other", "mget n brief", "mget brief n")
-    sent, runs = 0, []
+    sent, packed_parts = 0, []
     for step in range(50):
         site = rng.choice((0, 2))
-        cluster.submit(site, command(rng.choice(("incr n", "incr n", "set brief x px 1"))), stream=100 + step)
+        cluster.submit(site, command(rng.choice(("incr n", "incr n", "set brief x px 1"))), connection_id=100 + step)
         texts = rng.choices(reads, k=rng.choice((1, 1, 3)))
-        runs.append(send(cluster, texts, stale=rng.random() < 0.1))
+        packed_parts.append(send(cluster, texts, stale=rng.random() < 0.1))
         sent += len(texts)
         cluster.wait(2_000)
         for _ in range(rng.randrange(40)):
             if cluster.flights:
                 cluster.deliver(rng.choice(cluster.flights))
     cluster.heal(3_000_000)
-    counts = [count for run in runs for count in run.counts()]
+    counts = [count for packed in packed_parts for count in packed.counts()]
     assert len(counts) == sent and counts == sorted(counts) and counts[-1] > counts[0]
 
 
@@ -87,8 +89,8 @@ def test_no_read_overtakes_any_of_several_that_are_proposed_again(first: str) ->
         cluster.submit(0, *map(command, ("del aa bb", "set brief x px 1", "set short x px 1")))
         cluster.settle()
         cluster.wait(5_000)
-        run = encode_run(SECRET, map(command, texts))
-        cluster.turn(0, SubmitSingly(waiter, STREAM, run, len(texts), cluster.clock_us(0) + FOREVER_US))
+        packed = pack_commands(SECRET, map(command, texts))
+        cluster.turn(0, SubmitSingly(waiter, STREAM, packed, len(texts), cluster.clock_us(0) + FOREVER_US))
         cluster.submit(0, command("mset aa aa bb bb"))
         cluster.settle()
         assert b"aa" in waiter.parts[0], texts
@@ -97,10 +99,10 @@ def test_no_read_overtakes_any_of_several_that_are_proposed_again(first: str) ->
             assert seen == sorted(seen), texts
 
 
-def hops(cluster: ByHand, runs: list[Connection]) -> int:
+def hops(cluster: ByHand, packed_parts: list[Connection]) -> int:
     """Deliver the messages in flight, again and again. Return how often, until each run has its reply."""
     for done in range(100):
-        if all(run.answered for run in runs):
+        if all(packed.answered for packed in packed_parts):
             return done
         cluster.pass_on()
         cluster.turn(READER)
@@ -124,9 +126,9 @@ def test_entangled_and_free_reads_in_turn_share_a_batch() -> None:
     cluster = begun("epaxos")
     cluster.submit(0, command("set other x"))
     cluster.pass_on(target=READER)
-    run = send(cluster, ["mget n other", "get n"] * 20)
+    packed = send(cluster, ["mget n other", "get n"] * 20)
     cluster.heal(1_000_000)
-    assert run.answered == 40 and cluster.sites[READER].protocol.status()["known"][READER] == 1
+    assert packed.answered == 40 and cluster.sites[READER].protocol.status()["known"][READER] == 1
 
 
 @pytest.mark.parametrize("between", ["mget n other", "keys *"])
@@ -135,9 +137,9 @@ def test_a_write_in_the_same_batch_overtakes_no_read_behind_an_expired_key(betwe
     cluster.submit(0, command("set brief x px 1"))
     cluster.settle()
     cluster.wait(5_000)
-    run = send(cluster, ["mget n brief", between, "set other 1"])
+    packed = send(cluster, ["mget n brief", between, "set other 1"])
     cluster.settle()
-    assert run.answered == 3 and 1 not in run.counts() and b"other" not in b"".join(run.parts.values())
+    assert packed.answered == 3 and 1 not in packed.counts() and b"other" not in b"".join(packed.parts.values())
     assert cluster.sites[READER].protocol.status()["known"][READER] == 1, "no read is proposed again"
 
 

@@ -11,7 +11,7 @@ from epaxos.ids import Vector
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
 from epaxos.protocols.interface import Now
 from epaxos.testing.byhand import FOREVER_US, RETRY_US, SECRET, ByHand, Waiter, get, set_
@@ -35,7 +35,7 @@ class Cluster(ByHand):
     def look(self, i: int, key: str = "k") -> tuple[list[bytes], list[int | None]]:
         """Return the replies to a stale read, and the ages that it was told."""
         waiter = Waiter()
-        self.read_here(i, encode_run(SECRET, [get(key)]), waiter)
+        self.read_here(i, pack_commands(SECRET, [get(key)]), waiter)
         return waiter.replies, waiter.ages
 
     def part(self, alone: int, us: int) -> None:
@@ -140,7 +140,7 @@ def test_what_is_deleted_is_still_named_after_a_restart() -> None:
         cluster.submit(0, set_(f"k{number}", "v"))
         cluster.heal(200_000)
     protocol = cluster.sites[1].protocol
-    assert protocol.state.deleted[0] > 20
+    assert protocol.state.compacted[0] > 20
     known = protocol.state.highest[0]
     cluster.crash(1)
     cluster.restart(1, alone=True)
@@ -159,7 +159,7 @@ def test_a_sleeping_machine_does_not_make_the_state_young() -> None:
     site = cluster.sites[0]
     mono_us = cluster.clock_us(0)
     waiter = Waiter()
-    read = StaleRead(waiter, 1, encode_run(SECRET, [get("k")]), 1, FOREVER_US, waiter.aged)
+    read = StaleRead(waiter, 1, pack_commands(SECRET, [get("k")]), 1, FOREVER_US, waiter.aged)
     site.engine.turn(Now(mono_us, mono_us + 3_600_000_000), [read])
     assert waiter.ages == [3_600_000]
     site.engine.turn(Now(mono_us + 5_000, mono_us - 3_600_000_000), [read])
@@ -179,7 +179,7 @@ def test_an_expired_key_is_absent_at_once_without_a_quorum(protocol: str) -> Non
     cluster.wait(6_000_000)
     before, waiter = cluster.states()[1], Waiter()
     texts = ("get j", "get k", "mget j k", "ttl k", "hgetall h", "exists j k j", "get j")
-    cluster.read_here(1, encode_run(SECRET, map(command, texts)), waiter, count=len(texts))
+    cluster.read_here(1, pack_commands(SECRET, map(command, texts)), waiter, count=len(texts))
     assert waiter.replies == [OLD + NIL + b"*2\r\n" + OLD + NIL + b":-2\r\n*0\r\n:2\r\n" + OLD]
     assert cluster.states()[1] == before, "only a write in the log removes a key"
 
@@ -197,16 +197,16 @@ def test_a_transaction_that_meets_an_expired_key_still_sees_all_other_keys(first
     expected = {"get k": NIL, "keys *": b"*1\r\n$1\r\nj\r\n", "exists k": b":0\r\n", "randomkey": b"$1\r\nj\r\n"}
     texts = (first, *expected)
     transaction = exec_command(Op.EXEC, Op.WATCH, bytes(WATCHER_BYTES), (), [command(text) for text in texts])
-    cluster.read_here(1, encode_run(SECRET, [transaction]), waiter)
+    cluster.read_here(1, pack_commands(SECRET, [transaction]), waiter)
     assert waiter.replies == [b"*5\r\n" + b"".join(expected[text] for text in texts)]
 
 
 @PROTOCOLS
 def test_a_stale_read_has_its_place_between_the_writes_of_its_connection(protocol: str) -> None:
     cluster, waiter = Cluster(protocol), Waiter()
-    cluster.submit(2, set_("k", "new"), stream=7)
-    cluster.read_here(2, encode_run(SECRET, [get("k")]), waiter, stream=7)
-    last = cluster.submit(2, set_("k", "last"), stream=7)
+    cluster.submit(2, set_("k", "new"), connection_id=7)
+    cluster.read_here(2, pack_commands(SECRET, [get("k")]), waiter, connection_id=7)
+    last = cluster.submit(2, set_("k", "last"), connection_id=7)
     assert cluster.look(2)[0] == [OLD], "another connection does not wait"
     cluster.heal(1_000_000)
     assert waiter.replies == [NEW] and last.replies
@@ -215,9 +215,9 @@ def test_a_stale_read_has_its_place_between_the_writes_of_its_connection(protoco
 @PROTOCOLS
 def test_without_a_quorum_a_stale_read_is_answered_as_the_write_before_it_fails(protocol: str) -> None:
     cluster, waiter, other = Cluster(protocol), Waiter(), Waiter()
-    write = cluster.submit(2, set_("k", "new"), stream=7, timeout_us=1_000_000)
-    cluster.read_here(2, encode_run(SECRET, [get("k")]), waiter, stream=7)
-    cluster.read_here(2, encode_run(SECRET, [get("none")]), other, stream=7)
+    write = cluster.submit(2, set_("k", "new"), connection_id=7, timeout_us=1_000_000)
+    cluster.read_here(2, pack_commands(SECRET, [get("k")]), waiter, connection_id=7)
+    cluster.read_here(2, pack_commands(SECRET, [get("none")]), other, connection_id=7)
     assert (waiter.replies, other.replies) == ([], [NIL])
     cluster.part(2, 1_000_000)
     assert write.errors and waiter.replies == [OLD]
@@ -225,8 +225,8 @@ def test_without_a_quorum_a_stale_read_is_answered_as_the_write_before_it_fails(
 
 def test_a_deferred_stale_read_is_rejected_when_the_replica_shuts_down() -> None:
     cluster, waiter = Cluster(), Waiter()
-    cluster.submit(2, set_("k", "new"), stream=7)
-    cluster.read_here(2, encode_run(SECRET, [get("k")]), waiter, stream=7)
+    cluster.submit(2, set_("k", "new"), connection_id=7)
+    cluster.read_here(2, pack_commands(SECRET, [get("k")]), waiter, connection_id=7)
     cluster.sites[2].engine.shut()
     assert [type(error) for error in waiter.errors] == [Rejected]
 
@@ -248,7 +248,7 @@ def test_a_stale_read_changes_nothing_and_leaves_nothing() -> None:
     executed = cluster.sites[1].engine.status()["executed"]
     for text in ("get k", "keys *", "dbsize", "exists k none", "ttl k"):
         waiter = Waiter()
-        cluster.read_here(1, encode_run(SECRET, [command(text)]), waiter)
+        cluster.read_here(1, pack_commands(SECRET, [command(text)]), waiter)
         assert len(waiter.replies) == 1
     cluster.heal(1_000_000)
     assert cluster.states() == before
@@ -274,5 +274,5 @@ def test_stale_reads_at_one_moment_draw_different_members() -> None:
     cluster.submit(0, command("sadd s a b c"))
     cluster.heal(1_000_000)
     for _ in range(30):
-        cluster.read_here(1, encode_run(SECRET, [command("srandmember s")]), waiter)
+        cluster.read_here(1, pack_commands(SECRET, [command("srandmember s")]), waiter)
     assert len(set(waiter.replies)) == 3

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from epaxos.command import CONT, ENTRY, HEADER, NOP, READ, RUN_HEADER, WHOLE, Batch, Footprint, Payload
+from epaxos.command import CONT, ENTRY, HEADER, NOP, PACKED_HEADER, READ, WHOLE, Batch, Footprint, Payload
 from epaxos.execution.graph import PyGraphExecutor
 from epaxos.ids import BatchNumber, InstanceId, Vector, zero
 from epaxos.packing import footprint
@@ -36,7 +36,7 @@ def run(*commands: Touches) -> bytes:
         for command in commands
         for at, (hash_, flags) in enumerate(command)
     ]
-    return RUN_HEADER.pack(len(table), 0) + b"".join(table)
+    return PACKED_HEADER.pack(len(table), 0) + b"".join(table)
 
 
 def batch(*commands: Touches) -> Batch:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from epaxos.command import HEADER, Batch, Footprint, Nop, Payload
 from epaxos.ids import InstanceId, Vector, covers
-from epaxos.packing import count_commands, cut_run, footprint
+from epaxos.packing import count_commands, cut_packed, footprint
 
 
 class Oracle:
@@ -68,7 +68,7 @@ class Oracle:
             inside -= out
         return inside
 
-    def groups(self) -> set[tuple[InstanceId, ...]]:
+    def sccs(self) -> set[tuple[InstanceId, ...]]:
         """The strongly connected components of what may have executed, each in the order inside it."""
         inside = self.executable()
         edges = {id_: self.edges(id_) for id_ in inside}
@@ -90,10 +90,10 @@ class Oracle:
         left = [id_ for id_ in ids if id_ not in self.executable()]
         return all(id_ in self.known and not self.known[id_].conflicts(mine) for id_ in left)
 
-    def entangled(self, run: bytes) -> bytes:
-        """For each command of `run`: does it conflict with anything known and unexecuted?"""
+    def contended(self, packed: bytes) -> bytes:
+        """For each command of `packed`: does it conflict with anything known and unexecuted?"""
         others = [self.known[id_] for id_ in self.unexecuted()]
-        commands = (footprint(cut_run(run, at, 1)) for at in range(count_commands(run)))
+        commands = (footprint(cut_packed(packed, at, 1)) for at in range(count_commands(packed)))
         return bytes(any(mine.conflicts(other) for other in others) for mine in commands)
 
     def conflicting_pairs(self) -> Iterable[tuple[InstanceId, InstanceId]]:
@@ -112,9 +112,9 @@ def _closure(start: InstanceId, edges: dict[InstanceId, set[InstanceId]]) -> set
     return found
 
 
-def order_of(groups: Iterable[list[InstanceId]]) -> dict[InstanceId, int]:
+def order_of(sccs: Iterable[list[InstanceId]]) -> dict[InstanceId, int]:
     """The place of every id in the order of execution; no id twice."""
-    flat = [id_ for group in groups for id_ in group]
+    flat = [id_ for scc in sccs for id_ in scc]
     places = {id_: place for place, id_ in enumerate(flat)}
     assert len(places) == len(flat), "an id was executed twice"
     return places

@@ -13,7 +13,7 @@ from epaxos.command import HEADER, NOP, READ, WHOLE, Batch
 from epaxos.errors import ProtocolError
 from epaxos.execution.interface import GAPS_MAX, SccIds
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, zero
-from epaxos.packing import barrier_run, footprint
+from epaxos.packing import footprint, pack_barrier
 from tests.unit.execution.graphs import (
     A1,
     A2,
@@ -57,19 +57,19 @@ def play(
                 oracle.learn(id_, payload)
         elif oracle:
             oracle.decide(*case.decision(id_))
-    groups: list[SccIds] = executor.decide([case.decision(id_) for kind, id_ in call if kind == "decide"])
-    return groups
+    sccs: list[SccIds] = executor.decide([case.decision(id_) for kind, id_ in call if kind == "decide"])
+    return sccs
 
 
-def check(executor: Any, oracle: Oracle, groups: list[SccIds], rng: random.Random, keys: int) -> None:
+def check(executor: Any, oracle: Oracle, sccs: list[SccIds], rng: random.Random, keys: int) -> None:
     """Everything an executor says is what follows from what it was told."""
     executable = oracle.executable()
-    assert {tuple(group) for group in groups} == oracle.groups()
+    assert {tuple(scc) for scc in sccs} == oracle.sccs()
     assert executor.waiting() == len(oracle.decided) - len(executable)
     assert {id_ for id_ in oracle.known.keys() | oracle.decided.keys() if id_ in executor.executed()} == executable
     assert executor.missing() == tuple(sorted(oracle.missing()))
     commands = run(*(some_touches(rng, keys) for _ in range(4)))
-    assert executor.entangled(commands) == oracle.entangled(commands)
+    assert executor.contended(commands) == oracle.contended(commands)
     order = tuple(rng.randrange(SLOTS + 2) for _ in range(oracle.n))
     some = some_batch(rng, keys)
     assert executor.reached(order, some) == oracle.reached(order, some)
@@ -80,12 +80,12 @@ def check(executor: Any, oracle: Oracle, groups: list[SccIds], rng: random.Rando
 @given(seed=st.integers(0, 1 << 32))
 def test_after_every_call_all_is_as_the_definition_says(twin: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
-    executor, oracle, groups = twin(case.n), Oracle(case.n), list[SccIds]()
+    executor, oracle, sccs = twin(case.n), Oracle(case.n), list[SccIds]()
     for call in case.calls:
-        groups += play(executor, case, call, oracle)
-        check(executor, oracle, groups, rng, case.keys)
-    places = order_of(groups)
-    group_of = {id_: at for at, group in enumerate(groups) for id_ in group}
+        sccs += play(executor, case, call, oracle)
+        check(executor, oracle, sccs, rng, case.keys)
+    places = order_of(sccs)
+    group_of = {id_: at for at, scc in enumerate(sccs) for id_ in scc}
     for id_ in places:
         assert all(group_of[other] <= group_of[id_] for other in oracle.edges(id_))
 
@@ -97,7 +97,7 @@ def test_both_twins_return_the_same_groups_in_the_same_order(seed: int) -> None:
         executors = [twin(case.n) for twin in TWINS.values()]
         for call in case.calls:
             returned = [play(executor, case, call) for executor in executors]
-            assert all(groups == returned[0] for groups in returned)
+            assert all(sccs == returned[0] for sccs in returned)
             assert len({executor.missing() for executor in executors}) == 1
 
 
@@ -115,7 +115,7 @@ def test_conflicting_ids_execute_in_one_order_however_they_arrive(twin: Any, see
         events = [event for call in case.calls for event in call]
         rng.shuffle(events)
         executor = twin(case.n)
-        places = order_of(group for event in events for group in play(executor, case, [event]))
+        places = order_of(scc for event in events for scc in play(executor, case, [event]))
         assert places.keys() == case.payloads.keys()
         seen.add(tuple(places[a] < places[b] for a, b in pairs))
         assert_nothing_left(executor, case.n)
@@ -136,7 +136,7 @@ def test_every_arrival_order_of_a_small_set_gives_the_same_order(twin: Any, seed
     pairs, seen = list(oracle.conflicting_pairs()), set()
     for order in itertools.permutations(ids):
         executor = twin(3)
-        places = order_of(group for id_ in order for group in executor.decide([(id_, batches[id_], deps[id_])]))
+        places = order_of(scc for id_ in order for scc in executor.decide([(id_, batches[id_], deps[id_])]))
         assert len(places) == len(ids)
         seen.add(tuple(places[a] < places[b] for a, b in pairs))
     assert len(seen) == 1
@@ -147,7 +147,7 @@ def assert_nothing_left(executor: Any, n: int) -> None:
     assert executor.waiting() == 0
     assert executor.missing() == ()
     whole = batch(((0, WHOLE),))
-    assert executor.entangled(whole.run) == b"\0"
+    assert executor.contended(whole.packed) == b"\0"
     assert executor.reached(executor.executed().watermark, whole)
     assert executor.executed().beyond == frozenset()
 
@@ -178,7 +178,7 @@ def test_s22_every_start_gives_the_order_of_ids(twin: Any, start: int) -> None:
 def test_s23_with_a_window_components_stay_small_and_all_executes(twin: Any) -> None:
     """Each new command enters the dependencies of the one before it, which is decided only then."""
     n, window, rounds = 3, 4, 50
-    executor, groups = twin(n), list[SccIds]()
+    executor, sccs = twin(n), list[SccIds]()
     submitted, executed = [0] * n, [0] * n
     open_: InstanceId | None = None
     for turn in itertools.cycle(range(n)):
@@ -188,14 +188,14 @@ def test_s23_with_a_window_components_stay_small_and_all_executes(twin: Any) -> 
             new = id_at(turn, submitted[turn])
         if open_ is not None:
             deps = tuple(open_.slot - 1 if lane == open_.lane else slot for lane, slot in enumerate(submitted))
-            groups += (ran := executor.decide([(open_, write(7), deps)]))
+            sccs += (ran := executor.decide([(open_, write(7), deps)]))
             for id_ in itertools.chain(*ran):
                 executed[id_.lane] += 1
         open_ = new
         if min(executed) == rounds:
             break
-    assert 1 < max(map(len, groups)) <= n * window
-    assert len(order_of(groups)) == n * rounds
+    assert 1 < max(map(len, sccs)) <= n * window
+    assert len(order_of(sccs)) == n * rounds
 
 
 @both
@@ -207,12 +207,12 @@ def test_s39_what_ran_as_whole_groups_leaves_the_order_of_the_rest(twin: Any) ->
         (z, write(2, 3), (0, 0, 1)),
         (later, write(1), (1, 1, 1)),
     ]
-    groups = twin(3).decide(decisions)
-    assert groups == [[x, z, y], [later]]
-    for cut in range(len(groups) + 1):
+    sccs = twin(3).decide(decisions)
+    assert sccs == [[x, z, y], [later]]
+    for cut in range(len(sccs) + 1):
         executor = twin(3)
-        executor.restore(id_ for group in groups[:cut] for id_ in group)
-        assert executor.decide(decisions) == groups[cut:]
+        executor.restore(id_ for scc in sccs[:cut] for id_ in scc)
+        assert executor.decide(decisions) == sccs[cut:]
 
 
 @both
@@ -221,17 +221,17 @@ def test_s39_what_ran_as_whole_groups_leaves_the_order_of_the_rest(twin: Any) ->
 def test_a_restart_between_groups_changes_no_order(twin: Any, seed: int, data: st.DataObject) -> None:
     case = scenario(seed, whole=True)
     decisions = [case.decision(id_) for id_ in sorted(case.payloads)]
-    groups = twin(case.n).decide(decisions)
-    cut = data.draw(st.integers(0, len(groups)))
+    sccs = twin(case.n).decide(decisions)
+    cut = data.draw(st.integers(0, len(sccs)))
     again = data.draw(st.permutations(decisions))
     executor = twin(case.n)
-    executor.restore([id_ for group in groups[:cut] for id_ in group])
+    executor.restore([id_ for scc in sccs[:cut] for id_ in scc])
     rest = executor.decide(again)
-    assert sorted(rest) == sorted(groups[cut:])
+    assert sorted(rest) == sorted(sccs[cut:])
     oracle = Oracle(case.n)
     for decision in decisions:
         oracle.decide(*decision)
-    before, after = order_of(groups), order_of(groups[:cut] + rest)
+    before, after = order_of(sccs), order_of(sccs[:cut] + rest)
     assert all((before[a] < before[b]) == (after[a] < after[b]) for a, b in oracle.conflicting_pairs())
 
 
@@ -253,7 +253,7 @@ def test_to_resume_from_a_frontier_is_to_restore_its_ids(twin: Any, seed: int) -
         assert resumed.missing() == restored.missing()
         assert resumed.waiting() == restored.waiting()
         commands = run(*(some_touches(rng, case.keys) for _ in range(4)))
-        assert resumed.entangled(commands) == restored.entangled(commands)
+        assert resumed.contended(commands) == restored.contended(commands)
 
 
 @both
@@ -359,7 +359,7 @@ def test_reads_commute(twin: Any) -> None:
         (WHOLE | READ, write(1), True),
         (WHOLE | READ, read(1), False),
         (WHOLE | READ, batch(((0, WHOLE | READ),)), False),
-        (WHOLE | READ, Batch.of(NAME, barrier_run()), True),
+        (WHOLE | READ, Batch.of(NAME, pack_barrier()), True),
     ],
 )
 def test_what_touches_the_whole_state_meets_everything_both_ways(
@@ -369,7 +369,7 @@ def test_what_touches_the_whole_state_meets_everything_both_ways(
     for first, second in ((whole, other), (other, whole)):
         executor = twin(2)
         executor.learn(A1, first)
-        assert executor.entangled(second.run) == bytes([conflict])
+        assert executor.contended(second.packed) == bytes([conflict])
         assert executor.reached((1, 0), second) is not conflict
         assert executor.decide([(B1, second, (1, 0))]) == ([] if conflict else [[B1]])
         assert executor.decide([(A1, first, zero(2))]) == ([[A1], [B1]] if conflict else [[A1]])
@@ -404,7 +404,7 @@ def test_entangled_is_one_byte_a_command(twin: Any) -> None:
     executor = twin(2)
     executor.learn(A1, batch(((1, 0),), ((2, READ), (3, 0))))
     commands = run(((1, READ),), ((9, 0),), ((2, READ),), ((2, 0),), ((9, 0), (3, READ)), ((0, WHOLE | READ),))
-    assert executor.entangled(commands) == bytes([1, 0, 0, 1, 1, 1])
+    assert executor.contended(commands) == bytes([1, 0, 0, 1, 1, 1])
 
 
 @both
@@ -413,7 +413,7 @@ def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(twin: A
     twice = batch(((5, READ),), ((5, 0),), ((5, READ),))
     executor.learn(A1, read(5))
     executor.learn(A2, twice)
-    assert executor.entangled(run(((5, READ),))) == b"\1"
+    assert executor.contended(run(((5, READ),))) == b"\1"
     assert executor.decide([(A1, read(5), zero(2))]) == [[A1]]
     assert executor.decide([(A2, twice, (1, 0))]) == [[A2]]
     assert_nothing_left(executor, 2)
@@ -495,7 +495,7 @@ def test_bytes_that_are_no_run_are_refused(twin: Any) -> None:
     executor = twin(2)
     cut = run(((1, 0),), ((2, 0),))[:-1]
     with pytest.raises(ProtocolError):
-        executor.entangled(cut)
+        executor.contended(cut)
     with pytest.raises(ProtocolError):
         executor.learn(A1, Batch.of(NAME, cut))
 
@@ -511,13 +511,13 @@ def test_an_executor_has_at_least_one_lane(twin: Any) -> None:
 
 def run_chain(twin: Any, kind: str, length: int, n: int, arrival: str, learned: bool) -> None:
     decisions = chain(kind, length, n)
-    executor, groups = twin(n), list[SccIds]()
+    executor, sccs = twin(n), list[SccIds]()
     if learned:
         for id_, payload, _ in decisions:
             executor.learn(id_, payload)
     for decision in arranged(arrival, decisions):
-        groups += executor.decide([decision])
-    assert groups == [[id_] for id_, _, _ in decisions]
+        sccs += executor.decide([decision])
+    assert sccs == [[id_] for id_, _, _ in decisions]
     assert_nothing_left(executor, n)
 
 
@@ -550,10 +550,10 @@ def test_a_long_chain_executes_in_order(twin: Any, kind: str) -> None:
 
 def run_component(twin: Any, kind: str, size: int, arrival: str) -> None:
     decisions = component(kind, size, 5)
-    executor, groups = twin(5), list[SccIds]()
+    executor, sccs = twin(5), list[SccIds]()
     for decision in arranged(arrival, decisions):
-        groups += executor.decide([decision])
-    assert groups == [[id_ for id_, _, _ in decisions]]
+        sccs += executor.decide([decision])
+    assert sccs == [[id_ for id_, _, _ in decisions]]
     assert_nothing_left(executor, 5)
 
 
@@ -578,9 +578,9 @@ def test_ids_of_many_keys_come_and_go(twin: Any) -> None:
     big = batch(*(((key, 0),) for key in range(many)))
     executor.learn(A1, big)
     assert executor.decide([(B1, write(many + 1), (1, 0))]) == [[B1]]
-    assert executor.entangled(big.run) == bytes([1]) * many
+    assert executor.contended(big.packed) == bytes([1]) * many
     assert executor.decide([(B2, big, (1, 1))]) == []
     assert executor.missing() == (A1,)
     assert executor.decide([(A1, big, zero(2))]) == [[A1], [B2]]
-    assert executor.entangled(big.run) == bytes(many)
+    assert executor.contended(big.packed) == bytes(many)
     assert_nothing_left(executor, 2)

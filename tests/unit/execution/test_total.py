@@ -87,7 +87,7 @@ def test_no_command_is_entangled() -> None:
     executor = TotalExecutor(2)
     executor.learn(A1, batch(((1, 0),)))
     executor.decide(DECISIONS[1:])
-    assert executor.entangled(run(((1, 0), (2, READ)), ((1, 0),))) == b"\0\0"
+    assert executor.contended(run(((1, 0), (2, READ)), ((1, 0),))) == b"\0\0"
 
 
 @pytest.mark.parametrize("order", [0, -1, (1, 1), None, "1"])

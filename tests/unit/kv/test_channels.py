@@ -8,7 +8,7 @@ import pytest
 
 from epaxos.command import READ, WHOLE, Command, Entry
 from epaxos.errors import MachineError
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.channels import CHANNEL, SHARD, Message
 from epaxos.kv.keyspace.codes import Op
 from tests.support.kv import Machine, ask, batch, both, command
@@ -20,17 +20,17 @@ class Ear:
     def __init__(self) -> None:
         self.heard: list[Message] = []
 
-    def hear(self, message: Message) -> None:
+    def on_message(self, message: Message) -> None:
         self.heard.append(message)
 
     @property
     def words(self) -> list[bytes]:
         """What was heard, a line a message."""
-        return [b" ".join(message.words) for message in self.heard]
+        return [b" ".join(message.args) for message in self.heard]
 
 
 def subscribe(token: bytes, *names: bytes) -> Command:
-    payload = pack_words([token])
+    payload = pack_args([token])
     if not names:
         return (Entry(Op.SUBSCRIBE, READ | WHOLE, b"", payload),)
     return tuple(Entry(Op.SUBSCRIBE, READ, CHANNEL + name, b"" if i else payload) for i, name in enumerate(names))
@@ -82,7 +82,7 @@ def test_the_replica_of_the_publisher_counts_who_listened_when_the_message_came(
     tells = []
     for token in (b"1", b"2"):
         channels.expect(token, counts.append)
-        tells.append((Entry(Op.TELL, 0, CHANNEL + b"news", pack_words([b"a", token])),))
+        tells.append((Entry(Op.TELL, 0, CHANNEL + b"news", pack_args([b"a", token])),))
     kv.apply_batch(batch(tells[0], subscribe(b"begin", b"news"), tells[1]), [])
     assert counts == [1, 2]
 
@@ -110,8 +110,8 @@ def test_who_leaves_while_a_message_is_told_disturbs_nobody(machine: Machine) ->
     kv, other = machine(), Ear()
 
     class Leaver(Ear):
-        def hear(self, message: Message) -> None:
-            super().hear(message)
+        def on_message(self, message: Message) -> None:
+            super().on_message(message)
             kv.channels.leave(CHANNEL + b"news", self)
             kv.channels.leave_pattern(b"*", self)
 
@@ -140,4 +140,4 @@ def test_a_message_is_encoded_once_for_all_who_speak_alike(machine: Machine) -> 
 def test_a_channel_of_an_unknown_kind_stops_the_replica(machine: Machine, name: bytes) -> None:
     kv: Any = machine()
     with pytest.raises(MachineError, match="newer release"):
-        kv.apply_batch(batch((Entry(Op.PUBLISH, 0, name, pack_words([b"a"])),)), [])
+        kv.apply_batch(batch((Entry(Op.PUBLISH, 0, name, pack_args([b"a"])),)), [])

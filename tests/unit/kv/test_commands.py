@@ -11,7 +11,7 @@ from epaxos.command import CONT, MAX_ENTRIES, MAX_KEY_BYTES, READ, RESERVED, WHO
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv import replies
 from epaxos.kv.commands import expiry, groups, stream_info, streams
-from epaxos.kv.commands.operations import TYPED, pack_words
+from epaxos.kv.commands.operations import TYPED, pack_args
 from epaxos.kv.commands.registry import apply, operation
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX
@@ -40,7 +40,7 @@ def test_a_code_cannot_be_declared_twice() -> None:
 
 
 def test_only_operations_that_do_not_grow_the_state_go_on_at_the_memory_limit() -> None:
-    freeing = PyKv().freeing()
+    freeing = PyKv().freeing_ops()
     assert all((spec.op in freeing) != ("denyoom" in spec.flags) for spec in TABLE.values() if spec.op and spec.flags)
     assert {Op.SWEEP, Op.EXEC, Op.SCRIPT_FLUSH} <= set(freeing) and Op.EVAL not in freeing
 
@@ -60,17 +60,17 @@ def test_operation_codes_never_change(repository: Path) -> None:
         ("set k v", (Entry(Op.SET, 0, b"k", b"v"),)),
         ("set k v nx", (Entry(Op.SET, SET_NX, b"k", b"v"),)),
         ("set k v XX gEt", (Entry(Op.SET, SET_XX | SET_GET, b"k", b"v"),)),
-        ("XInfo Stream k full", (Entry(stream_info.xinfo.code, READ, b"k", pack_words([b"Stream", b"full"])),)),
+        ("XInfo Stream k full", (Entry(stream_info.xinfo.code, READ, b"k", pack_args([b"Stream", b"full"])),)),
         (
             "xread count 3 streams streams count $ 5",
             (
-                Entry(streams.xread.code, READ, b"streams", pack_words([b"3", b"$", b"5"])),
+                Entry(streams.xread.code, READ, b"streams", pack_args([b"3", b"$", b"5"])),
                 Entry(streams.xread.code, READ, b"count", b""),
             ),
         ),
         (
             "xreadgroup count -1 noack group streams block streams k >",
-            (Entry(groups.xreadgroup.code, 0, b"k", pack_words([b"0", b"0", b"streams", b"block", b">"])),),
+            (Entry(groups.xreadgroup.code, 0, b"k", pack_args([b"0", b"0", b"streams", b"block", b">"])),),
         ),
         ("set k v nx nx get", (Entry(Op.SET, SET_NX | SET_GET, b"k", b"v"),)),
         ("setnx k v", (Entry(Op.SETNX, 0, b"k", b"v"),)),
@@ -173,7 +173,7 @@ def test_an_unknown_command_is_repeated_to_its_sender_in_part(args: list[bytes],
 
 
 def test_what_exceeds_a_bound_is_refused_and_says_which() -> None:
-    tight = ParseLimits(key_bytes=4, value_bytes=8, run_commands=16, run_bytes=100)
+    tight = ParseLimits(key_bytes=4, value_bytes=8, packed_commands=16, packed_bytes=100)
     assert refusal([b"GET", b"abcde"], tight) == (
         b"-REJECTED too_large: a key of 5 bytes, 4 are allowed: not applied\r\n"
     )
@@ -214,7 +214,7 @@ def test_the_table_agrees_with_itself(name: bytes) -> None:
     assert bool(spec.entry_flags & READ) == ("readonly" in spec.flags) != ("write" in spec.flags)
     if spec.shape is Shape.WHOLE:
         assert spec.keys == (0, 0, 0)
-    elif spec.shape not in (Shape.CUSTOM, Shape.WORDS):
+    elif spec.shape not in (Shape.CUSTOM, Shape.ARGS):
         last, step = -1 if spec.shape in (Shape.KEYS, Shape.PAIRS) else 1, 2 if spec.shape is Shape.PAIRS else 1
         assert spec.keys == (1, last, step)
 
@@ -226,7 +226,7 @@ def test_the_operation_takes_what_the_command_may_have(name: bytes) -> None:
         planned = plan([name, *[b"0"] * (words - 1)], LIMITS)
         if type(planned) is tuple and planned[0].op == spec.op:
             assert apply(Store(), planned)
-    assert operation.raw or (operation.words < 0 or operation.keys < 0) == (spec.arity < 0)
+    assert operation.raw or (operation.args < 0 or operation.keys < 0) == (spec.arity < 0)
 
 
 WORDS = st.sampled_from(
@@ -264,7 +264,7 @@ def test_whatever_a_client_sends_the_machine_runs_it_or_it_is_not_proposed(
 )
 def test_set_with_an_end_is_an_operation_of_its_own(text: str, how: int, number: int, options: int) -> None:
     form = expiry.SET_FORM.pack(options, how, number)
-    assert plan(words(text), LIMITS) == (Entry(Op.SETEX, 0, b"k", pack_words([b"v", form])),)
+    assert plan(words(text), LIMITS) == (Entry(Op.SETEX, 0, b"k", pack_args([b"v", form])),)
 
 
 @pytest.mark.parametrize(
@@ -275,5 +275,5 @@ def test_set_with_an_end_is_an_operation_of_its_own(text: str, how: int, number:
     ],
 )
 def test_getex_has_its_last_option(text: str, op: int, packed: list[bytes]) -> None:
-    assert plan(words(text), LIMITS) == (Entry(op, 0, b"k", pack_words(packed)),)
+    assert plan(words(text), LIMITS) == (Entry(op, 0, b"k", pack_args(packed)),)
     assert plan(words("getex k"), LIMITS) == plan(words("get k"), LIMITS)

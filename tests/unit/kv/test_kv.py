@@ -11,7 +11,7 @@ from hypothesis import given, settings, strategies as st
 from epaxos.command import OPTION_1, OPTION_4, READ, Batch, Command, Entry
 from epaxos.errors import MachineError, ProtocolError, StorageError
 from epaxos.kv.commands import hashes
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
@@ -154,9 +154,9 @@ def test_spans_must_add_up(machine: Machine) -> None:
         Entry(Op.SET, OPTION_4, b"k", b"v"),
         Entry(Op.GET, OPTION_1, b"k", b""),
         Entry(Op.INCRBY, 0, b"k", b"1"),
-        Entry(hashes.hset.code, 0, b"k", pack_words([b"field"])),
+        Entry(hashes.hset.code, 0, b"k", pack_args([b"field"])),
         Entry(hashes.hset.code, 0, b"k", b"no words"),
-        Entry(hashes.hset.code, OPTION_1, b"k", pack_words([b"field", b"value"])),
+        Entry(hashes.hset.code, OPTION_1, b"k", pack_args([b"field", b"value"])),
     ],
 )
 @pytest.mark.parametrize("spans", [[1], []])

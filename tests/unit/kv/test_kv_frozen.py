@@ -13,7 +13,7 @@ import pytest
 
 from epaxos.command import Entry
 from epaxos.kv import saved
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.saved import save_records
 from tests.support.kv import TWINS, Machine, alive, ask, batch, both
@@ -48,7 +48,7 @@ def changes(rng: Random) -> Iterator[Any]:
                 key = b"%d" % rng.randrange(200)
                 yield command(*((b"del", key) if rng.random() < 0.4 else (b"set", key, b"%d" % rng.randrange(99))))
         if rng.random() < 0.05:
-            who = pack_words([rng.choice((b"a", b"b", b"c")) * 16])
+            who = pack_args([rng.choice((b"a", b"b", b"c")) * 16])
             yield from ((Entry(rng.choice((Op.WATCH, Op.UNWATCH)), 0, b"%d" % at, who),) for at in range(180, 200))
 
 
@@ -175,8 +175,8 @@ def test_a_value_that_is_only_looked_at_is_not_copied(machine: Machine) -> None:
     ("kind", "content"),
     [
         (0, bytes(1 << 24)),
-        (1, pack_words([b"%d" % at for at in range(1 << 18)])),
-        (6, pack_words([word for at in range(1 << 16) for word in (b"%d" % at, struct.pack("<d", at))])),
+        (1, pack_args([b"%d" % at for at in range(1 << 18)])),
+        (6, pack_args([word for at in range(1 << 16) for word in (b"%d" % at, struct.pack("<d", at))])),
     ],
 )
 @pytest.mark.thorough

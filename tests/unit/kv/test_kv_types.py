@@ -15,7 +15,7 @@ from hypothesis import given, settings, strategies as st
 from epaxos.command import OPTION_1, OPTION_4, READ, Command, Entry
 from epaxos.errors import MachineError, StorageError
 from epaxos.kv.commands import hashes, lists
-from epaxos.kv.commands.operations import pack_words, py_pack_words, py_unpack_words, unpack_words
+from epaxos.kv.commands.operations import pack_args, py_pack_args, py_unpack_args, unpack_args
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.glob import matcher
@@ -58,7 +58,7 @@ def test_a_saved_state_has_every_type(machine: Machine) -> None:
     one, two = machine(), machine()
     for each in random_commands(5, 1000):
         one.apply_batch(batch(each), [])
-    apply(one, (Entry(Op.WATCH, 0, b"h1", pack_words([ALICE])), Entry(Op.WATCH, 0, b"none", b"")))
+    apply(one, (Entry(Op.WATCH, 0, b"h1", pack_args([ALICE])), Entry(Op.WATCH, 0, b"none", b"")))
     whole = b"".join(one.save())
     two.load(whole[at : at + 7] for at in range(0, len(whole), 7))
     assert two.digest() == one.digest()
@@ -102,13 +102,13 @@ def test_a_state_that_was_saved_before_there_were_sorted_sets_loads(machine: Mac
 @pytest.mark.parametrize(
     ("record", "message"),
     [
-        ((b"k", 9, pack_words([b"a"])), "of kind 9"),
-        ((b"k", 1, pack_words([b"a"])), "of kind 1"),
+        ((b"k", 9, pack_args([b"a"])), "of kind 9"),
+        ((b"k", 1, pack_args([b"a"])), "of kind 1"),
         ((b"k", 2, b"\x05\x00"), "unsound value"),
         ((b"k", 3, b""), "unsound value"),
-        ((b"k", 6, pack_words([b"a"])), "of kind 6"),
-        ((b"k", 6, pack_words([b"a", b"1"])), "unsound score"),
-        ((b"k", 0x83, pack_words([b"a"])), "ends in the middle"),
+        ((b"k", 6, pack_args([b"a"])), "of kind 6"),
+        ((b"k", 6, pack_args([b"a", b"1"])), "unsound score"),
+        ((b"k", 0x83, pack_args([b"a"])), "ends in the middle"),
     ],
 )
 def test_an_unsound_state_is_refused(machine: Machine, record: tuple[bytes, int, bytes], message: str) -> None:
@@ -120,7 +120,7 @@ def test_an_unsound_state_is_refused(machine: Machine, record: tuple[bytes, int,
 @both
 @pytest.mark.parametrize("second", [(b"k", 3), (b"", 2), (b"", 0x82)])
 def test_a_value_whose_parts_do_not_belong_together_is_refused(machine: Machine, second: tuple[bytes, int]) -> None:
-    content = pack_words([b"a"])
+    content = pack_args([b"a"])
     with pytest.raises(StorageError, match="a part of a value"):
         machine().load(save_records([(b"k", 0x83, content), (*second, content)]))
 
@@ -160,7 +160,7 @@ def test_a_list_command_of_another_form_stops_the_machine(machine: Machine, op: 
     kv = machine()
     ask(kv, "rpush l a")
     with pytest.raises(MachineError, match="a newer release"):
-        apply(kv, (Entry(op, 0, b"l", pack_words(words)),))
+        apply(kv, (Entry(op, 0, b"l", pack_args(words)),))
     assert ask(kv, "llen l") == [b":1\r\n"]
 
 
@@ -255,7 +255,7 @@ def exec_(watcher: bytes, watched: Sequence[bytes], *texts: str) -> Command:
 
 
 def watch(watcher: bytes, *keys: bytes, op: int = Op.WATCH) -> Command:
-    return tuple(Entry(op, 0, key, b"" if i else pack_words([watcher])) for i, key in enumerate(keys))
+    return tuple(Entry(op, 0, key, b"" if i else pack_args([watcher])) for i, key in enumerate(keys))
 
 
 @both
@@ -327,7 +327,7 @@ def test_a_transaction_of_another_form_stops_the_machine(machine: Machine) -> No
 # ------------------------------------------------------------------------------------------------- whatever is packed
 
 
-WORDS = st.lists(st.binary(max_size=6) | st.integers(-9, 9).map(lambda n: b"%d" % n), max_size=4).map(pack_words)
+WORDS = st.lists(st.binary(max_size=6) | st.integers(-9, 9).map(lambda n: b"%d" % n), max_size=4).map(pack_args)
 OPS = st.sampled_from([*sorted(OPERATIONS), 0x00, 0x7F])
 FLAGS = st.sampled_from([0, 0, 0, 0, READ, OPTION_1, OPTION_4])
 ENTRIES = st.builds(Entry, OPS, FLAGS, st.sampled_from([b"", b"a", b"b"]), WORDS | st.binary())
@@ -355,7 +355,7 @@ def _answer(kv: Any, packed: Command) -> bytes | str:
 
 @given(st.lists(st.binary()))
 def test_words_come_out_as_they_went_in(words: list[bytes]) -> None:
-    assert unpack_words(pack_words(words)) == words
+    assert unpack_args(pack_args(words)) == words
 
 
 def test_numbers_of_any_length_are_read_and_written() -> None:
@@ -370,7 +370,7 @@ def test_numbers_of_any_length_are_read_and_written() -> None:
 
 
 def test_a_read_is_one_that_says_so() -> None:
-    assert command(b"hget", b"h", b"f") == (Entry(hashes.hget.code, READ, b"h", pack_words([b"f"])),)
+    assert command(b"hget", b"h", b"f") == (Entry(hashes.hget.code, READ, b"h", pack_args([b"f"])),)
 
 
 def test_the_twins_agree_on_additions_to_watched_frozen_and_large_containers() -> None:
@@ -387,7 +387,7 @@ def test_the_twins_agree_on_additions_to_watched_frozen_and_large_containers() -
             copy.load(frozen)
             assert copy.digest() == before
             for text in (texts[-1], *(each.replace("K", str(key)).replace("#", "0") for each in forms)):
-                apply(kv, (Entry(Op.WATCH, 0, b"%d" % key, pack_words([ALICE])),))
+                apply(kv, (Entry(Op.WATCH, 0, b"%d" % key, pack_args([ALICE])),))
                 said += [*ask(kv, text), kv.digest()]
         seen.append(said)
     assert seen[0] == seen[-1]
@@ -395,7 +395,7 @@ def test_the_twins_agree_on_additions_to_watched_frozen_and_large_containers() -
 
 @given(st.lists(st.binary(max_size=5), max_size=4), st.integers(0, 30))
 def test_both_codecs_of_arguments_agree(words: list[bytes], cut: int) -> None:
-    packed = pack_words(iter(words))
-    assert packed == py_pack_words(words)
-    assert unpack_words(packed[:cut]) == py_unpack_words(packed[:cut])
-    assert unpack_words(packed[cut:]) == py_unpack_words(packed[cut:])
+    packed = pack_args(iter(words))
+    assert packed == py_pack_args(words)
+    assert unpack_args(packed[:cut]) == py_unpack_args(packed[:cut])
+    assert unpack_args(packed[cut:]) == py_unpack_args(packed[cut:])

@@ -15,7 +15,7 @@ from tests.support.kv_timed import T, ask
 def test_a_listener_hears_of_its_keys_only(twin: Any) -> None:
     kv, heard = twin(), []
     hear = heard.append
-    kv.news.listen([b"a", b"b"], hear)
+    kv.notifications.listen([b"a", b"b"], hear)
     ask(kv, T, "set a 1", "set c 1", "rpush b x", "incr a", "get a", "del a", "del a", "lpop b")
     assert heard == [b"a", b"b", b"a", b"a", b"b"]
 
@@ -24,7 +24,7 @@ def test_a_listener_hears_of_its_keys_only(twin: Any) -> None:
 def test_a_key_that_ends_is_news(twin: Any) -> None:
     kv, heard = twin(), []
     ask(kv, T, "set a 1", "pexpire a 5")
-    kv.news.listen([b"a"], heard.append)
+    kv.notifications.listen([b"a"], heard.append)
     ask(kv, T + 10, "setnx a 2")
     assert heard == [b"a", b"a"]
 
@@ -33,13 +33,13 @@ def test_a_key_that_ends_is_news(twin: Any) -> None:
 def test_who_has_left_hears_nothing(twin: Any) -> None:
     kv, heard, others = twin(), [], []
     hear, other = heard.append, others.append
-    kv.news.listen([b"a"], hear)
-    kv.news.listen([b"a"], other)
-    kv.news.leave([b"a", b"never"], hear)
+    kv.notifications.listen([b"a"], hear)
+    kv.notifications.listen([b"a"], other)
+    kv.notifications.leave([b"a", b"never"], hear)
     ask(kv, T, "set a 1")
     assert (heard, others) == ([], [b"a"])
-    kv.news.leave([b"a"], other)
-    assert kv.news.waiting == {}
+    kv.notifications.leave([b"a"], other)
+    assert kv.notifications.waiting == {}
 
 
 class Subscriber:
@@ -49,7 +49,7 @@ class Subscriber:
         self.heard: list[tuple[bytes, ...]] = []
 
     def hear(self, message: Message) -> None:
-        self.heard.append(message.words)
+        self.heard.append(message.args)
 
 
 @pytest.mark.parametrize("twin", TWINS)

@@ -19,14 +19,14 @@ from epaxos.kv.commands import sets
 from epaxos.kv.commands.operations import TYPED
 from epaxos.kv.keyspace.codes import SET_NX, Op
 from epaxos.kv.parse.inline import split_inline
-from epaxos.kv.parse.items import Broken, Foreign, Item, Local, ParseLimits, Refused, Run
-from epaxos.kv.parse.resp import LINE_BYTES, STRANGER_BULK_BYTES, STRANGER_WORDS, PyParser, command_bytes, halts
+from epaxos.kv.parse.items import Broken, Foreign, Item, Local, Packed, ParseLimits, Refused
+from epaxos.kv.parse.resp import LINE_BYTES, STRANGER_ARGS, STRANGER_BULK_BYTES, PyParser, command_bytes, halts
 from epaxos.kv.parse.table import TABLE
-from epaxos.packing import check_run, decode_run, encode_run
+from epaxos.packing import check_packed, pack_commands, unpack_commands
 
 SECRET = bytes(range(16))
 LIMITS = ParseLimits.of(LimitsConfig())
-TIGHT = ParseLimits(key_bytes=6, value_bytes=9, run_commands=3, run_bytes=120)
+TIGHT = ParseLimits(key_bytes=6, value_bytes=9, packed_commands=3, packed_bytes=120)
 
 
 class Parsed(NamedTuple):
@@ -58,7 +58,7 @@ def request(*words: bytes) -> bytes:
 
 def unpacked(items: list[Item]) -> list[list[Command] | Item]:
     """The items, with runs as the commands in them."""
-    return [decode_run(item.run) if isinstance(item, Run) else item for item in items]
+    return [unpack_commands(item.packed) if isinstance(item, Packed) else item for item in items]
 
 
 def get(key: bytes) -> Command:
@@ -77,7 +77,7 @@ def test_consecutive_commands_are_packed_together(parse: Parse) -> None:
     buffer = request(b"SET", b"a", b"1") + request(b"get", b"a") + request(b"DEL", b"a", b"b")
     consumed, items = parse(buffer, SECRET, LIMITS)
     commands = [put(b"a", b"1"), get(b"a"), (Entry(Op.DEL, 0, b"a", b""), Entry(Op.DEL, 0, b"b", b""))]
-    assert (consumed, items) == (len(buffer), [Run(encode_run(SECRET, commands), 3)])
+    assert (consumed, items) == (len(buffer), [Packed(pack_commands(SECRET, commands), 3)])
 
 
 @both
@@ -279,7 +279,7 @@ def test_lengths_are_refused_before_the_bytes_come(parse: Parse) -> None:
 def test_of_a_stranger_little_is_held(parse: Parse) -> None:
     stranger = LIMITS._replace(stranger=True)
     for start, most, what in (
-        (b"*%d\r\n", STRANGER_WORDS, b"multibulk"),
+        (b"*%d\r\n", STRANGER_ARGS, b"multibulk"),
         (b"*2\r\n$4\r\nAUTH\r\n$%d\r\n", STRANGER_BULK_BYTES, b"bulk"),
     ):
         assert parse(start % most, SECRET, stranger).items == []
@@ -324,19 +324,19 @@ def test_a_command_that_is_too_large_is_dropped_as_it_comes_and_refused_when_it_
 @both
 def test_a_run_is_closed_at_its_bounds(parse: Parse) -> None:
     buffer = request(b"GET", b"a") * 7
-    assert [item.commands for item in parse(buffer, SECRET, TIGHT).items if isinstance(item, Run)] == [3, 3, 1]
+    assert [item.commands for item in parse(buffer, SECRET, TIGHT).items if isinstance(item, Packed)] == [3, 3, 1]
     buffer = request(b"SET", b"abcdef", b"123456789") * 4  # 31 bytes each, and 8 for the run: three fit 120
-    assert [len(item.run) for item in parse(buffer, SECRET, TIGHT).items if isinstance(item, Run)] == [101, 39]
+    assert [len(item.packed) for item in parse(buffer, SECRET, TIGHT).items if isinstance(item, Packed)] == [101, 39]
     runs = parse(request(b"GET", b"k") * 2500, SECRET, LIMITS).items
-    assert [item.commands for item in runs if isinstance(item, Run)] == [1024, 1024, 452]
+    assert [item.commands for item in runs if isinstance(item, Packed)] == [1024, 1024, 452]
 
 
 @both
 def test_a_run_never_has_more_entries_than_the_format_allows(parse: Parse) -> None:
-    wide = ParseLimits(key_bytes=9, value_bytes=9, run_commands=1 << 16, run_bytes=1 << 26)
+    wide = ParseLimits(key_bytes=9, value_bytes=9, packed_commands=1 << 16, packed_bytes=1 << 26)
     buffer = request(b"MGET", *[b"k"] * 30_000) * 3
     items = parse(buffer, SECRET, wide).items
-    assert [item.commands for item in items if isinstance(item, Run)] == [2, 1]
+    assert [item.commands for item in items if isinstance(item, Packed)] == [2, 1]
     (item,) = parse(request(b"MGET", *[b"k"] * (MAX_ENTRIES + 1)), SECRET, wide).items
     assert item == Refused(
         b"-REJECTED too_large: a command of 65537 keys, 65536 are allowed: not applied\r\n", fatal=True
@@ -448,8 +448,8 @@ def test_a_command_that_comes_byte_by_byte_is_not_looked_at_again_and_again(twin
         assert parser.feed(command[at : at + 1], LIMITS) == []
     assert parser.held == len(command) - 1
     (item,) = parser.feed(b"\n", LIMITS)
-    assert isinstance(item, Run) and parser.held == 0
-    assert len(decode_run(item.run)[0]) == 30_000
+    assert isinstance(item, Packed) and parser.held == 0
+    assert len(unpack_commands(item.packed)[0]) == 30_000
     for _ in range(LINE_BYTES):
         assert parser.feed(b"x", LIMITS) == []
     assert parser.feed(b"\n", LIMITS)
@@ -462,7 +462,7 @@ def test_what_follows_a_change_of_dialect_is_left_for_the_next_call(twin: type[P
     assert parser.feed(request(b"HELLO", b"3") + hgetall + b"*1\r\n", LIMITS) == [Local([b"HELLO", b"3"])]
     assert parser.held == len(hgetall) + 4
     (run,) = parser.feed(b"", LIMITS._replace(dialect=3))
-    assert isinstance(run, Run) and decode_run(run.run)[0][0].flags & TYPED
+    assert isinstance(run, Packed) and unpack_commands(run.packed)[0][0].flags & TYPED
     assert parser.held == 4
 
 
@@ -473,10 +473,10 @@ def test_runs_are_sound_and_within_their_bounds(parse: Parse, buffer: bytes) -> 
     consumed, items = parse(buffer, SECRET, TIGHT)
     assert 0 <= consumed <= len(buffer)
     for item in items:
-        if isinstance(item, Run):
-            assert check_run(item.run) == item.commands <= TIGHT.run_commands
-            assert len(item.run) <= TIGHT.run_bytes
-            assert item.run == encode_run(SECRET, decode_run(item.run))
+        if isinstance(item, Packed):
+            assert check_packed(item.packed) == item.commands <= TIGHT.packed_commands
+            assert len(item.packed) <= TIGHT.packed_bytes
+            assert item.packed == pack_commands(SECRET, unpack_commands(item.packed))
     assert not any(isinstance(item, Broken | Foreign) for item in items[:-1])
 
 

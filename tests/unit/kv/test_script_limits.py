@@ -17,7 +17,7 @@ from epaxos.kv.lua.run import STEPS, Run
 from epaxos.kv.lua.script import Scripts
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting import scripts
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.fuzz.lua import batch_of, check
 from tests.fuzz.lua_costs import HEAVY, LIGHT
 from tests.support.kv_scripts import evaluated
@@ -120,7 +120,7 @@ def test_seeded_inputs_pass_the_fuzz_target() -> None:
 def test_the_scripts_of_a_transaction_share_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("epaxos.kv.keyspace.budget.STEPS", 50_000)
     script = evaluated("redis.call('incr', KEYS[1]) for _ = 1, 10000 do end", b"n")
-    together = encode_run(bytes(16), [exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [script] * 5)])
+    together = pack_commands(bytes(16), [exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [script] * 5)])
     kv = PyKv()
     (found,) = kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), together, time_ms=1, version=3), [1])
     assert found.count(b"-ERR") == 3 and kv.get(b"n") == b"2"

@@ -10,17 +10,17 @@ import pytest
 from epaxos.command import WHOLE, Batch, Command, Entry, whole
 from epaxos.errors import MachineError
 from epaxos.ids import BatchNumber
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Hash, Set
 from epaxos.kv.keyspace.stream import Stream as StreamValue
 from epaxos.kv.machine import PyKv
 from epaxos.kv.parse.table import TABLE
-from epaxos.kv.saved_stream import stream_words
+from epaxos.kv.saved_stream import stream_args
 from epaxos.kv.scripting import stored
 from epaxos.kv.scripting.calls import sha1
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from tests.e2e.redis_stream import Stream
 from tests.support.kv import SECRET, TWINS, alive
 from tests.support.kv_scripts import VOCABULARY, evaluated
@@ -33,7 +33,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def run(kv: Any, *commands: Command, time_ms: int = NOW_MS, version: int = 3) -> list[bytes]:
-    packed = Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, commands), time_ms=time_ms, version=version)
+    packed = Batch.of(BatchNumber(0, 1, 1), pack_commands(SECRET, commands), time_ms=time_ms, version=version)
     replies: list[bytes] = kv.apply_batch(packed, [1] * len(commands))
     return replies
 
@@ -50,8 +50,8 @@ def content(kv: Any) -> object:
     store = copy.store
     values = {key: dict(value) if isinstance(value, Hash | Set) else value for key, value in store.values.items()}
     rest = {key: list(value) if isinstance(value, SortedSet) else value for key, value in values.items()}
-    streams = {key: list(stream_words(value)) for key, value in rest.items() if isinstance(value, StreamValue)}
-    return rest | streams, dict(store.ends), dict(store.marks)
+    streams = {key: list(stream_args(value)) for key, value in rest.items() if isinstance(value, StreamValue)}
+    return rest | streams, dict(store.expires), dict(store.marks)
 
 
 FILLED = (
@@ -78,7 +78,7 @@ def test_a_script_is_undone_at_a_limit_and_at_an_unnamed_key(make: Any, change: 
     kv, other = make(), make()
     for each in (kv, other):
         ask(each, *FILLED)
-        run(each, (Entry(Op.WATCH, 0, b"s", pack_words([b"w" * 16])),))
+        run(each, (Entry(Op.WATCH, 0, b"s", pack_args([b"w" * 16])),))
     before = content(kv)
     (reply,) = run(kv, evaluated(f"{change} {end}", *KEYS))
     assert reply.startswith(b"-ERR the script was undone: ")
@@ -205,12 +205,12 @@ def test_no_words_in_a_call_stop_the_replica(make: Any) -> None:
 def test_loaded_scripts_are_a_part_of_the_state(make: Any) -> None:
     kv, source = make(), b"return 1"
     empty = kv.digest()
-    load = (Entry(Op.SCRIPT_LOAD, 0, b"x", pack_words([source])),)
+    load = (Entry(Op.SCRIPT_LOAD, 0, b"x", pack_args([source])),)
     assert run(kv, load) == [b"$40\r\n%b\r\n" % sha1(source)]
     other = make()
     other.load(iter(kv.freeze()))
     assert other.script(sha1(source)) == source and other.digest() == kv.digest() != empty
-    (refused,) = run(kv, (Entry(Op.SCRIPT_LOAD, 0, b"x", pack_words([b"return ("])),))
+    (refused,) = run(kv, (Entry(Op.SCRIPT_LOAD, 0, b"x", pack_args([b"return ("])),))
     assert refused.startswith(b"-ERR Error compiling script")
     assert run(kv, (Entry(Op.SCRIPT_FLUSH, 0, b"x", b""),), version=2) == [b"+OK\r\n"]
     assert kv.script(sha1(source)) is None and kv.digest() == empty
@@ -219,7 +219,7 @@ def test_loaded_scripts_are_a_part_of_the_state(make: Any) -> None:
 def test_loaded_scripts_have_a_bound(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored, "LOADED_BYTES", 20)
     kv = make()
-    loads = [(Entry(Op.SCRIPT_LOAD, 0, b"x", pack_words([b"return %d" % i])),) for i in (1, 2, 3, 1)]
+    loads = [(Entry(Op.SCRIPT_LOAD, 0, b"x", pack_args([b"return %d" % i])),) for i in (1, 2, 3, 1)]
     replies = run(kv, *loads)
     assert [reply[:1] for reply in replies] == [b"$", b"$", b"-", b"$"]
 
@@ -230,9 +230,7 @@ def test_a_script_calls_no_command_that_is_newer_than_its_batch(make: Any) -> No
     assert run(make(), script) == [b":0\r\n"]
 
 
-@pytest.mark.parametrize(
-    "payload", [b"", pack_words([b"x"]), pack_words([b"x", b"2", b"k"]), pack_words([b"x", b"-1"])]
-)
+@pytest.mark.parametrize("payload", [b"", pack_args([b"x"]), pack_args([b"x", b"2", b"k"]), pack_args([b"x", b"-1"])])
 def test_a_script_of_another_form_stops_the_replica(make: Any, payload: bytes) -> None:
     with pytest.raises(MachineError, match="cannot run"):
         run(make(), (Entry(Op.EVAL, WHOLE, b"", payload),))

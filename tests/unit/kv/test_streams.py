@@ -9,7 +9,7 @@ import pytest
 
 from epaxos.errors import StorageError
 from epaxos.kv.keyspace.stream import Stream
-from epaxos.kv.saved_stream import load_stream, stream_words
+from epaxos.kv.saved_stream import load_stream, stream_args
 from tests.support.kv import Machine, both
 from tests.support.kv_timed import ask
 
@@ -101,8 +101,8 @@ def test_an_unsound_stream_is_refused() -> None:
     stream = Stream()
     stream.add(1 << 64, b"*2\r\n$1\r\na\r\n$1\r\n1\r\n")
     stream.new_group(b"g", 0, None).see(b"al", 5)
-    words = list(stream_words(stream))
-    assert list(stream_words(load_stream(words))) == words
+    words = list(stream_args(stream))
+    assert list(stream_args(load_stream(words))) == words
     for unsound in (words[:1], words[:3], words[:-1], [b"x", *words[1:]], [*words, b"more"], [b"1 2", *words[1:]]):
         with pytest.raises(StorageError):
             load_stream(unsound)

@@ -12,7 +12,7 @@ from epaxos.errors import MachineError
 from epaxos.ids import BatchNumber
 from epaxos.machines.interface import StateMachine
 from epaxos.machines.opaque import OPAQUE_OP, OpaqueMachine, opaque_command, opaque_query
-from epaxos.packing import encode_run, footprint, key_hash
+from epaxos.packing import footprint, key_hash, pack_commands
 
 SECRET = bytes(16)
 
@@ -37,7 +37,7 @@ class Journal(StateMachine):
 
 
 def batch(*commands: bytes) -> Batch:
-    run = encode_run(SECRET, [opaque_command(command, reads=[b"r"], writes=[b"w"]) for command in commands])
+    run = pack_commands(SECRET, [opaque_command(command, reads=[b"r"], writes=[b"w"]) for command in commands])
     return Batch.of(BatchNumber(0, 1, 1), run)
 
 
@@ -56,12 +56,14 @@ def test_a_command_has_one_entry_for_every_key_and_its_bytes_stand_in_the_first(
 
 def test_a_command_without_keys_touches_the_whole_state() -> None:
     assert opaque_command(b"do") == (Entry(OPAQUE_OP, WHOLE, b"", b"do"),)
-    touched = footprint(encode_run(SECRET, [opaque_command(b"do")]))
-    assert touched.whole_write and touched.conflicts(footprint(encode_run(SECRET, [opaque_command(b"", reads=[b"k"])])))
+    touched = footprint(pack_commands(SECRET, [opaque_command(b"do")]))
+    assert touched.whole_write and touched.conflicts(
+        footprint(pack_commands(SECRET, [opaque_command(b"", reads=[b"k"])]))
+    )
 
 
 def test_the_footprint_is_what_the_command_names() -> None:
-    touched = footprint(encode_run(SECRET, [opaque_command(b"do", reads=[b"a"], writes=[b"b"])]))
+    touched = footprint(pack_commands(SECRET, [opaque_command(b"do", reads=[b"a"], writes=[b"b"])]))
     assert touched.reads == {key_hash(SECRET, b"a")}
     assert touched.writes == {key_hash(SECRET, b"b")}
 

@@ -26,11 +26,11 @@ from epaxos.net.frames import (
     py_encode_frame,
     with_checksum,
 )
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import Nack, PreAccept, ValidateOK
 
 ID = InstanceId(0, 9, 2)
-BATCH = Batch.of(BatchNumber(2, 1, 1), encode_run(bytes(16), [(Entry(1, 0, b"key", b"value" * 20),)]))
+BATCH = Batch.of(BatchNumber(2, 1, 1), pack_commands(bytes(16), [(Entry(1, 0, b"key", b"value" * 20),)]))
 MESSAGES: list[Message] = [
     Nack(id=ID, ballot=4),
     PreAccept(id=ID, payload=BATCH, init_dep=(1, 2, 3)),

@@ -22,10 +22,10 @@ from epaxos import cli
 from epaxos.errors import StorageError
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import (
-    LIVES_KEPT,
+    INCARNATIONS_MAX,
     NEWEST_VERSION,
     DiskHistory,
-    Life,
+    Incarnation,
     Owner,
     PeerRecord,
     records_refusal_reason,
@@ -36,7 +36,7 @@ from epaxos.storage.recovery import LOG_FILE
 from epaxos.storage.syncs import SyncWatch
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import LOG_BYTES, WalStore
-from epaxos.testing.conformance import group
+from epaxos.testing.conformance import write_batch
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")
 MET = {"VA": PeerRecord("0a" * 16, 1)}
@@ -55,7 +55,7 @@ def write(mounted: Mounted, *marks: int) -> None:
 
     async def until_durable() -> None:
         for mark in marks:
-            mounted.store.write(group(mark, [(b"v%d" % mark, b"vote" * 1000)]))
+            mounted.store.write(write_batch(mark, [(b"v%d" % mark, b"vote" * 1000)]))
             while mounted.store.durable < mark:
                 await mounted.store.moved()
 
@@ -77,7 +77,7 @@ def stopped(tmp_path: Path) -> Path:
 # --------------------------------------------------------------------------------------------------- the rule itself
 
 
-PAST = DiskHistory("d", (Life(3, 33, 10), Life(4, 44, 20), Life(6, 66, 30)))
+PAST = DiskHistory("d", (Incarnation(3, 33, 10), Incarnation(4, 44, 20), Incarnation(6, 66, 30)))
 
 
 @pytest.mark.parametrize(
@@ -103,11 +103,11 @@ def test_what_was_seen_of_a_disk_is_in_its_past(seen: PeerRecord, held: bool) ->
 
 
 def test_a_past_lists_the_last_lives_and_is_seen_by_the_newest() -> None:
-    past = DiskHistory("d", ())
-    for number in range(1, 2 * LIVES_KEPT):
-        past = past.begin(Life(number, number, number))
-    assert (len(past.lives), past.incarnation) == (LIVES_KEPT, 2 * LIVES_KEPT - 1)
-    assert past.holds(past.seen(500), 500)
+    disk_history = DiskHistory("d", ())
+    for number in range(1, 2 * INCARNATIONS_MAX):
+        disk_history = disk_history.begin(Incarnation(number, number, number))
+    assert (len(disk_history.incarnations), disk_history.incarnation) == (INCARNATIONS_MAX, 2 * INCARNATIONS_MAX - 1)
+    assert disk_history.holds(disk_history.seen(500), 500)
 
 
 def test_records_may_be_ahead_of_the_identity_and_not_behind() -> None:
@@ -364,7 +364,7 @@ def test_no_crash_at_any_step_of_a_start_is_refused_later(
                 died = True
         with used(path) as mounted:
             assert votes(mounted) == earlier_lives
-            assert mounted.past.incarnation > earlier_lives
+            assert mounted.disk_history.incarnation > earlier_lives
     assert step > 8
 
 
@@ -379,7 +379,7 @@ def test_a_first_start_that_a_power_cut_tore_begins_again(tmp_path: Path, monkey
         (path / "records").mkdir()
         (path / "records" / DATA_FILE).write_bytes(torn)
         with used(path) as mounted:
-            assert mounted.past.incarnation == 1
+            assert mounted.disk_history.incarnation == 1
 
 
 def as_written_by_0_1_0(path: Path, **changes: Any) -> None:
@@ -396,7 +396,7 @@ def as_written_by_0_1_0(path: Path, **changes: Any) -> None:
 def test_a_directory_of_0_1_0_opens_and_is_watched_from_then_on(stopped: Path) -> None:
     as_written_by_0_1_0(stopped)
     with used(stopped) as mounted:
-        assert (votes(mounted), mounted.past.incarnation) == (3, 2)
+        assert (votes(mounted), mounted.disk_history.incarnation) == (3, 2)
     lose(stopped, stopped)
     with pytest.raises(StorageError, match="are missing"), used(stopped):
         raise AssertionError("started")
@@ -408,14 +408,14 @@ def test_a_directory_that_0_1_0_used_in_between_opens(stopped: Path) -> None:
         del said[name]
     (stopped / "identity").write_text(json.dumps(said | {"incarnation": 9}))
     with used(stopped) as mounted:
-        assert (votes(mounted), mounted.past.incarnation) == (3, 10)
+        assert (votes(mounted), mounted.disk_history.incarnation) == (3, 10)
 
 
 def test_a_directory_that_0_1_0_left_before_its_first_records_opens_unless_it_met_a_peer(stopped: Path) -> None:
     as_written_by_0_1_0(stopped, peers={}, incarnation=7)
     lose_all(stopped, stopped)
     with DirectoryVolume(stopped).open(OURS, map_bytes=1 << 24) as mounted:
-        assert mounted.past.incarnation == 8
+        assert mounted.disk_history.incarnation == 8
     as_written_by_0_1_0(stopped, peers={"VA": {"disk": "0a" * 16, "incarnation": 1}})
     lose_all(stopped, stopped)
     with pytest.raises(StorageError, match="are missing"), used(stopped):
@@ -457,7 +457,7 @@ def failure(mounted: Mounted) -> str:
 
     async def until_failed() -> None:
         for mark in range(100, 200):
-            mounted.store.write(group(mark, [(b"w", bytes(LOG_BYTES // 8))]))
+            mounted.store.write(write_batch(mark, [(b"w", bytes(LOG_BYTES // 8))]))
             while mounted.store.failure is None and mounted.store.durable < mark:
                 await mounted.store.moved()
             if mounted.store.failure is not None:

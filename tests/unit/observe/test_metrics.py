@@ -11,7 +11,7 @@ from epaxos.command import READ, Batch, Entry
 from epaxos.engine.turn import Turn
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.observe.metrics import BUCKETS_US, Metrics
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Note
 
 SECRET = bytes(range(16))
@@ -20,15 +20,15 @@ ID = InstanceId(0, 1, 0)
 
 def test_groups_are_counted_by_their_size() -> None:
     metrics = Metrics(SECRET)
-    metrics.observe(Turn(groups=[1, 1, 5, 1]))
-    metrics.observe(Turn(groups=[2]))
+    metrics.observe(Turn(scc_sizes=[1, 1, 5, 1]))
+    metrics.observe(Turn(scc_sizes=[2]))
     assert metrics.status()["groups"] == {"count": 5, "p50": 1, "p99": 5, "max": 5}
     metrics.reset()
     assert metrics.status()["groups"]["count"] == 0
 
 
 def note(event: str, *keys: bytes) -> Note:
-    run = encode_run(SECRET, [(Entry(1, READ, key, b""),) for key in keys])
+    run = pack_commands(SECRET, [(Entry(1, READ, key, b""),) for key in keys])
     return Note(event=event, id=ID, batch=Batch.of(BatchNumber(0, 1, 1), run))
 
 

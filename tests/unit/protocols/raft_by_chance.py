@@ -17,18 +17,18 @@ from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber, Frontier, ReplicaId
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.interface import (
     Checkpoint,
     ClearTimer,
+    Compact,
     Credit,
     Decide,
-    Delete,
     Durable,
     Effect,
     Event,
     Executed,
-    Forget,
+    GarbageCollect,
     Now,
     PeerDown,
     PeerUp,
@@ -54,7 +54,7 @@ EXECUTED = b"x"
 CUT = b"c"
 """The record of how many entries nobody reads any more. It is written when something executes, as by the engine."""
 RETRY_US = 10_000
-RUN = encode_run(SECRET, [append("k", "v")])
+RUN = pack_commands(SECRET, [append("k", "v")])
 
 
 class Replica:
@@ -104,9 +104,9 @@ class Replica:
             self.disk.write(group)
 
     def sync(self, upto: int | None = None) -> None:
-        mark = self.gate.durable(self.disk.sync(upto))
-        if mark is not None:
-            self.turn(Durable(mark=mark))
+        write_seq = self.gate.durable(self.disk.sync(upto))
+        if write_seq is not None:
+            self.turn(Durable(mark=write_seq))
             for effect in self.gate.release():
                 self._release(effect)
 
@@ -190,7 +190,7 @@ class Chance:
         self.chosen: dict[int, Payload] = {}
         self.names: set[BatchNumber] = set()
         self.rejected: set[BatchNumber] = set()
-        self.floor = 0
+        self.low_watermark = 0
         """Every member keeps a checkpoint behind this entry on its disk."""
         self.terms = {0: 0}
         """The term of each entry behind which a log has begun."""
@@ -276,9 +276,13 @@ class Chance:
 
     def _delete(self, replica: Replica) -> None:
         kept = min(number(each.disk, EXECUTED) for each in self.replicas)
-        self.floor = max(self.floor, kept - 1)
-        replica.cut = max(replica.cut, self.rng.choice((self.floor, self.rng.randint(0, self.floor))))
-        replica.turn(Checkpoint(floor=replica.executed), Forget(floor=self.floor), Delete(floor=replica.cut))
+        self.low_watermark = max(self.low_watermark, kept - 1)
+        replica.cut = max(replica.cut, self.rng.choice((self.low_watermark, self.rng.randint(0, self.low_watermark))))
+        replica.turn(
+            Checkpoint(low_watermark=replica.executed),
+            GarbageCollect(low_watermark=self.low_watermark),
+            Compact(low_watermark=replica.cut),
+        )
         replica.reads(replica.cut)
 
     # -- the end

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from epaxos.command import Batch
 from epaxos.ids import BatchNumber, ReplicaId
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.leader.election import ELECTION
 from epaxos.protocols.leader.log import Entry, encode_entry, entry_key
 from epaxos.protocols.leader.member import Role
@@ -59,7 +59,7 @@ def led(n: int = 3, **settings: int) -> ByHand:
 
 def entry(term: int, index: int) -> Entry:
     """An entry that nobody else's client submitted: the same for the same term and index."""
-    run = encode_run(SECRET, [append("k", f"<{index}.{term}>")])
+    run = pack_commands(SECRET, [append("k", f"<{index}.{term}>")])
     return Entry(term, Batch.of(BatchNumber(0, 1, term * 100 + index), run))
 
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 
-from epaxos.command import ENTRY, READ, RUN_HEADER, WHOLE, Batch
+from epaxos.command import ENTRY, PACKED_HEADER, READ, WHOLE, Batch
 from epaxos.errors import ProtocolError
 from epaxos.ids import MAX_SLOT, BatchNumber, InstanceId, Vector, join
-from epaxos.packing import barrier_run, footprint
+from epaxos.packing import footprint, pack_barrier
 from epaxos.protocols.epaxos.deps import NO_LANE, PyConflictIndex
 
 N = 3
@@ -35,7 +35,7 @@ Row = tuple[int, int]
 def touching(*rows: Row) -> Batch:
     """A batch of commands of one entry each."""
     table = [ENTRY.pack(key_hash, 0, 0, 1, flags) for key_hash, flags in rows]
-    return Batch.of(NAME, RUN_HEADER.pack(len(rows), 0) + b"".join(table))
+    return Batch.of(NAME, PACKED_HEADER.pack(len(rows), 0) + b"".join(table))
 
 
 def writes(*hashes: int) -> Batch:
@@ -55,23 +55,23 @@ class Registered:
 
     def __init__(self) -> None:
         self.all: list[tuple[InstanceId, Batch]] = []
-        self.floor: Vector = (0,) * N
+        self.low_watermark: Vector = (0,) * N
 
     @property
     def named(self) -> list[tuple[InstanceId, Batch]]:
         """What is not forgotten."""
-        return [(id_, batch) for id_, batch in self.all if id_.slot > self.floor[id_.lane]]
+        return [(id_, batch) for id_, batch in self.all if id_.slot > self.low_watermark[id_.lane]]
 
     def conflicts(self, batch: Batch, skip_lane: int = NO_LANE) -> Vector:
-        mine = footprint(batch.run)
+        mine = footprint(batch.packed)
         slots = [[0] for _ in range(N)]
         for id_, other in self.named:
-            if id_.lane != skip_lane and mine.conflicts(footprint(other.run)):
+            if id_.lane != skip_lane and mine.conflicts(footprint(other.packed)):
                 slots[id_.lane].append(id_.slot)
         return tuple(map(max, slots))
 
     def top(self, lane: int) -> int:
-        return max([self.floor[lane], *(id_.slot for id_, _ in self.all if id_.lane == lane)])
+        return max([self.low_watermark[lane], *(id_.slot for id_, _ in self.all if id_.lane == lane)])
 
 
 ROWS = st.tuples(st.sampled_from([0, 1, A, B, C]), st.sampled_from([0, 0, READ, READ, READ, WHOLE | READ, WHOLE]))
@@ -85,7 +85,7 @@ STEPS = st.lists(st.tuples(KINDS, LANES, st.integers(1, 30), BATCHES, VECTORS), 
 def tidied(index: Any) -> int:
     """The number of keys once everything forgotten has left memory."""
     index.tidy(1 << 20)  # the rest of a sweep that may have begun under a lower floor
-    index.forget((0,) * N)
+    index.garbage_collect((0,) * N)
     index.tidy(1 << 20)
     return len(index)
 
@@ -105,15 +105,15 @@ def test_every_answer_is_that_of_the_definition(
         elif kind == "register":
             index.register(id_, batch)
         elif kind == "forget":
-            index.forget(vector)
-            known.floor = join(known.floor, vector)
+            index.garbage_collect(vector)
+            known.low_watermark = join(known.low_watermark, vector)
             continue
         else:
             assert index.conflicts(batch, lane) == known.conflicts(batch, lane)
             assert index.conflicts(batch) == known.conflicts(batch)
             continue
         known.all.append((id_, batch))
-    keys = [footprint(batch.run) for _, batch in known.named]
+    keys = [footprint(batch.packed) for _, batch in known.named]
     assert tidied(index) == len(frozenset().union(*(one.reads | one.writes for one in keys)))
 
 
@@ -134,7 +134,7 @@ def test_what_touches_the_whole_state_conflicts_with_everything(index_class: Any
     index = index_class(N)
     index.register(at(0, 1), reads(A))
     index.register(at(1, 2), writes(B))
-    barrier = Batch.of(NAME, barrier_run())
+    barrier = Batch.of(NAME, pack_barrier())
     assert index.conflicts(barrier) == (1, 2, 0)
     assert index.conflicts(touching((0, WHOLE | READ))) == (0, 2, 0)
     index.register(at(2, 3), touching((0, WHOLE | READ)))
@@ -234,7 +234,7 @@ def test_vectors_of_another_shape_are_refused(index_class: Any, vector: Vector) 
     with pytest.raises(ValueError, match="not a vector of 3 lanes"):
         index.preaccept(at(0, 1), writes(A), vector)
     with pytest.raises(ValueError, match="not a vector of 3 lanes"):
-        index.forget(vector)
+        index.garbage_collect(vector)
     assert len(index) == 0
 
 
@@ -303,11 +303,11 @@ def test_what_is_forgotten_is_named_no_more(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, 5), writes(A))
     index.register(at(1, 5), writes(A, B))
-    index.register(at(2, 9), Batch.of(NAME, barrier_run()))
-    index.forget((5, 4, 8))
+    index.register(at(2, 9), Batch.of(NAME, pack_barrier()))
+    index.garbage_collect((5, 4, 8))
     assert index.conflicts(writes(A)) == (0, 5, 9)
-    assert index.conflicts(Batch.of(NAME, barrier_run())) == (0, 5, 9)
-    index.forget((0, 5, 0))
+    assert index.conflicts(Batch.of(NAME, pack_barrier())) == (0, 5, 9)
+    index.garbage_collect((0, 5, 0))
     assert index.conflicts(writes(A)) == (0, 0, 9)
     index.register(at(0, 4), writes(A))  # a late copy
     assert index.preaccept(at(1, 6), writes(A), (3, 2, 1)) == (3, 2, 9)
@@ -318,7 +318,7 @@ def test_what_is_forgotten_is_named_no_more(index_class: Any) -> None:
 @both
 def test_no_instance_is_led_where_it_would_be_forgotten(index_class: Any) -> None:
     index = index_class(N)
-    index.forget((5, 0, 0))
+    index.garbage_collect((5, 0, 0))
     with pytest.raises(ValueError, match="not above"):
         index.lead(at(0, 5), writes(A))
     index.lead(at(0, 6), writes(A))
@@ -331,7 +331,7 @@ def test_new_keys_take_the_place_of_forgotten_ones(index_class: Any) -> None:
     for slot in range(1, 4 * count + 1):
         index.register(at(0, slot), writes(slot))
         if slot % count == 0:
-            index.forget((slot, 0, 0))
+            index.garbage_collect((slot, 0, 0))
             assert len(index) == count
     index.tidy(count)
     assert len(index) == 0
@@ -342,7 +342,7 @@ def test_new_keys_take_the_place_of_forgotten_ones(index_class: Any) -> None:
 @pytest.mark.thorough
 def test_keys_that_come_and_go_leave_the_others_as_they_are(index_class: Any, seed: int) -> None:
     """Many hashes start probing at the same few words, at both ends of the table, so that a gap would hide some."""
-    rng, index, floor = random.Random(seed), index_class(N), 0
+    rng, index, low_watermark = random.Random(seed), index_class(N), 0
     last, keys = dict[int, int](), list[int]()
     for slot in range(1, 301):
         new = [
@@ -350,16 +350,16 @@ def test_keys_that_come_and_go_leave_the_others_as_they_are(index_class: Any, se
             for _ in range(rng.choice([1, 20, 60]))
         ]
         old = rng.sample(keys, min(len(keys), 5))
-        named = [last[key] for key in old if last[key] > floor]
+        named = [last[key] for key in old if last[key] > low_watermark]
         assert index.lead(at(0, slot), writes(*old, *new)) == (max(named, default=0), 0, 0)
         last.update(dict.fromkeys([*old, *new], slot))
         keys += new
         if rng.random() < 0.05:
-            floor = rng.randint(floor, slot)
-            index.forget((floor, 0, 0))
+            low_watermark = rng.randint(low_watermark, slot)
+            index.garbage_collect((low_watermark, 0, 0))
         if rng.random() < 0.02:
             index = index.copy()
-    answers = [slot if slot > floor else 0 for slot in last.values()]
+    answers = [slot if slot > low_watermark else 0 for slot in last.values()]
     assert [index.conflicts(reads(key))[0] for key in last] == answers
     assert tidied(index) == sum(map(bool, answers))
     assert [index.conflicts(reads(key))[0] for key in last] == answers

@@ -28,7 +28,7 @@ def behind() -> ByHand:
     cluster = ByHand(3)
     cluster.crash(2)
     for number in range(MISSED):
-        cluster.submit(0, set_(f"k{number}", "v"), stream=number)
+        cluster.submit(0, set_(f"k{number}", "v"), connection_id=number)
         cluster.settle()
     cluster.restart(2)
     for _ in range(2):
@@ -227,7 +227,7 @@ def test_the_first_question_tells_how_far_the_lane_of_its_sender_goes() -> None:
     cluster = ByHand(3)
     cluster.crash(2)
     for number in range(MISSED):
-        cluster.submit(0, set_(f"k{number}", "v"), stream=number)
+        cluster.submit(0, set_(f"k{number}", "v"), connection_id=number)
         cluster.settle()
     cluster.drop()
     cluster.restart(2)
@@ -341,7 +341,7 @@ def test_answers_that_stay_away_are_asked_for_again_however_often_the_gap_was_as
 def test_a_link_that_only_flapped_costs_a_few_messages() -> None:
     cluster = ByHand(3)
     for number in range(MISSED):
-        cluster.submit(0, set_(f"k{number}", "v"), stream=number)
+        cluster.submit(0, set_(f"k{number}", "v"), connection_id=number)
         cluster.settle()
     cluster.turn(2, PeerUp(peer=0))
     cluster.settle()

@@ -279,7 +279,7 @@ def test_multi_key_commands_are_one_command() -> None:
 
 def test_the_window_bounds_what_is_submitted_and_not_executed() -> None:
     cluster = ByHand(3, window=2)
-    waiters = [cluster.submit(0, set_(f"k{i}", "v"), stream=i) for i in range(5)]
+    waiters = [cluster.submit(0, set_(f"k{i}", "v"), connection_id=i) for i in range(5)]
     assert len(cluster.pick(PreAccept, target=1)) == 2
     cluster.settle()
     cluster.turn(0)
@@ -328,8 +328,8 @@ def test_status_and_digest_tell_states_apart() -> None:
 
 def test_learning_that_an_id_does_not_conflict_sets_execution_free() -> None:
     cluster = ByHand(3)
-    cluster.submit(0, set_("a", "1"), stream=1)
-    cluster.submit(0, set_("b", "2"), stream=2)
+    cluster.submit(0, set_("a", "1"), connection_id=1)
+    cluster.submit(0, set_("b", "2"), connection_id=2)
     cluster.wait(1_000)
     one, two = cluster.pick(PreAccept, target=2)
     vector = Commit(id=two.message.id, payload=two.message.payload, dep=(1, 0, 0))

@@ -20,7 +20,7 @@ def orphaned(count: int, **limits: int) -> ByHand:
     """D and E are dead. A and B know that many SETs of E, and C knows a FLUSHALL of D."""
     cluster = ByHand(5, batch_inflight=1024, **limits)
     for number in range(count):
-        cluster.submit(E, set_(f"key{number}", "v"), stream=number)
+        cluster.submit(E, set_(f"key{number}", "v"), connection_id=number)
     cluster.submit(D, command("flushall"))
     for source, target in ((E, A), (E, B), (D, C)):
         cluster.turn(

@@ -43,7 +43,7 @@ def test_a_copy_does_not_wait_for_what_was_saved_after_the_first_sending() -> No
     cluster.submit(0, set_("k", "x"))
     cluster.drop()
     cluster.hold_disk.add(0)
-    cluster.submit(0, set_("other", "y"), stream=2)
+    cluster.submit(0, set_("other", "y"), connection_id=2)
     cluster.wait(2 * RETRY_US)
     assert [flight.message.id for flight in cluster.pick(PreAccept, target=1)] == [A1]
 

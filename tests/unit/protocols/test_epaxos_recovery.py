@@ -9,7 +9,7 @@ from epaxos.errors import Rejected, StorageError
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import SlotRange
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
@@ -29,7 +29,7 @@ A1 = InstanceId(0, 1, 0)
 
 
 def batch(number: int = 1, *, origin: int = 0, value: str = "x") -> Batch:
-    return Batch.of(BatchNumber(origin, 1, number), encode_run(SECRET, [set_("k", value)]), version=NEWEST_VERSION)
+    return Batch.of(BatchNumber(origin, 1, number), pack_commands(SECRET, [set_("k", value)]), version=NEWEST_VERSION)
 
 
 def converged(cluster: ByHand) -> bool:
@@ -77,7 +77,7 @@ def test_who_could_not_be_reached_is_asked_as_soon_as_there_is_a_link() -> None:
 def test_recover_names_ranges_of_slots() -> None:
     cluster = ByHand(3)
     for i in range(4):
-        cluster.submit(0, set_(f"k{i}", "x"), stream=i)
+        cluster.submit(0, set_(f"k{i}", "x"), connection_id=i)
         cluster.wait(1_000)
     cluster.drop()
     cluster.crash(0)
@@ -147,7 +147,7 @@ def test_a_restart_on_the_same_slots_is_impossible() -> None:
 def test_the_window_counts_what_an_earlier_life_left_unexecuted() -> None:
     cluster = ByHand(3, window=2)
     for i in range(2):
-        cluster.submit(0, set_(f"k{i}", "v"), stream=i)
+        cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)
         cluster.wait(1_000)
     cluster.drop()
     cluster.crash(0)
@@ -160,7 +160,7 @@ def test_the_window_counts_what_an_earlier_life_left_unexecuted() -> None:
 def test_a_smaller_window_counts_what_a_larger_one_let_in() -> None:
     cluster = ByHand(3, window=4)
     for i in range(4):
-        cluster.submit(0, set_(f"k{i}", "v"), stream=i)
+        cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)
         cluster.wait(1_000)
     cluster.drop()
     cluster.crash(0)
@@ -207,7 +207,7 @@ def test_a_replica_that_was_away_catches_up() -> None:
     cluster = ByHand(3)
     cluster.crash(2)
     for i in range(INTERNAL_LIMITS.catch_up_ids + 20):
-        cluster.submit(i % 2, set_(f"k{i}", "v"), stream=i)
+        cluster.submit(i % 2, set_(f"k{i}", "v"), connection_id=i)
         cluster.settle()
     cluster.restart(2)
     cluster.heal()
@@ -239,7 +239,7 @@ def test_executed_instances_leave_memory_and_are_answered_from_the_log() -> None
 def test_a_query_is_answered_in_bounded_pieces_and_unknown_slots_with_silence() -> None:
     cluster = ByHand(3)
     for i in range(INTERNAL_LIMITS.catch_up_ids + 5):
-        cluster.submit(0, set_(f"k{i}", "v"), stream=i)
+        cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)
         cluster.settle()
     out = cluster.turn(0, Receive(peer=1, message=CommitQuery(epoch=0, ranges=(SlotRange(0, 1, 1 << 40),))))
     assert len(out.sends) == INTERNAL_LIMITS.catch_up_ids

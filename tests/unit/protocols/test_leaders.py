@@ -116,13 +116,13 @@ def test_salvage_prefers_the_entry_of_the_later_leader(protocol: str) -> None:
     cluster.settle()
     for sites in (A, C), (C, A):
         (found,) = salvaged(cluster, *sites)
-        assert isinstance(found.payload, Batch) and b"new" in found.payload.run
+        assert isinstance(found.payload, Batch) and b"new" in found.payload.packed
 
 
 def test_salvage_merges_votes_and_reports_gaps() -> None:
     cluster = led("paxos", 5)
-    for stream, key in enumerate("abc", 1):
-        cluster.submit(A, set_(key, "1"), stream=stream)
+    for connection_id, key in enumerate("abc", 1):
+        cluster.submit(A, set_(key, "1"), connection_id=connection_id)
     cluster.deliver(cluster.pick(Accept, target=B)[0])
     cluster.deliver(cluster.pick(Accept, target=C)[2])
     found = [(each.payload is NOP, each.evidence) for each in salvaged(cluster, B, C)]
@@ -142,7 +142,7 @@ def disturb(cluster: ByHand, rng: Random, old: list[Flight]) -> None:
     elif draw < 0.84 and old:
         cluster.flights.append(rng.choice(old[-rng.choice((10, 50, 500)) :]))
     elif draw < 0.90:
-        cluster.submit(i, append(str(draw), "x"), stream=len(old))
+        cluster.submit(i, append(str(draw), "x"), connection_id=len(old))
     elif draw < 0.96:
         cluster.sync(i)
         (cluster.hold_disk.add if rng.random() < 0.2 else cluster.hold_disk.discard)(i)
@@ -171,7 +171,7 @@ def test_messages_of_earlier_terms_and_incarnations_change_no_decision(
         cluster.hold_disk.clear()
         for i in range(n):
             cluster.sync(i)
-        writes = [cluster.submit(i, append("k", "x"), stream=1 << 20) for i in range(n)]
+        writes = [cluster.submit(i, append("k", "x"), connection_id=1 << 20) for i in range(n)]
         for _ in range(200):
             cluster.heal(cluster.retry_us)
             if any(each.replies for each in writes) and cluster.states() == cluster.states()[:1] * n:

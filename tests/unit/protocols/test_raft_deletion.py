@@ -11,7 +11,7 @@ import pytest
 
 from epaxos import cbor
 from epaxos.errors import StorageError
-from epaxos.protocols.interface import Delete, Event, Forget, Now
+from epaxos.protocols.interface import Compact, Event, GarbageCollect, Now
 from epaxos.protocols.leader.base import BASE_KEY, Base, encode_base
 from epaxos.protocols.leader.log import entry_key
 from epaxos.protocols.leader.member import ERASED_FOR_EACH, index_id
@@ -114,7 +114,7 @@ def _entries(cluster: ByHand, i: int) -> list[int]:
 def test_entries_are_deleted_a_few_at_a_time_as_others_execute() -> None:
     cluster = led()
     _executes(cluster, 9)
-    _tell(cluster, 1, Delete(floor=8))
+    _tell(cluster, 1, Compact(low_watermark=8))
     assert _entries(cluster, 1) == list(range(1, 11))
     assert raft(cluster, 1).recall(index_id(8)) is not None, "it goes with the next execution"
     for executed in range(1, 7):
@@ -128,7 +128,7 @@ def test_entries_are_deleted_a_few_at_a_time_as_others_execute() -> None:
 def test_what_is_only_forgotten_can_still_be_read() -> None:
     cluster = led()
     _executes(cluster, 5)
-    _tell(cluster, 1, Forget(floor=4))
+    _tell(cluster, 1, GarbageCollect(low_watermark=4))
     _executes(cluster, 5)
     assert _entries(cluster, 1) == list(range(1, 12)) and raft(cluster, 1).recall(index_id(1)) is not None
 
@@ -139,7 +139,7 @@ def test_a_late_message_about_deleted_entries_changes_nothing() -> None:
     (late,) = (each for each in cluster.pick(AppendEntries, target=1) if each.message.payload is not None)
     cluster.settle()
     _executes(cluster, 5)
-    _tell(cluster, 1, Delete(floor=5))
+    _tell(cluster, 1, Compact(low_watermark=5))
     _executes(cluster, 1)
     log = raft(cluster, 1).state.log
     assert late.message.prev_index < log.base == 5 and log.last == 8
@@ -155,11 +155,11 @@ def test_a_late_message_about_deleted_entries_changes_nothing() -> None:
 def test_a_new_leader_whose_log_begins_later_replaces_what_was_never_committed() -> None:
     cluster = led()
     _executes(cluster, 8)
-    _tell(cluster, 1, Delete(floor=7))
-    _tell(cluster, 2, Delete(floor=3))
+    _tell(cluster, 1, Compact(low_watermark=7))
+    _tell(cluster, 2, Compact(low_watermark=3))
     _executes(cluster, 1)
-    for stream in range(3):
-        cluster.submit(0, append("k", "y"), stream=stream + 2)
+    for connection_id in range(3):
+        cluster.submit(0, append("k", "y"), connection_id=connection_id + 2)
     cluster.drop()
     assert raft(cluster, 0).state.log.last == 13
     silence(cluster)
@@ -189,7 +189,7 @@ def test_a_leader_does_not_return_to_what_it_has_deleted() -> None:
     cluster.deliver(refusal)
     cluster.drop(target=2)
     assert progress.next == 2, "a copy of the refusal takes the leader back"
-    _tell(cluster, 0, Delete(floor=5))
+    _tell(cluster, 0, Compact(low_watermark=5))
     cluster.submit(0, append("k", "x"))
     _settle_without(cluster, 2)
     assert progress.next == 6

@@ -174,9 +174,9 @@ def test_a_split_vote_ends_with_a_later_term() -> None:
 def test_leadership_is_handed_over_and_commands_of_that_time_are_answered() -> None:
     cluster = led()
     lead = raft(cluster, 0)
-    held = cluster.submit(1, set_("k", "1"), stream=1)
+    held = cluster.submit(1, set_("k", "1"), connection_id=1)
     cluster.poke(0, lambda protocol: lead.transfer.start(2))
-    late = cluster.submit(0, set_("k", "2"), stream=2)
+    late = cluster.submit(0, set_("k", "2"), connection_id=2)
     assert not late.replies and not lead.lead.accepting
     cluster.settle()
     assert role(cluster, 2) is Role.LEADER
@@ -187,7 +187,7 @@ def test_leadership_is_handed_over_and_commands_of_that_time_are_answered() -> N
 
 def test_a_read_at_a_deposed_leader_is_not_answered_with_what_used_to_be_true() -> None:
     cluster = led()
-    assert cluster.submit(0, set_("k", "old"), stream=1).errors == []
+    assert cluster.submit(0, set_("k", "old"), connection_id=1).errors == []
     cluster.settle()
     for i in (1, 2):
         cluster.turn(i, PeerDown(peer=0))
@@ -197,12 +197,12 @@ def test_a_read_at_a_deposed_leader_is_not_answered_with_what_used_to_be_true() 
         cluster.drop(source=0)
         cluster.pass_on()
     assert role(cluster, 1) is Role.LEADER and role(cluster, 0) is Role.LEADER, "the old one does not know yet"
-    new = cluster.submit(1, set_("k", "new"), stream=2)
+    new = cluster.submit(1, set_("k", "new"), connection_id=2)
     cluster.drop(target=0)
     cluster.pass_on(AppendEntries, target=2)
     cluster.pass_on(AppendOK, source=2)
     assert new.replies == [b"+OK\r\n"]
-    read = cluster.submit(0, get("k"), stream=3)
+    read = cluster.submit(0, get("k"), connection_id=3)
     assert read.replies == [], "it asks a majority first"
     cluster.heal()
     assert read.replies == [b"$3\r\nnew\r\n"]

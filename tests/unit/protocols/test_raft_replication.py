@@ -81,7 +81,9 @@ def _ok(term: int, index: int) -> AppendOK:
 def test_entries_leave_without_waiting_for_answers_as_far_as_the_window_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flow, "ENTRY_BYTES", INTERNAL_LIMITS.follower_bytes // 4)
     cluster = led()
-    waiters = [cluster.submit(0, set_(f"k{stream}", "v"), stream=stream) for stream in range(8)]
+    waiters = [
+        cluster.submit(0, set_(f"k{connection_id}", "v"), connection_id=connection_id) for connection_id in range(8)
+    ]
     sent = [f.message.prev_index + 1 for f in cluster.pick(AppendEntries, target=1) if f.message.payload is not None]
     assert sent == [2, 3, 4, 5], "four under way, and the others wait"
     cluster.settle()
@@ -93,7 +95,7 @@ def test_a_lost_entry_shows_with_the_next_one_and_is_sent_again() -> None:
     cluster = led()
     first = cluster.submit(0, append("k", "a"))
     cluster.drop(AppendEntries)
-    second = cluster.submit(0, append("k", "b"), stream=2)
+    second = cluster.submit(0, append("k", "b"), connection_id=2)
     cluster.settle()
     assert first.replies == [b":1\r\n"] and second.replies == [b":2\r\n"]
 
@@ -116,7 +118,7 @@ def test_an_overtaken_message_takes_the_commit_index_nowhere() -> None:
     cluster.submit(0, set_("a", "1"))
     old = cluster.pick(AppendEntries, target=1)[0]
     cluster.settle()
-    cluster.submit(0, set_("b", "2"), stream=2)
+    cluster.submit(0, set_("b", "2"), connection_id=2)
     cluster.settle()
     commit = raft(cluster, 1).state.commit
     assert commit == 3
@@ -148,8 +150,8 @@ def test_a_command_survives_the_leader_it_was_forwarded_to() -> None:
 
 def test_a_laggard_is_served_from_the_leaders_disk() -> None:
     cluster = led()
-    for stream in range(5):
-        cluster.submit(0, append("k", f"<{stream}>"), stream=stream)
+    for connection_id in range(5):
+        cluster.submit(0, append("k", f"<{connection_id}>"), connection_id=connection_id)
         cluster.drop(target=2)
         cluster.settle()
     log = raft(cluster, 0).state.log
@@ -188,7 +190,7 @@ def test_a_lost_batch_is_forwarded_again_while_later_ones_are_decided() -> None:
     cluster = led()
     lost = cluster.submit(1, append("k", "x"))
     cluster.drop(source=1)
-    for stream in range(2, 22):
+    for connection_id in range(2, 22):
         cluster.heal(100_000)
-        cluster.submit(1, append("j", "y"), stream=stream)
+        cluster.submit(1, append("j", "y"), connection_id=connection_id)
     assert lost.replies

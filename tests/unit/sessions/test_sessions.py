@@ -10,7 +10,7 @@ from hypothesis import given, strategies as st
 from epaxos.command import READ, Entry
 from epaxos.errors import ProtocolError, Rejected, Unknown
 from epaxos.kv.keyspace.codes import Op
-from epaxos.packing import decode_run, encode_run
+from epaxos.packing import pack_commands, unpack_commands
 from epaxos.sessions.stamps import (
     RESULT_BYTES,
     WINDOW,
@@ -19,9 +19,9 @@ from epaxos.sessions.stamps import (
     Opening,
     SessionId,
     Stamp,
-    end_run,
     ended_in,
-    open_run,
+    pack_end,
+    pack_open,
     stamped,
 )
 from epaxos.sessions.table import NumberSet, Sessions
@@ -38,9 +38,9 @@ def table(*, fifo: bool = False) -> Sessions:
     return sessions
 
 
-def execute(sessions: Sessions, number: int, floor: int = 0, *, fifo: bool = False) -> object:
+def execute(sessions: Sessions, number: int, low_watermark: int = 0, *, fifo: bool = False) -> object:
     """The outcome of a command whose result is its number, as text."""
-    stamp = Stamp(S, number, floor, fifo)
+    stamp = Stamp(S, number, low_watermark, fifo)
     outcome = sessions.judge(stamp)
     if outcome is not None:
         return outcome
@@ -61,7 +61,7 @@ def test_a_number_takes_effect_once_and_its_result_is_given_again() -> None:
 def test_a_later_number_that_executes_first_does_not_void_an_earlier_one() -> None:
     """S25: the client has the outcome of 3 and 4 from another replica, and this one executes 5 first."""
     sessions = table()
-    assert execute(sessions, 5, floor=4) == b"5"
+    assert execute(sessions, 5, low_watermark=4) == b"5"
     assert sessions.judge(Stamp(S, 3, 2)) is None, "a floor says nothing about what was executed here"
     sessions.keep(Stamp(S, 3, 2), b"3")
     assert isinstance(sessions.judge(Stamp(S, 3, 2)), Unknown), "executed, and its result is of no use any more"
@@ -92,7 +92,7 @@ def test_results_above_the_floor_are_kept_and_no_others() -> None:
     sessions = table()
     for number in range(1, 6):
         execute(sessions, number)
-    execute(sessions, 6, floor=4)
+    execute(sessions, 6, low_watermark=4)
     assert isinstance(sessions.judge(Stamp(S, 4, 0)), Unknown)
     assert sessions.judge(Stamp(S, 5, 0)) == b"5"
 
@@ -109,10 +109,10 @@ def test_a_long_result_is_not_kept_and_its_command_takes_effect_once_all_the_sam
 @given(st.permutations([(1, 0), (2, 0), (3, 1), (4, 0), (5, 3), (6, 2)]))
 def test_the_table_does_not_depend_on_the_order_of_commands_that_do_not_conflict(order: list[tuple[int, int]]) -> None:
     sessions, sorted_ = table(), table()
-    for number, floor in order:
-        execute(sessions, number, floor)
-    for number, floor in sorted(order):
-        execute(sorted_, number, floor)
+    for number, low_watermark in order:
+        execute(sessions, number, low_watermark)
+    for number, low_watermark in sorted(order):
+        execute(sorted_, number, low_watermark)
     assert sessions.save() == sorted_.save()
 
 
@@ -138,7 +138,7 @@ def test_a_stamp_of_the_other_kind_is_void(fifo: bool) -> None:
 def test_a_saved_table_is_loaded_as_it_was() -> None:
     sessions = table()
     for number in (1, 2, 5, 9):
-        execute(sessions, number, floor=1)
+        execute(sessions, number, low_watermark=1)
     loaded = Sessions()
     loaded.load(sessions.save())
     assert loaded.save() == sessions.save()
@@ -161,8 +161,8 @@ def test_a_set_of_numbers_is_its_intervals(numbers: list[int]) -> None:
 
 
 def test_a_stamp_is_one_more_entry() -> None:
-    run = encode_run(SECRET, [stamped(WRITE, Stamp(S, 3, 1)), WRITE])
-    first, second = decode_run(run)
+    packed = pack_commands(SECRET, [stamped(WRITE, Stamp(S, 3, 1)), WRITE])
+    first, second = unpack_commands(packed)
     assert first[:-1] == second == WRITE
     assert first[-1].flags == READ and SessionId.of_key(first[-1].key) == S
 
@@ -197,7 +197,7 @@ def test_sessions_have_names_that_can_be_written_down() -> None:
 
 def test_a_barrier_names_what_it_ends() -> None:
     ended = [Ended(S, None), Ended(SessionId(0, 1, 9), 4)]
-    (command,) = decode_run(end_run(ended))
+    (command,) = unpack_commands(pack_end(ended))
     assert ended_in(command[0].payload) == ended
     assert ended_in(b"") == []
     with pytest.raises(ProtocolError, match="does not name sessions"):
@@ -205,7 +205,7 @@ def test_a_barrier_names_what_it_ends() -> None:
 
 
 def test_an_opening_writes_the_key_that_commands_read() -> None:
-    (command,) = decode_run(open_run(SECRET, S, fifo=True))
+    (command,) = unpack_commands(pack_open(SECRET, S, fifo=True))
     assert command[0].key == S.key and not command[0].flags & READ
 
 
@@ -215,13 +215,13 @@ def test_an_opening_writes_the_key_that_commands_read() -> None:
 def test_numbers_are_given_out_once_and_the_floor_follows_what_is_done() -> None:
     numbers = Numbers()
     assert [numbers.take() for _ in range(3)] == [1, 2, 3]
-    assert numbers.floor == 0
+    assert numbers.low_watermark == 0
     numbers.done(2)
-    assert numbers.floor == 0
+    assert numbers.low_watermark == 0
     numbers.done(1)
-    assert numbers.floor == 2
+    assert numbers.low_watermark == 2
     numbers.done(3)
-    assert (numbers.floor, numbers.last) == (3, 3)
+    assert (numbers.low_watermark, numbers.last) == (3, 3)
 
 
 def test_a_window_of_numbers_is_open_at_most() -> None:

@@ -18,7 +18,7 @@ from epaxos.errors import StorageError
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
 from epaxos.storage.identity import Owner, PeerRecord, is_disk
 from epaxos.storage.wal_store import WalStore
-from epaxos.testing.conformance import group
+from epaxos.testing.conformance import write_batch
 
 OURS = Owner(cluster="shop", replica="CA", members=("CA", "VA", "IR"), protocol="epaxos", secret="5ec4e7")
 
@@ -109,7 +109,7 @@ def test_records_live_beside_the_identity(tmp_path: Path) -> None:
     for start in range(1, 3):
         with opened(tmp_path) as directory:
             store = WalStore.open(directory.records)
-            store.write(group(1, [(b"%d" % start, b"")]))
+            store.write(write_batch(1, [(b"%d" % start, b"")]))
             store.close()
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["identity", "lock", "records"]
 
@@ -147,7 +147,7 @@ def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo
     with opened(tmp_path, replace(OURS, **typo)) as directory:
         wrong = directory.identity
         store = WalStore.open(directory.records)
-        store.write(group(1, [(b"i%d" % number, bytes(1000)) for number in range(100)]))
+        store.write(write_batch(1, [(b"i%d" % number, bytes(1000)) for number in range(100)]))
         store.close()
     with opened(tmp_path) as directory:
         right = directory.identity
@@ -163,7 +163,7 @@ def test_a_member_that_was_never_met_can_be_renamed(tmp_path: Path) -> None:
     with opened(tmp_path, replace(OURS, members=("CA", "VX", "IR"))) as directory:
         meet(directory, "IR")
         store = WalStore.open(directory.records)
-        store.write(group(1, [(b"i", b"vote")]))
+        store.write(write_batch(1, [(b"i", b"vote")]))
         store.close()
     with opened(tmp_path) as directory:
         assert directory.identity.members == OURS.members

@@ -9,19 +9,19 @@ from hypothesis import given, strategies as st
 
 from epaxos.errors import StorageError
 from epaxos.storage.memory import MemoryDisk
-from epaxos.storage.records import END_OF_KEYS, group_bytes, py_group_bytes
+from epaxos.storage.records import END_OF_KEYS, py_write_batch_bytes, write_batch_bytes
 from epaxos.storage.stages import FEW_KEYS, POSITION, Memtable
 from epaxos.storage.wal import (
     LARGE_BYTES,
     Placed,
     Position,
     Wal,
-    encode_group,
-    groups,
-    py_encode_group,
+    encode_write_batch,
+    py_encode_write_batch,
     unapplied,
+    write_batches,
 )
-from epaxos.testing.conformance import group
+from epaxos.testing.conformance import write_batch
 
 PAGE = 256
 
@@ -38,15 +38,15 @@ def test_many_lives_of_a_disk_keep_exactly_the_prefix_asked_for(seed: int) -> No
     for _ in range(6):
         states = [before]
         reached = disk.reached
-        for mark in range(1, rng.randrange(2, 40)):
+        for write_seq in range(1, rng.randrange(2, 40)):
             size_bytes = rng.choice((5, 50, 500, 500, 3_000, 20_000))
             puts = [(b"%d" % rng.randrange(9), rng.randbytes(size_bytes)) for _ in range(rng.randrange(3))]
             drops = [b"%d" % rng.randrange(9) for _ in range(rng.randrange(3) // 2)]
-            disk.write(group(mark, puts, drops))
+            disk.write(write_batch(write_seq, puts, drops))
             after = states[-1] | dict(puts)
             states.append({key: value for key, value in after.items() if key not in drops})
             if rng.random() < 0.5:
-                durable = disk.sync(rng.randrange(mark + 1))
+                durable = disk.sync(rng.randrange(write_seq + 1))
                 assert contents(disk) == states[durable]
         keep = rng.randrange(len(disk.unsynced) + 1)
         kept = disk.durable + keep
@@ -61,17 +61,17 @@ def test_many_lives_of_a_disk_keep_exactly_the_prefix_asked_for(seed: int) -> No
 )
 def test_both_twins_encode_a_group_alike_and_copy_no_large_value(sizes: list[int], drops: bool) -> None:
     puts = [(b"k%d" % at, random.Random(at).randbytes(size)) for at, size in enumerate(sizes)]
-    written = group(1, puts, [b"gone"] * drops)
-    assert group_bytes(written) == py_group_bytes(written)
+    written = write_batch(1, puts, [b"gone"] * drops)
+    assert write_batch_bytes(written) == py_write_batch_bytes(written)
     pages = sum(sizes) // PAGE + 2
-    parts = encode_group(written, pages * PAGE, pages, 7, 3, 2)
-    assert b"".join(parts) == b"".join(py_encode_group(written, pages * PAGE, pages, 7, 3, 2))
-    assert list(groups(b"".join(parts), 7, PAGE)) == [(3, 2, dict(puts) | dict.fromkeys(written.drops))]
+    parts = encode_write_batch(written, pages * PAGE, pages, 7, 3, 2)
+    assert b"".join(parts) == b"".join(py_encode_write_batch(written, pages * PAGE, pages, 7, 3, 2))
+    assert list(write_batches(b"".join(parts), 7, PAGE)) == [(3, 2, dict(puts) | dict.fromkeys(written.drops))]
     assert {id(value) for _, value in puts if len(value) >= LARGE_BYTES} <= set(map(id, parts))
 
 
 def placed(log: Wal, number: int, synced: int = 0, size_bytes: int = 10) -> Placed:
-    found = log.place(group(number, [(b"k%d" % number, bytes(size_bytes))], [b"gone"]), number, synced)
+    found = log.place(write_batch(number, [(b"k%d" % number, bytes(size_bytes))], [b"gone"]), number, synced)
     assert found is not None
     return found
 
@@ -88,7 +88,7 @@ def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_o
     rng = random.Random(1)
     log, kept = Wal(7, 64 * PAGE, page_bytes=PAGE), list[Placed]()
     for number in range(1, 3_000):
-        found = log.place(group(number, [(b"k", bytes(rng.randrange(20 * PAGE)))]), number, 0)
+        found = log.place(write_batch(number, [(b"k", bytes(rng.randrange(20 * PAGE)))]), number, 0)
         if found is not None:
             end = found.offset + len(found.data)
             assert max(end, log.size_bytes) <= 16 * 21 * PAGE
@@ -132,7 +132,7 @@ def test_old_groups_behind_the_tail_are_never_taken_for_new_ones() -> None:
     written(Wal(3, len(data), page_bytes=PAGE), data, *range(1, 9))
     written(Wal(4, len(data), page_bytes=PAGE), data, *range(1, 4))
     assert unapplied("log", data, Position(4, 0), PAGE)[1] == 3
-    assert sorted(each.sequence for each in groups(data, 3, PAGE)) == [4, 5, 6, 7, 8]
+    assert sorted(each.sequence for each in write_batches(data, 3, PAGE)) == [4, 5, 6, 7, 8]
 
 
 @pytest.mark.parametrize("behind", [b"\0", b"\xff"])
@@ -168,10 +168,10 @@ def test_any_flipped_bit_of_a_group_that_was_durable_is_missed() -> None:
 
 def test_what_the_table_says_of_the_log_is_no_record() -> None:
     disk = MemoryDisk()
-    for mark in range(1, 200):
-        disk.write(group(mark, [(b"disk", b"%d" % mark), (b"e", b"x" * 100)]))
+    for write_seq in range(1, 200):
+        disk.write(write_batch(write_seq, [(b"disk", b"%d" % write_seq), (b"e", b"x" * 100)]))
         disk.sync()
-        assert contents(disk) == {b"disk": b"%d" % mark, b"e": b"x" * 100}
+        assert contents(disk) == {b"disk": b"%d" % write_seq, b"e": b"x" * 100}
     assert POSITION not in contents(disk.crash())
 
 

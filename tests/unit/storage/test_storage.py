@@ -13,7 +13,7 @@ from epaxos.errors import StorageError
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS, frame, unframe
-from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, check_store, group
+from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, check_store, write_batch
 
 
 class MemoryBench(StoreBench):
@@ -64,8 +64,8 @@ class Delegate(Store):
     def __init__(self, disk: MemoryDisk) -> None:
         self.disk = disk
 
-    def write(self, group: WriteBatch) -> None:
-        self.disk.write(group)
+    def write(self, batch: WriteBatch) -> None:
+        self.disk.write(batch)
 
     @property
     def durable(self) -> int:
@@ -86,10 +86,10 @@ class Delegate(Store):
 
 
 class TearsGroups(Delegate):
-    def write(self, group: WriteBatch) -> None:
-        for put in group.puts[:1]:
-            super().write(WriteBatch((put,), (), group.mark * 2 - 1))
-        super().write(WriteBatch(group.puts[1:], group.drops, group.mark * 2))
+    def write(self, batch: WriteBatch) -> None:
+        for put in batch.puts[:1]:
+            super().write(WriteBatch((put,), (), batch.write_seq * 2 - 1))
+        super().write(WriteBatch(batch.puts[1:], batch.drops, batch.write_seq * 2))
 
     @property
     def durable(self) -> int:
@@ -97,22 +97,22 @@ class TearsGroups(Delegate):
 
 
 class DropsFirst(Delegate):
-    def write(self, group: WriteBatch) -> None:
-        put = {key for key, _ in group.puts}
-        super().write(WriteBatch(group.puts, tuple(key for key in group.drops if key not in put), group.mark))
+    def write(self, batch: WriteBatch) -> None:
+        put = {key for key, _ in batch.puts}
+        super().write(WriteBatch(batch.puts, tuple(key for key in batch.drops if key not in put), batch.write_seq))
 
 
 class ForgetsDrops(Delegate):
-    def write(self, group: WriteBatch) -> None:
-        super().write(WriteBatch(group.puts, (), group.mark))
+    def write(self, batch: WriteBatch) -> None:
+        super().write(WriteBatch(batch.puts, (), batch.write_seq))
 
 
 class AcknowledgesEarly(Delegate):
     newest = 0
 
-    def write(self, group: WriteBatch) -> None:
-        super().write(group)
-        self.newest = group.mark
+    def write(self, batch: WriteBatch) -> None:
+        super().write(batch)
+        self.newest = batch.write_seq
 
     @property
     def durable(self) -> int:
@@ -144,8 +144,8 @@ class HidesDamage(Delegate):
 
 
 class TakesEmptyKeys(Delegate):
-    def write(self, group: WriteBatch) -> None:
-        super().write(WriteBatch(tuple(put for put in group.puts if put[0]), group.drops, group.mark))
+    def write(self, batch: WriteBatch) -> None:
+        super().write(WriteBatch(tuple(put for put in batch.puts if put[0]), batch.drops, batch.write_seq))
 
 
 class ClosesWithoutSync(Delegate):
@@ -154,9 +154,9 @@ class ClosesWithoutSync(Delegate):
 
 
 class ForgivesFailure(Delegate):
-    def write(self, group: WriteBatch) -> None:
+    def write(self, batch: WriteBatch) -> None:
         if self.failure is None:
-            super().write(group)
+            super().write(batch)
 
 
 class ForgetsFailure(Delegate):
@@ -214,10 +214,10 @@ def test_a_crash_keeps_exactly_the_prefix_asked_for(seed: int) -> None:
     rng = random.Random(seed)
     disk = MemoryDisk()
     model: list[dict[bytes, bytes]] = [{}]
-    for mark in range(1, 13):
+    for write_seq in range(1, 13):
         puts = [(b"%d" % rng.randrange(5), b"%d" % rng.randrange(100)) for _ in range(rng.randrange(4))]
         drops = [b"%d" % rng.randrange(5) for _ in range(rng.randrange(2))]
-        disk.write(group(mark, puts, drops))
+        disk.write(write_batch(write_seq, puts, drops))
         after = model[-1] | dict(puts)
         model.append({key: value for key, value in after.items() if key not in drops})
     synced = disk.sync(upto=rng.randrange(13))
@@ -229,8 +229,8 @@ def test_a_crash_keeps_exactly_the_prefix_asked_for(seed: int) -> None:
 
 def test_the_memory_disk_shows_and_reports_nothing_before_a_sync() -> None:
     disk = MemoryDisk()
-    disk.write(group(4, [(b"k", b"v")]))
-    disk.write(group(9, [(b"l", b"v")]))
+    disk.write(write_batch(4, [(b"k", b"v")]))
+    disk.write(write_batch(9, [(b"l", b"v")]))
     assert (disk.durable, disk.get(b"k"), contents(disk), disk.unsynced) == (0, None, {}, (4, 9))
     assert disk.sync(upto=8) == 4
     assert (disk.durable, contents(disk), disk.unsynced) == (4, {b"k": b"v"}, (9,))
@@ -238,31 +238,31 @@ def test_the_memory_disk_shows_and_reports_nothing_before_a_sync() -> None:
 
 def test_the_old_life_of_a_crashed_disk_cannot_write() -> None:
     disk = MemoryDisk()
-    disk.write(group(1, [(b"k", b"v")]))
-    next_life = disk.crash(keep=1)
+    disk.write(write_batch(1, [(b"k", b"v")]))
+    restarted = disk.crash(keep=1)
     with pytest.raises(StorageError, match="closed"):
-        disk.write(group(2, [(b"k", b"ghost")]))
+        disk.write(write_batch(2, [(b"k", b"ghost")]))
     with pytest.raises(StorageError, match="closed"):
         disk.sync()
-    assert (next_life.durable, next_life.failure, contents(next_life)) == (0, None, {b"k": b"v"})
+    assert (restarted.durable, restarted.failure, contents(restarted)) == (0, None, {b"k": b"v"})
 
 
 @pytest.mark.parametrize("keep", [-1, 2])
 def test_a_crash_cannot_keep_groups_that_are_not_there(keep: int) -> None:
     disk = MemoryDisk()
-    disk.write(group(1))
+    disk.write(write_batch(1))
     with pytest.raises(ValueError, match="cannot keep"):
         disk.crash(keep)
 
 
 def test_copies_of_a_disk_go_their_own_ways() -> None:
     disk = MemoryDisk()
-    disk.write(group(1, [(b"k", b"1")]))
+    disk.write(write_batch(1, [(b"k", b"1")]))
     disk.sync()
-    disk.write(group(2, [(b"k", b"2")]))
+    disk.write(write_batch(2, [(b"k", b"2")]))
     twin = disk.copy()
     twin.sync()
-    twin.write(group(3, [(b"l", b"3")], drops=[b"k"]))
+    twin.write(write_batch(3, [(b"l", b"3")], drops=[b"k"]))
     twin.sync()
     twin.fail("full")
     assert (disk.durable, disk.unsynced, disk.failure, contents(disk)) == (1, (2,), None, {b"k": b"1"})

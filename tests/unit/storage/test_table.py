@@ -48,12 +48,12 @@ def test_the_map_grows_to_its_maximum_and_then_the_table_fails(tmp_path: Path) -
 def test_a_large_commit_grows_the_map_several_times_and_its_deletion_frees_the_space(tmp_path: Path) -> None:
     keys = [b"%02d" % number for number in range(50)]
     with opened(tmp_path, first_map_bytes=1 << 16, map_bytes=1 << 24) as (table, commit):
-        empty = table.room
+        empty = table.free_space
         commit(dict.fromkeys(keys, bytes(100_000)))
         assert table.get(b"49") == bytes(100_000)
-        assert empty.map_bytes - table.room.map_bytes > 5_000_000
+        assert empty.map_bytes - table.free_space.map_bytes > 5_000_000
         commit(dict.fromkeys(keys))
-        assert empty.map_bytes - table.room.map_bytes < 100_000
+        assert empty.map_bytes - table.free_space.map_bytes < 100_000
         assert table.used_bytes > 5_000_000
 
 

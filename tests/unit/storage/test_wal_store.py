@@ -30,7 +30,7 @@ from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import StoredRecords, WalStore
-from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, group
+from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, write_batch
 
 
 class StagedBench(StoreBench):
@@ -100,19 +100,19 @@ def crashed(path: Path, store: WalStore, copy: Path) -> Path:
     return copy
 
 
-def written(path: Path, groups: int, value: bytes = b"x" * 100) -> tuple[WalStore, dict[bytes, bytes]]:
+def written(path: Path, write_batches: int, value: bytes = b"x" * 100) -> tuple[WalStore, dict[bytes, bytes]]:
     """A store in which the log alone has the last groups."""
     store = WalStore.open(path, log_bytes=1 << 20)
-    expected = {b"%03d" % mark: value for mark in range(1, groups + 1)}
-    for mark, key in enumerate(expected, 1):
-        store.write(group(mark, [(key, value)]))
+    expected = {b"%03d" % write_seq: value for write_seq in range(1, write_batches + 1)}
+    for write_seq, key in enumerate(expected, 1):
+        store.write(write_batch(write_seq, [(key, value)]))
         settle(store)
     return store, expected
 
 
 def test_what_only_the_log_has_survives_a_crash_and_can_be_looked_at(tmp_path: Path) -> None:
     store, expected = written(tmp_path / "a", 40)
-    store.write(group(41, [(b"new", b"1")], drops=[b"007"]))
+    store.write(write_batch(41, [(b"new", b"1")], drops=[b"007"]))
     copy = crashed(tmp_path / "a", store, tmp_path / "b")
     store.close()
     expected = expected | {b"new": b"1"}
@@ -133,7 +133,7 @@ def test_a_directory_without_a_log_is_opened_and_left_as_it_was(tmp_path: Path) 
     older.close()
     store = WalStore.open(tmp_path / "records")
     assert contents(store) == {b"i": b"old"}
-    store.write(group(1, [(b"j", b"new")]))
+    store.write(write_batch(1, [(b"j", b"new")]))
     store.close()
     older = Table.open(tmp_path / "records")
     assert {b"i": b"old", b"j": b"new"}.items() <= contents(older).items()
@@ -185,9 +185,9 @@ def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path
     store = bench.open()
     try:
         resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, bench.limits[1]))
-        for mark in range(1, 9):
+        for write_seq in range(1, 9):
             if store.failure is None:
-                store.write(group(mark, [(b"%d" % mark, b"x" * 300_000)]))
+                store.write(write_batch(write_seq, [(b"%d" % write_seq, b"x" * 300_000)]))
                 settle(store)
     finally:
         bench.mend()
@@ -201,19 +201,19 @@ def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path
 
 def fill(store: WalStore, value_bytes: int) -> int:
     """Write until the store fails; return the newest durable mark."""
-    mark = 0
+    write_seq = 0
     while store.failure is None:
-        mark += 1
-        store.write(group(mark, [(b"%06d" % mark, bytes(value_bytes))]))
+        write_seq += 1
+        store.write(write_batch(write_seq, [(b"%06d" % write_seq, bytes(value_bytes))]))
         settle(store)
     return store.durable
 
 
 def test_a_full_table_holds_the_store_up_and_the_next_start_has_what_was_in_the_log(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records", map_bytes=1 << 20, log_bytes=1 << 18)
-    for mark in range(1, 700):
-        store.write(group(mark, [(b"%06d" % mark, bytes(3_000))]))
-    while store.room.map_bytes > 1 << 18:
+    for write_seq in range(1, 700):
+        store.write(write_batch(write_seq, [(b"%06d" % write_seq, bytes(3_000))]))
+    while store.free_space.map_bytes > 1 << 18:
         select.select([store], [], [])
         store.acknowledge()
     assert store.failure is None
@@ -225,7 +225,7 @@ def test_a_full_table_holds_the_store_up_and_the_next_start_has_what_was_in_the_
         store = WalStore.open(tmp_path / "records", map_bytes=map_bytes)
         found = list(contents(store))
         assert acknowledged <= len(found) < 600
-        assert found == [b"%06d" % mark for mark in range(1, len(found) + 1)]
+        assert found == [b"%06d" % write_seq for write_seq in range(1, len(found) + 1)]
         store.close()
     assert store.failure is None
 
@@ -259,17 +259,17 @@ def test_a_store_goes_on_when_the_disk_has_room_again(tmp_path: Path, monkeypatc
     monkeypatch.setattr("epaxos.storage.lmdb.RETRY_S", 0.001)
     store = WalStore.open(tmp_path / "records", log_bytes=1 << 18)
     full.set()
-    for mark in range(1, 200):
-        store.write(group(mark, [(b"%03d" % mark, bytes(3_000))]))
-    store.write(group(200, [(b"200", bytes(1 << 20))]))  # the log has to grow for it
+    for write_seq in range(1, 200):
+        store.write(write_batch(write_seq, [(b"%03d" % write_seq, bytes(3_000))]))
+    store.write(write_batch(200, [(b"200", bytes(1 << 20))]))  # the log has to grow for it
     while store.durable < 30 and store.failure is None:
         select.select([store], [], [])
         store.acknowledge()
-    store.look_for_room()
+    store.measure_free_space()
     assert store.durable < 200 and store.failure is None
     full.clear()
     while store.durable < 200 and store.failure is None:
-        store.look_for_room()
+        store.measure_free_space()
         select.select([store], [], [], 0.01)
         store.acknowledge()
     assert len(contents(store)) == 200
@@ -291,16 +291,16 @@ def test_a_log_that_cannot_even_be_overwritten_waits_for_free_space(
         monkeypatch.setattr(wal_file, "Syncer", partial(Syncer, worker=worker))
     store, expected = written(tmp_path / "a", 9)
     point_log_at(store, "/dev/full")
-    for mark in (10, 11, 12):
-        store.look_for_room()
-        store.write(group(mark, [(b"%d" % mark, b"late")]))
-        expected[b"%d" % mark] = b"late"
+    for write_seq in (10, 11, 12):
+        store.measure_free_space()
+        store.write(write_batch(write_seq, [(b"%d" % write_seq, b"late")]))
+        expected[b"%d" % write_seq] = b"late"
         while store._wal.failure is None:
             select.select([store], [], [])
             store.acknowledge()
         assert (store.acknowledge(), store.failure) == (9, None)
     point_log_at(store, tmp_path / "a" / "log")
-    store.look_for_room()
+    store.measure_free_space()
     seen = StoredRecords(crashed(tmp_path / "a", store, tmp_path / "b"))
     assert (store.durable, contents(seen)) == (12, expected)
     seen.close()
@@ -311,7 +311,7 @@ def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monke
     store, expected = written(tmp_path, 3)
     monkeypatch.setattr(store._wal, "write", lambda *_: bytes(1 << 60))
     with pytest.raises(MemoryError):
-        store.write(group(4, [(b"k", b"v")]))
+        store.write(write_batch(4, [(b"k", b"v")]))
     store.close()
     assert "out of memory" in str(store.failure)
     with contextlib.closing(WalStore.open(tmp_path)) as store:
@@ -321,7 +321,7 @@ def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monke
 def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(tmp_path: Path) -> None:
     store, expected = written(tmp_path / "records", 9)
     point_log_at(store, "/dev/full")
-    store.write(group(10, [(b"large", bytes(1 << 22))]))
+    store.write(write_batch(10, [(b"large", bytes(1 << 22))]))
     store.close()
     assert "free some space" in str(store.failure)
     store = WalStore.open(tmp_path / "records")
@@ -332,7 +332,7 @@ def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(tmp_path: 
 def test_the_room_of_a_large_group_is_given_back_at_the_next_start(tmp_path: Path) -> None:
     for value_bytes in (1 << 23, 1):
         store = WalStore.open(tmp_path)
-        store.write(group(1, [(b"i", bytes(value_bytes))]))
+        store.write(write_batch(1, [(b"i", bytes(value_bytes))]))
         store.close()
         assert store.failure is None
     assert (tmp_path / "log").stat().st_size <= wal_store.LOG_BYTES
@@ -343,7 +343,7 @@ import sys
 from pathlib import Path
 from epaxos.storage.wal_store import WalStore
 from epaxos.storage.volume import DirectoryVolume
-from epaxos.testing.conformance import group
+from epaxos.testing.conformance import write_batch
 import select
 store = WalStore.open(Path(sys.argv[1]), log_bytes=1 << 18)
 mark = 0
@@ -351,7 +351,7 @@ while True:
     for _ in range(7):
         mark += 1
         puts = [(b"a/%06d" % mark, b"x" * 50), (b"z/%06d" % mark, b"x" * 5000), (b"newest", b"%d" % mark)]
-        store.write(group(mark, puts))
+        store.write(write_batch(mark, puts))
     select.select([store], [], [])
     print(store.acknowledge(), flush=True)
 """
@@ -375,7 +375,7 @@ def test_a_killed_process_leaves_a_prefix_of_whole_groups_with_all_it_acknowledg
     found = contents(store)
     newest = int(found.pop(b"newest"))
     assert newest >= acknowledged
-    assert set(found) == {b"%s/%06d" % (side, mark) for side in (b"a", b"z") for mark in range(1, newest + 1)}
+    assert set(found) == {b"%s/%06d" % (side, write_seq) for side in (b"a", b"z") for write_seq in range(1, newest + 1)}
     store.close()
 
 
@@ -420,7 +420,7 @@ def test_a_program_with_many_open_files_can_open_a_store(tmp_path: Path) -> None
             fd = os.open(os.devnull, os.O_RDONLY)
             files.callback(os.close, fd)
         store = WalStore.open(tmp_path / "records")
-        store.write(group(1, [(b"i", b"1")]))
+        store.write(write_batch(1, [(b"i", b"1")]))
         store.close()
         assert store.failure is None and store.durable == 1
 
@@ -436,19 +436,19 @@ def test_a_closed_store_cannot_be_waited_for(tmp_path: Path) -> None:
 def test_what_waits_for_the_disk_is_bounded(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records", backlog_bytes_max=1000)
     with pytest.raises(StorageError, match="bytes wait for the disk and 1000 are allowed"):
-        store.write(group(1, [(b"k", b"x" * 1000)]))
+        store.write(write_batch(1, [(b"k", b"x" * 1000)]))
     assert store.failure is not None
     with pytest.raises(StorageError, match="1000 are allowed"):
-        store.write(group(2))
+        store.write(write_batch(2))
     store.close()
     assert store.durable == 0
 
 
 def test_the_counters_add_up(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records")
-    store.write(group(1, [(b"a", b"123"), (b"b", b"4")]))
+    store.write(write_batch(1, [(b"a", b"123"), (b"b", b"4")]))
     settle(store)
-    store.write(group(2, [(b"c", b"5")], drops=[b"a", b"b"]))
+    store.write(write_batch(2, [(b"c", b"5")], drops=[b"a", b"b"]))
     settle(store)
     counters = store.counters
     assert (counters.syncs, counters.records, counters.stored_bytes) == (4, 5, 10), "the start syncs both stages"
@@ -471,7 +471,7 @@ def test_what_is_not_a_store_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("map_bytes", "is_large"), [(1 << 27, False), (1 << 30, True)])
 def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, is_large):
     store = WalStore.open(tmp_path, map_bytes=map_bytes)
-    for mark in range(1, 21):
-        store.write(group(mark, [(b"k", bytes(500_000))]))
+    for write_seq in range(1, 21):
+        store.write(write_batch(write_seq, [(b"k", bytes(500_000))]))
     store.close()
     assert ((tmp_path / "log").stat().st_size > wal_store.LOG_BYTES) is is_large

@@ -11,16 +11,16 @@ from epaxos.ids import BatchNumber, Frontier, InstanceId, ReplicaId
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.kinds import UNANIMOUS
 from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, PreAcceptOK, RecoverOK, Validate
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.kv_model import KvModel
-from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Record, Violation
+from epaxos.testing.checkers.record import Call, Form, Incarnation, Outcome, Part, Record, Violation
 from epaxos.testing.invariants import ALL, Final, Watch
 
 SECRET = bytes(16)
-A, B, A_AGAIN = Life(0, 1), Life(1, 1), Life(0, 2)
+A, B, A_AGAIN = Incarnation(0, 1), Incarnation(1, 1), Incarnation(0, 2)
 X, Y = InstanceId(0, 1, 0), InstanceId(0, 1, 1)
 OK = b"+OK\r\n"
 
@@ -34,7 +34,7 @@ def read(tag: bytes, key: bytes = b"k") -> Form:
 
 
 def batch(number: int, *forms: Form) -> Batch:
-    return Batch.of(BatchNumber(0, 1, number), encode_run(SECRET, [form.command for form in forms]))
+    return Batch.of(BatchNumber(0, 1, number), pack_commands(SECRET, [form.command for form in forms]))
 
 
 class Run:
@@ -46,33 +46,33 @@ class Run:
         self.record.logs = {A: [], B: []}
         self._ticks = 0
 
-    def decide(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def decide(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         for hook in self.watch.decided:
-            hook(life, id_, payload, order)
+            hook(incarnation, id_, payload, order)
 
-    def send(self, life: Life, message: Message, *peers: ReplicaId) -> None:
-        self.watch.sends(life, peers or (1 - life.replica,), message)
+    def send(self, incarnation: Incarnation, message: Message, *peers: ReplicaId) -> None:
+        self.watch.sends(incarnation, peers or (1 - incarnation.replica,), message)
 
-    def execute(self, life: Life, *groups: list[InstanceId]) -> None:
+    def execute(self, incarnation: Incarnation, *groups: list[InstanceId]) -> None:
         for group in groups:
             for hook in self.watch.executed:
-                hook(life, group)
+                hook(incarnation, group)
 
-    def apply(self, life: Life, *batches: Batch) -> None:
+    def apply(self, incarnation: Incarnation, *batches: Batch) -> None:
         for each in batches:
             applied = self.record.unpack(each)
             for hook in self.watch.applied:
-                hook(life, applied)
-            self.record.logs.setdefault(life, []).append(applied)
+                hook(incarnation, applied)
+            self.record.logs.setdefault(incarnation, []).append(applied)
 
-    def deliver(self, life: Life, cursor: int, form: Form) -> None:
+    def deliver(self, incarnation: Incarnation, cursor: int, form: Form) -> None:
         for hook in self.watch.delivered:
             entry = form.command[0]
-            hook(life, cursor, (entry.op, tuple(each.key for each in form.command), entry.payload))
+            hook(incarnation, cursor, (entry.op, tuple(each.key for each in form.command), entry.payload))
 
-    def ask(self, form: Form, stream: int = 1) -> Call:
+    def ask(self, form: Form, connection_id: int = 1) -> Call:
         self._ticks += 1
-        call = Call(len(self.record.calls), A, stream, form, self._ticks)
+        call = Call(len(self.record.calls), A, connection_id, form, self._ticks)
         self.record.calls.append(call)
         return call
 
@@ -82,10 +82,10 @@ class Run:
 
     def everywhere(self, *forms: Form) -> None:
         """Each form in a batch of its own, executed by everybody and read by every consumer."""
-        for life in (A, B):
-            self.apply(life, *(batch(number, form) for number, form in enumerate(forms, 1)))
+        for incarnation in (A, B):
+            self.apply(incarnation, *(batch(number, form) for number, form in enumerate(forms, 1)))
             for cursor, form in enumerate(forms, 1):
-                self.deliver(life, cursor, form)
+                self.deliver(incarnation, cursor, form)
 
     def finish(self, states: tuple[bytes, bytes] = (b"", b""), settled: bool = True) -> None:
         frontier = Frontier((0, 0), frozenset())
@@ -224,9 +224,9 @@ def two_states(run: Run) -> None:
 def delivered_out_of_order(run: Run) -> None:
     run.apply(A, batch(1, write(b"1")), batch(2, write(b"2")))
     run.apply(B, batch(1, write(b"1")), batch(2, write(b"2")))
-    for life in (A, B):
-        run.deliver(life, 1, write(b"2"))
-        run.deliver(life, 2, write(b"1"))
+    for incarnation in (A, B):
+        run.deliver(incarnation, 1, write(b"2"))
+        run.deliver(incarnation, 2, write(b"1"))
     run.finish()
 
 
@@ -273,7 +273,7 @@ def overtaken_on_its_stream(run: Run) -> None:
 
 def second_read_is_older(run: Run) -> None:
     first, second = run.ask(read(b"first")), run.ask(read(b"second"))
-    run.answer(run.ask(write(b"1"), stream=2), OK)
+    run.answer(run.ask(write(b"1"), connection_id=2), OK)
     for call, reply in ((second, b"$-1\r\n"), (first, b"$1\r\n1\r\n")):
         if call is first:
             run.everywhere(write(b"1"))
@@ -284,8 +284,8 @@ def second_read_is_older(run: Run) -> None:
 
 
 def ordered_against_real_time(run: Run) -> None:
-    run.answer(run.ask(write(b"1"), stream=1), OK)
-    run.answer(run.ask(write(b"2"), stream=2), OK)
+    run.answer(run.ask(write(b"1"), connection_id=1), OK)
+    run.answer(run.ask(write(b"2"), connection_id=2), OK)
     run.everywhere(write(b"2"), write(b"1"))
     run.finish()
 
@@ -320,7 +320,7 @@ def half_of_a_command_seen(run: Run) -> None:
         tuple(Part(key, "get") for key in (b"k", b"l")),
         pure=True,
     )
-    first, second = run.ask(append, stream=1), run.ask(get, stream=2)
+    first, second = run.ask(append, connection_id=1), run.ask(get, connection_id=2)
     run.answer(second, b"*2\r\n$3\r\n<1>\r\n$-1\r\n")
     run.answer(first, b"*3\r\n:3\r\n:3\r\n*2\r\n$3\r\n<1>\r\n$3\r\n<2>\r\n")
     run.everywhere(append)
@@ -375,10 +375,14 @@ def test_says_no(invariant: str, wrong: Callable[[Run], None]) -> None:
 def test_a_sound_run_passes_all() -> None:
     run = Run()
     run.record.window = 1
-    first, unknown, third = run.ask(write(b"1")), run.ask(write(b"2"), stream=2), run.ask(read(b"r"), stream=3)
+    first, unknown, third = (
+        run.ask(write(b"1")),
+        run.ask(write(b"2"), connection_id=2),
+        run.ask(read(b"r"), connection_id=3),
+    )
     run.answer(first, OK)
     run.answer(unknown, None, Outcome.UNKNOWN)
-    run.answer(run.ask(write(b"no"), stream=4), None, Outcome.REJECTED)
+    run.answer(run.ask(write(b"no"), connection_id=4), None, Outcome.REJECTED)
     run.answer(third, b"$1\r\n1\r\n")
     run.decide(A, X, batch(1, write(b"1")), (0, 0))
     run.decide(B, X, batch(1, write(b"1")), (0, 0))

@@ -12,7 +12,7 @@ from epaxos.command import NOP, READ, Batch, Entry, Payload
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, PreAcceptOK, Recover, ValidateOK
 from epaxos.protocols.epaxos.state import Instance, Phase, encode_record, record_key
 from epaxos.protocols.leader.log import Entry as LogEntry, encode_entry, entry_key
@@ -22,7 +22,7 @@ from epaxos.protocols.registry import EPAXOS, RAFT, ProtocolSpec
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.checkers.kv_model import KvModel
-from epaxos.testing.checkers.record import Life, Record, Violation
+from epaxos.testing.checkers.record import Incarnation, Record, Violation
 from epaxos.testing.invariants import Watch
 from epaxos.testing.invariants.leader.acknowledged import Acknowledged
 
@@ -32,7 +32,7 @@ NONE: Vector = (0, 0, 0)
 
 def batch(number: int, *, reads: bool = False) -> Batch:
     entry = Entry(Op.GET, READ, b"k", b"") if reads else Entry(Op.SET, 0, b"k", b"%d" % number)
-    return Batch.of(BatchNumber(0, 1, number), encode_run(bytes(16), [(entry,)]))
+    return Batch.of(BatchNumber(0, 1, number), pack_commands(bytes(16), [(entry,)]))
 
 
 @dataclass
@@ -64,7 +64,7 @@ class Three:
 
     def put(self, replica: ReplicaId, *puts: tuple[bytes, bytes], synced: bool = True) -> None:
         disk = self.replicas[replica].disk
-        disk.write(WriteBatch(puts=puts, drops=(), mark=disk.newest + 1))
+        disk.write(WriteBatch(puts=puts, drops=(), write_seq=disk.newest + 1))
         if synced:
             disk.sync()
 
@@ -89,15 +89,15 @@ class Three:
 
     def decide(self, payload: Payload, order: Vector | int = NONE) -> None:
         for hook in self.watch.decided:
-            hook(Life(1, 1), X, payload, order)
+            hook(Incarnation(1, 1), X, payload, order)
 
-    def send(self, replica: ReplicaId, message: Message, *, life: int = 1) -> None:
-        self.watch.sends(Life(replica, life), ((replica + 1) % 3,), message)
+    def send(self, replica: ReplicaId, message: Message, *, incarnation: int = 1) -> None:
+        self.watch.sends(Incarnation(replica, incarnation), ((replica + 1) % 3,), message)
 
     def restart(self, replica: ReplicaId) -> None:
         self.replicas[replica].disk = self.replicas[replica].disk.crash()
         for hook in self.watch.began:
-            hook(Life(replica, 2))
+            hook(Incarnation(replica, 2))
 
 
 @pytest.fixture
@@ -239,13 +239,13 @@ def ask(three: Three, *, reads: bool = False) -> None:
     three.send(1, PreAcceptOK(id=X, dep=NONE))
 
 
-def answer(three: Three, dep: Vector, *, reads: bool = False, life: int = 1) -> None:
+def answer(three: Three, dep: Vector, *, reads: bool = False, incarnation: int = 1) -> None:
     """Replica 2 submits a conflicting command, and replica 1 answers."""
     id_ = InstanceId(0, 1, 2)
     for replica, ack_dep in ((2, NONE), (1, dep)):
         three.store(replica, id_, batch(2), phase=Phase.PRE, dep=ack_dep, init_dep=NONE, ack_dep=ack_dep)
     three.send(2, PreAccept(id=id_, payload=batch(2, reads=reads), init_dep=NONE))
-    three.send(1, PreAcceptOK(id=id_, dep=dep), life=life)
+    three.send(1, PreAcceptOK(id=id_, dep=dep), incarnation=incarnation)
 
 
 def test_an_answer_names_what_was_registered_before(three: Three) -> None:
@@ -259,7 +259,7 @@ def test_an_answer_that_forgets_a_registration_is_noticed(three: Three, restarts
     if restarts:
         three.restart(1)
     with pytest.raises(Violation, match="registered_for_ever"):
-        answer(three, NONE, life=1 + restarts)
+        answer(three, NONE, incarnation=1 + restarts)
 
 
 def test_two_reads_need_not_name_each_other(three: Three) -> None:
@@ -271,8 +271,8 @@ def test_an_answer_of_an_earlier_life_that_never_left_may_lack_what_came_later(t
     three.store(1, Y._replace(lane=2), batch(2), phase=Phase.PRE, dep=NONE, init_dep=NONE, ack_dep=NONE)
     three.restart(1)
     ask(three)
-    answer(three, NONE, life=2)
+    answer(three, NONE, incarnation=2)
 
 
 def test_a_vote_that_reaches_no_peer_is_not_judged() -> None:
-    Three(RAFT).watch.sends(Life(0, 1), (), Vote(term=1, granted=True, pre=False))
+    Three(RAFT).watch.sends(Incarnation(0, 1), (), Vote(term=1, granted=True, pre=False))

@@ -13,29 +13,31 @@ from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
 from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
 from epaxos.protocols.registry import RAFT
 from epaxos.testing.checkers.kv_model import KvModel
-from epaxos.testing.checkers.record import Call, Form, Life, Part, Record, Violation
+from epaxos.testing.checkers.record import Call, Form, Incarnation, Part, Record, Violation
 from epaxos.testing.invariants import Watch
 
-A, B, C, A2, B2 = Life(0, 1), Life(1, 1), Life(2, 1), Life(0, 2), Life(1, 2)
+A, B, C, A2, B2 = Incarnation(0, 1), Incarnation(1, 1), Incarnation(2, 1), Incarnation(0, 2), Incarnation(1, 2)
 ALL_BUT = {0: (1, 2), 1: (0, 2), 2: (0, 1)}
-Sent = tuple[Life, tuple[ReplicaId, ...], Message]
+Sent = tuple[Incarnation, tuple[ReplicaId, ...], Message]
 
 
-def asks(life: Life, term: int, *, pre: bool = False, transfer: bool = False) -> Sent:
+def asks(incarnation: Incarnation, term: int, *, pre: bool = False, transfer: bool = False) -> Sent:
     ask = RequestVote(term=term, last_index=0, last_term=0, pre=pre, transfer=transfer)
-    return life, ALL_BUT[life.replica], ask
+    return incarnation, ALL_BUT[incarnation.replica], ask
 
 
-def votes(life: Life, candidate: ReplicaId, term: int, *, pre: bool = False) -> Sent:
-    return life, (candidate,), Vote(term=term, granted=True, pre=pre)
+def votes(incarnation: Incarnation, candidate: ReplicaId, term: int, *, pre: bool = False) -> Sent:
+    return incarnation, (candidate,), Vote(term=term, granted=True, pre=pre)
 
 
-def elected(life: Life, voter: Life, term: int) -> list[Sent]:
-    who = life.replica
-    return [votes(voter, who, term, pre=True), asks(life, term), votes(voter, who, term)]
+def elected(incarnation: Incarnation, voter: Incarnation, term: int) -> list[Sent]:
+    who = incarnation.replica
+    return [votes(voter, who, term, pre=True), asks(incarnation, term), votes(voter, who, term)]
 
 
-def appends(life: Life, term: int, index: int, entry_term: int, *, prev_term: int = 0, commit: int = 0) -> Sent:
+def appends(
+    incarnation: Incarnation, term: int, index: int, entry_term: int, *, prev_term: int = 0, commit: int = 0
+) -> Sent:
     """The entry at `index`; with `entry_term` 0, a heartbeat behind `index - 1`."""
     payload: Payload | None = NOP if entry_term else None
     message = AppendEntries(
@@ -47,7 +49,7 @@ def appends(life: Life, term: int, index: int, entry_term: int, *, prev_term: in
         commit=commit,
         round=1,
     )
-    return life, ALL_BUT[life.replica], message
+    return incarnation, ALL_BUT[incarnation.replica], message
 
 
 def watch() -> Watch:
@@ -55,8 +57,8 @@ def watch() -> Watch:
 
 
 def tell(watching: Watch, sent: Sequence[Sent]) -> None:
-    for life, peers, message in sent:
-        watching.sends(life, peers, message)
+    for incarnation, peers, message in sent:
+        watching.sends(incarnation, peers, message)
 
 
 TWO_TERMS = [*elected(A, B, 1), appends(A, 1, 1, 1), *elected(C, B, 2)]
@@ -89,9 +91,9 @@ def test_what_leaders_and_voters_say_is_judged(name: str, sent: list[Sent]) -> N
     assert caught.value.invariant == name
 
 
-def decide(watching: Watch, life: Life, index: int) -> None:
+def decide(watching: Watch, incarnation: Incarnation, index: int) -> None:
     for hook in watching.decided:
-        hook(life, InstanceId(0, index, 0), NOP, index)
+        hook(incarnation, InstanceId(0, index, 0), NOP, index)
 
 
 def test_an_old_entry_is_committed_only_by_one_of_the_leaders_own_term() -> None:

@@ -130,10 +130,10 @@ def test_the_true_order_spares_the_search() -> None:
     for place, number in enumerate(order):
         total += 1 << number
         history.append(add(number + 1, 1000 + number, 1 << number, total)._replace(place=place))
-    entangled = [op if op.place in (0, count - 1) else op._replace(result=None) for op in history]
-    unplaced = [op._replace(place=None) for op in entangled]
+    contended = [op if op.place in (0, count - 1) else op._replace(result=None) for op in history]
+    unplaced = [op._replace(place=None) for op in contended]
     assert check(unplaced, None, step, NO_HINTS, steps_max=10_000) is Verdict.UNDECIDED
-    assert check(entangled, None, step, NO_HINTS, steps_max=10_000) is Verdict.LINEARIZABLE
+    assert check(contended, None, step, NO_HINTS, steps_max=10_000) is Verdict.LINEARIZABLE
 
 
 @pytest.mark.parametrize("kind", VERBS)

@@ -9,7 +9,7 @@ import pytest
 from epaxos.cli import run
 from epaxos.command import NOP, Batch
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, PreAcceptOK
 from epaxos.protocols.interface import Receive
 from epaxos.testing import events
@@ -112,8 +112,8 @@ def two_commands() -> Narrator:
     """x and y of A and B, in this order everywhere."""
     told = Narrator(3)
     for site, name in ((0, "x"), (1, "y")):
-        run = encode_run(SECRET, [append("k", name)])
-        told.event(lambda site=site, name=name, run=run: told.submit(site, name, run, stream=1))
+        run = pack_commands(SECRET, [append("k", name)])
+        told.event(lambda site=site, name=name, run=run: told.submit(site, name, run, connection_id=1))
         told.cluster.settle()
     assert agreement.report(told)[-1] == "agreed"
     return told
@@ -136,7 +136,7 @@ def test_conflicting_commands_of_which_neither_depends_on_the_other_are_wrong() 
 
 def test_conflicting_commands_in_two_orders_are_wrong() -> None:
     told = two_commands()
-    told.cluster.sites[2].groups.reverse()
+    told.cluster.sites[2].sccs.reverse()
     report = agreement.report(told)
     assert report[-1] == "WRONG: x and y ran in both orders"
     assert "order x y at A B" in report and "order y x at C" in report
@@ -275,13 +275,13 @@ def test_a_client_goes_away() -> None:
 
 
 def test_one_command_of_a_waiting_run_is_withdrawn():
-    run_hex = encode_run(SECRET, [set_("a", "1"), set_("b", "2"), set_("c", "3")]).hex()
+    run_hex = pack_commands(SECRET, [set_("a", "1"), set_("b", "2"), set_("c", "3")]).hex()
     setup = ("cluster 3 window=1", "submit A x SET k 1", f"submit A y run={run_hex}", "cancel A y only=1")
     assert "SET a 1; SET c 3" in "".join(told(*setup, "exchange A->B PreAccept"))
 
 
 def test_a_run_of_several_commands_is_handed_in_as_bytes() -> None:
-    run_hex = encode_run(SECRET, [set_("k", "1"), append("k", "2")]).hex()
+    run_hex = pack_commands(SECRET, [set_("k", "1"), append("k", "2")]).hex()
     setup = ("cluster 3", f"submit A x run={run_hex}", "deliver A->B PreAccept\ndeliver B->A", "history")
     assert told(*setup) == ["x at A: SET k 1; APPEND k 2: OK; 2"]
     for wrong in ("run=12", "run=xy"):
@@ -310,12 +310,12 @@ def test_the_limits_of_a_cluster_are_the_files() -> None:
 
 
 def test_a_scenario_is_written_from_events(tmp_path: Path) -> None:
-    batch = Batch.of(BatchNumber(0, 1, 1), encode_run(SECRET, [set_("k", "a b")]))
+    batch = Batch.of(BatchNumber(0, 1, 1), pack_commands(SECRET, [set_("k", "a b")]))
     asks = PreAccept(id=X, payload=batch, init_dep=NONE)
     text = write_scenario(
         3,
         [
-            events.Submit(0, 1, batch.run),
+            events.Submit(0, 1, batch.packed),
             events.Deliver(0, 1, asks),
             events.Deliver(0, 1, asks),
             events.Drop(1, 0, PreAcceptOK(id=X, dep=NONE)),

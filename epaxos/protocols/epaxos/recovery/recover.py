@@ -52,12 +52,12 @@ class Recoverer:
 
     def copy(self, state: State) -> Recoverer:
         """Return an independent copy that works on `state`."""
-        twin = Recoverer(state)
-        twin.started, twin.nops = self.started, self.nops
-        twin.active, twin.competing = self.active.copy(), self.competing.copy()
-        twin._waiters = {id_: waiters.copy() for id_, waiters in self._waiters.items()}
-        twin.outbid, twin.attempts = self.outbid.copy(), self.attempts.copy()
-        return twin
+        clone = Recoverer(state)
+        clone.started, clone.nops = self.started, self.nops
+        clone.active, clone.competing = self.active.copy(), self.competing.copy()
+        clone._waiters = {id_: waiters.copy() for id_, waiters in self._waiters.items()}
+        clone.outbid, clone.attempts = self.outbid.copy(), self.attempts.copy()
+        return clone
 
     # -- step 1
 
@@ -77,10 +77,10 @@ class Recoverer:
                 self.active.pop(instance.id, None)
             above = max(instance.bal, self.outbid.pop(instance.id, 0))
             state.join(instance, next_ballot(above, state.me, state.n))
-            instance.recovery = Recovery(ballot=instance.bal, sent_us=state.now.mono_us, patient=not state.eager)
+            instance.recovery = Recovery(ballot=instance.bal, sent_us=state.now.mono_us, is_extended=not state.eager)
             self.active[instance.id] = None
-            mark = state.save(instance)
-            state.due.append((mark, instance.id, Own.JOIN, instance.bal))
+            write_seq = state.save(instance)
+            state.due.append((write_seq, instance.id, Own.JOIN, instance.bal))
         for message in _ranges(instances, state.limits.recover_slots):
             state.send(state.others, message)
         for instance in instances:
@@ -91,7 +91,7 @@ class Recoverer:
         """Send Validate right behind Recover. This member is in Q, so only its own answer can be the candidate (K2)."""
         recovery, batch, init_dep, answer = instance.recovery, instance.batch, instance.init_dep, instance.ack_dep
         assert recovery is not None and batch is not None and init_dep is not None and answer is not None
-        recovery.is_early, recovery.patient = True, False
+        recovery.is_early, recovery.is_extended = True, False
         request = Validate(
             id=instance.id,
             ballot=recovery.ballot,
@@ -138,14 +138,14 @@ class Recoverer:
         found = verdict.from_evidence(state, instance.id, recovery.replies)
         if found is None:
             silent = state.n - len(recovery.replies.keys() | state.peers.suspected)
-            if recovery.patient and silent:
-                self._be_patient(instance)
+            if recovery.is_extended and silent:
+                self._extend_deadline(instance)
             else:
                 self._test_candidate(instance)
         else:
             self._propose(instance, *found)
 
-    def _be_patient(self, instance: Instance) -> None:
+    def _extend_deadline(self, instance: Instance) -> None:
         """Wait for more answers than a slow quorum, for a quarter of the time that the quorum took."""
         recovery = instance.recovery
         assert recovery is not None
@@ -159,7 +159,7 @@ class Recoverer:
         """Stop waiting for more than a slow quorum of answers."""
         instance = self.state.live.get(id_)
         if instance is not None and instance.recovery is not None and instance.recovery.ballot == ballot:
-            instance.recovery.patient = False
+            instance.recovery.is_extended = False
             if instance.recovery.stage is Stage.EVIDENCE:
                 self._read_evidence(instance)
 
@@ -187,7 +187,7 @@ class Recoverer:
         recovery.quorum = frozenset(recovery.replies)
         recovery.validated = {peer: one for peer, one in recovery.validated.items() if peer in recovery.quorum}
         recovery.validated[state.me] = validate(state, instance, recovery.candidate)
-        state.due.append((instance.mark, instance.id, Own.VALIDATION, recovery.ballot))
+        state.due.append((instance.write_seq, instance.id, Own.VALIDATION, recovery.ballot))
         self._ask_to_validate(instance, state.others)  # also after an early Validate, which may be lost
         if recovery.is_early:  # all of Q may have answered it already
             self._weigh(instance)
@@ -220,7 +220,7 @@ class Recoverer:
         state = self.state
         recovery = instance.recovery
         assert recovery is not None
-        complete = recovery.validated.keys() == recovery.quorum and instance.mark <= state.durable
+        complete = recovery.validated.keys() == recovery.quorum and instance.write_seq <= state.durable
         if recovery.stage is not Stage.VALIDATION or not complete:
             return
         for answer in recovery.validated.values():
@@ -228,7 +228,7 @@ class Recoverer:
                 recovery.against[id_] = recovery.against.get(id_, False) or standing in DECISIVE
             recovery.scheduled |= {id_ for id_, standing in answer.invalid if standing == SCHEDULED}
             recovery.is_partial |= isinstance(answer, ValidatePart)
-        if any(state.is_deleted(id_) for id_ in recovery.against) and not any(recovery.against.values()):
+        if any(state.is_compacted(id_) for id_ in recovery.against) and not any(recovery.against.values()):
             self.start([instance])  # nothing here says what became of the competitor
             return
         recovery.enter(Stage.COMPETITORS, state.now.mono_us)
@@ -240,10 +240,10 @@ class Recoverer:
                 del recovery.against[other]
             else:
                 self._waiters.setdefault(other, {})[instance.id] = None
-        self._tell_decided(recovery)
-        self._tell_waiting(instance)
+        self._send_commits(recovery)
+        self._send_waiting(instance)
 
-    def _tell_decided(self, recovery: Recovery) -> None:
+    def _send_commits(self, recovery: Recovery) -> None:
         """Send each member with a partial list the decisions that it lacks. It would name those ids again (W6)."""
         state = self.state
         for peer, answer in recovery.validated.items():
@@ -251,7 +251,7 @@ class Recoverer:
                 for id_, _ in answer.invalid:
                     other = state.get(id_)
                     if other is not None and other.phase is Phase.COM:
-                        state.tell((peer,), other)
+                        state.send_commit((peer,), other)
 
     def _judge(self, instance: Instance) -> bool:
         """Propose a value if the competitors allow a verdict. Return whether they did."""
@@ -262,7 +262,7 @@ class Recoverer:
             self._propose(instance, *found)
         return found is not None
 
-    def _tell_waiting(self, instance: Instance) -> None:
+    def _send_waiting(self, instance: Instance) -> None:
         """Send Waiting to all, so that the recoveries of competitors can use this one's evidence (V4, W3)."""
         recovery = instance.recovery
         assert recovery is not None
@@ -274,18 +274,19 @@ class Recoverer:
         self.state.send(self.state.others, message)
 
     def look_again(self) -> None:
-        """Pass the ids in `State.news` to the recoveries that wait for them. Each checks only that competitor."""
+        """Pass the ids in `State.changed_ids` to the recoveries that wait for them. Each checks only that
+        competitor."""
         state = self.state
-        while state.news:
-            other = state.news.pop()
+        while state.changed_ids:
+            other = state.changed_ids.pop()
             for id_ in list(self._waiters.get(other, ())):
                 instance = self._competing(id_)
                 if instance is not None:
-                    self._hear_of(instance, other)
+                    self._on_competitor(instance, other)
             if other in state.decided:
                 self._waiters.pop(other, None)
 
-    def _hear_of(self, instance: Instance, other: InstanceId) -> None:
+    def _on_competitor(self, instance: Instance, other: InstanceId) -> None:
         """Continue the recovery of `instance` if its competitor `other` has yielded or rules the candidate out."""
         recovery = instance.recovery
         assert recovery is not None
@@ -369,7 +370,7 @@ class Recoverer:
             elif recovery.needs_all_of_q and now_us - recovery.since_us >= patience_us + self.back_off_us(id_):
                 stale.append(instance)
             elif recovery.stage is Stage.COMPETITORS:
-                self._tell_waiting(instance)
+                self._send_waiting(instance)
             elif state.is_overdue(recovery.sent_us, recovery.resent) and state.may_send_again(instance):
                 self._send_again(instance, recovery, again)
         self._send_ranges(again)
@@ -398,14 +399,14 @@ class Recoverer:
             recovery = None if instance is None else instance.recovery
             if instance is not None and recovery is not None:
                 if recovery.stage is Stage.COMPETITORS:
-                    self._tell_waiting(instance)
+                    self._send_waiting(instance)
                 else:
                     self._send_again(instance, recovery, again)
         self._send_ranges(again)
 
     def _send_ranges(self, again: dict[tuple[ReplicaId, ...], list[Instance]]) -> None:
         for peers, instances in again.items():
-            after = max(instance.mark for instance in instances)
+            after = max(instance.write_seq for instance in instances)
             for message in _ranges(instances, self.state.limits.recover_slots):
                 self.state.send(peers, message, after)
 
@@ -466,7 +467,7 @@ def on_waiting(state: State, message: Waiting) -> None:
         known = state.facts.get(message.id)
         if known is None or known[0] < message.k:
             state.facts[message.id] = (message.k, message.dep)
-            state.news.append(message.id)
+            state.changed_ids.append(message.id)
 
 
 def _ranges(instances: list[Instance], slots_max: int) -> list[Recover]:

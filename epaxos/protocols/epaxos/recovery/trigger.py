@@ -47,9 +47,9 @@ class Trigger:
 
     def copy(self, state: State, recoverer: Recoverer) -> Trigger:
         """Return an independent copy that works on `state` and `recoverer`."""
-        twin = Trigger(state, recoverer)
-        twin._due, twin._stuck = self._due.copy(), self._stuck[:]
-        return twin
+        clone = Trigger(state, recoverer)
+        clone._due, clone._stuck = self._due.copy(), self._stuck[:]
+        return clone
 
     def needed(self, asked: Iterable[tuple[InstanceId, int]]) -> None:
         """Recover needed ids that were asked for often enough. `asked` is (id, times asked)."""

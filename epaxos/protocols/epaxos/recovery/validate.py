@@ -29,7 +29,7 @@ def on_validate(state: State, peer: ReplicaId, message: Validate) -> None:
     if not message.ballot or ballot_owner(message.ballot, state.n) != peer:
         state.note("wrong_owner", instance, f"Validate({message.ballot}) from {peer}")
     elif instance.phase is Phase.COM:
-        state.tell((peer,), instance)
+        state.send_commit((peer,), instance)
     elif instance.bal != message.ballot:
         state.send((peer,), Nack(id=instance.id, ballot=instance.bal))
     else:
@@ -87,7 +87,7 @@ def invalidators(state: State, id_: InstanceId, batch: Batch, dep: Vector) -> It
     for lane in range(state.n):
         # `dep` has all conflicting instances before it in its own lane: the coordinator knew them (D2)
         first = id_.slot if lane == id_.lane else dep[lane]
-        for slot in range(max(first, state.forgotten[lane]) + 1, last[lane] + 1):
+        for slot in range(max(first, state.collected[lane]) + 1, last[lane] + 1):
             other = state.get(InstanceId(EPOCH, slot, lane))
             if other is not None and other.id != id_ and _stands_against(other, id_, batch):
                 undecided = UNDECIDED if other.kind == IMMEDIATE else SCHEDULED

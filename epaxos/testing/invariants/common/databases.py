@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, group_key
+from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, scc_key
 from epaxos.engine.snapshot.store import Snapshots
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -15,13 +15,11 @@ class BehindTheLog(Invariant):
     reason = "The numbers of groups that a power cut takes from the log are given again, to other commands."
     inside = True
 
-    def committed(self, life: Life, groups: int) -> None:
+    def committed(self, incarnation: Incarnation, sccs: int) -> None:
         disks = self.record.disks()
         if not disks:
             return
-        disk = disks[life.replica]
+        disk = disks[incarnation.replica]
         head = Snapshots(disk, 1).head
-        if (head is None or head.positions[-1].groups < groups) and not any(
-            disk.scan(group_key(APPLIED, groups), APPLIED_END)
-        ):
-            raise self.no(f"the database of {life} has {groups} groups, and its log has synced fewer")
+        if (head is None or head.positions[-1].sccs < sccs) and not any(disk.scan(scc_key(APPLIED, sccs), APPLIED_END)):
+            raise self.no(f"the database of {incarnation} has {sccs} groups, and its log has synced fewer")

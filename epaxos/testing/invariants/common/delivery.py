@@ -6,7 +6,7 @@ from collections import defaultdict
 from itertools import takewhile
 
 from epaxos.ids import ReplicaId
-from epaxos.testing.checkers.record import Delivered, Life, Record
+from epaxos.testing.checkers.record import Delivered, Incarnation, Record
 from epaxos.testing.invariants.base import Final, Invariant
 
 
@@ -24,20 +24,21 @@ class Delivery(Invariant):
         self._missed: set[ReplicaId] = set()
         """Replicas whose log no longer had all that the consumer had not read."""
 
-    def delivered(self, life: Life, cursor: int, payload: Delivered) -> None:
-        if cursor <= self._cursor[life.replica]:
-            raise self.no(f"cursor {cursor} follows {self._cursor[life.replica]} in {life}")
-        self._cursor[life.replica] = cursor
-        self._delivered[life.replica].append(payload)
+    def delivered(self, incarnation: Incarnation, cursor: int, payload: Delivered) -> None:
+        if cursor <= self._cursor[incarnation.replica]:
+            raise self.no(f"cursor {cursor} follows {self._cursor[incarnation.replica]} in {incarnation}")
+        self._cursor[incarnation.replica] = cursor
+        self._delivered[incarnation.replica].append(payload)
 
-    def truncated(self, life: Life, cursor: int) -> None:
-        if cursor <= self._cursor[life.replica]:
+    def truncated(self, incarnation: Incarnation, cursor: int) -> None:
+        if cursor <= self._cursor[incarnation.replica]:
             raise self.no(
-                f"entries up to cursor {cursor} are gone in {life}, and {self._cursor[life.replica]} was read"
+                f"entries up to cursor {cursor} are gone in {incarnation}, "
+                f"and {self._cursor[incarnation.replica]} was read"
             )
-        self._cursor[life.replica] = cursor
-        self._delivered[life.replica].clear()
-        self._missed.add(life.replica)
+        self._cursor[incarnation.replica] = cursor
+        self._delivered[incarnation.replica].clear()
+        self._missed.add(incarnation.replica)
 
     def finished(self, final: Final) -> None:
         for replica, log in self.record.newest().items():

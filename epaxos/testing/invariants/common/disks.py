@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from epaxos.command import Payload
 from epaxos.ids import InstanceId
 from epaxos.protocols.interface import LogView, Order
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -25,13 +25,13 @@ class OnDisks(Invariant):
         super().__init__(record)
         self._checked: set[InstanceId] = set()
 
-    def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         if id_ in self._checked:
             return
         self._checked.add(id_)
         disks = [replica.disk for replica in self.record.replicas()]
         if disks and (lacks := self.lacks(disks, id_, payload, order)):
-            raise self.no(f"{life} decides {id_} as {payload} at {order}, and {lacks}")
+            raise self.no(f"{incarnation} decides {id_} as {payload} at {order}, and {lacks}")
 
     def lacks(self, disks: Sequence[LogView], id_: InstanceId, payload: Payload, order: Order) -> str | None:
         """Return what the disks lack for this decision, or None."""

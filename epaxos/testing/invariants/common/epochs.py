@@ -9,7 +9,7 @@ from epaxos.command import Batch, Payload
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
-from epaxos.engine.epochs.position import floor_of, is_checkpoint
+from epaxos.engine.epochs.position import is_checkpoint, low_watermark_of
 from epaxos.engine.snapshot.store import read_heads
 from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
@@ -17,7 +17,7 @@ from epaxos.messages import Kept, Part
 from epaxos.protocols.interface import Order
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import quorums
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -29,15 +29,15 @@ class OneCut(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._cuts: dict[int, tuple[Configuration, set[BatchNumber], Life]] = {}
+        self._cuts: dict[int, tuple[Configuration, set[BatchNumber], Incarnation]] = {}
 
-    def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
-        names = {applied.batch.name for applied in self.record.logs[life][:batches]}
-        theirs, cut, where = self._cuts.setdefault(configuration.epoch, (configuration, names, life))
+    def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
+        names = {applied.batch.name for applied in self.record.logs[incarnation][:batches]}
+        theirs, cut, where = self._cuts.setdefault(configuration.epoch, (configuration, names, incarnation))
         if theirs != configuration:
-            raise self.no(f"{life} enters {configuration}, and {where} {theirs}")
+            raise self.no(f"{incarnation} enters {configuration}, and {where} {theirs}")
         if cut != names:
-            raise self.no(f"{life} and {where} enter epoch {theirs.epoch}, only one after {sorted(cut ^ names)}")
+            raise self.no(f"{incarnation} and {where} enter epoch {theirs.epoch}, only one after {sorted(cut ^ names)}")
 
 
 class DurableEntry(Invariant):
@@ -47,9 +47,9 @@ class DurableEntry(Invariant):
     reason = "The old voters are switched off once the new ones have entered, and nothing else has the Stop then."
     inside = True
 
-    def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
-        if stored_configuration(self.record.disks()[life.replica]) != configuration:
-            raise self.no(f"{life} enters epoch {configuration.epoch}, which its disk does not have")
+    def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
+        if stored_configuration(self.record.disks()[incarnation.replica]) != configuration:
+            raise self.no(f"{incarnation} enters epoch {configuration.epoch}, which its disk does not have")
 
 
 class FitQuorum(Invariant):
@@ -63,19 +63,19 @@ class FitQuorum(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._requests: dict[str, tuple[Life, int, set[ReplicaId]]] = {}
+        self._requests: dict[str, tuple[Incarnation, int, set[ReplicaId]]] = {}
         """By the cluster id that marks a change: its proposer, the epoch that it ends, and its unproven voters."""
 
-    def requested(self, life: Life, following: Configuration, voters: set[ReplicaId]) -> None:
-        self._requests[following.cluster_id] = life, following.epoch - 1, voters - {life.replica}
+    def requested(self, incarnation: Incarnation, following: Configuration, voters: set[ReplicaId]) -> None:
+        self._requests[following.cluster_id] = incarnation, following.epoch - 1, voters - {incarnation.replica}
 
-    def reported(self, life: Life, peer: ReplicaId, engine: Engine) -> None:
+    def reported(self, incarnation: Incarnation, peer: ReplicaId, engine: Engine) -> None:
         if engine.configuration is not None and not engine.checkpoints.needs_snapshot:
             for proposer, epoch, unproven in self._requests.values():
-                if proposer == life and engine.epoch >= epoch:
+                if proposer == incarnation and engine.epoch >= epoch:
                     unproven.discard(peer)
 
-    def entered(self, life: Life, configuration: Configuration, batches: int) -> None:
+    def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
         if configuration.cluster_id in self._requests:
             proposer, _, unproven = self._requests.pop(configuration.cluster_id)
             sizes = PROTOCOLS[configuration.protocol].quorums(configuration.n, configuration.options)
@@ -83,7 +83,7 @@ class FitQuorum(Invariant):
                 raise self.no(f"{proposer} proposed {configuration.names}, with replicas {sorted(unproven)} unfit")
 
 
-class UnderTheFloor(Invariant):
+class UnderTheLowWatermark(Invariant):
     """Every batch that executes before the SCC of a checkpoint is under its floor (`marks.executed_at`)."""
 
     name = "under_the_floor"
@@ -94,26 +94,28 @@ class UnderTheFloor(Invariant):
         super().__init__(record)
         self._batches: set[InstanceId] = set()
         self._checkpoints: dict[InstanceId, Vector] = {}
-        self._floors: dict[InstanceId, Order] = {}
-        self._since: dict[Life, list[InstanceId]] = defaultdict(list)
+        self._low_watermarks: dict[InstanceId, Order] = {}
+        self._since: dict[Incarnation, list[InstanceId]] = defaultdict(list)
 
-    def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         if isinstance(payload, Batch) and isinstance(order, tuple):
             self._batches.add(id_)
             if payload.engine_entries and is_checkpoint(payload):
                 self._checkpoints[id_] = order
 
-    def executed(self, life: Life, group: SccIds) -> None:
-        for id_ in reversed(group):
+    def executed(self, incarnation: Incarnation, scc: SccIds) -> None:
+        for id_ in reversed(scc):
             if id_ in self._checkpoints:
-                before = next(reversed(self._floors.values()), None)
-                floor = self._floors.setdefault(id_, floor_of(self._checkpoints[id_], before))
-                assert isinstance(floor, tuple)
-                for earlier in self._since.pop(life, ()):
-                    if earlier in self._batches and not covers(floor, earlier):
-                        raise self.no(f"{life} executes {earlier} before checkpoint {id_} with the floor {floor}")
+                before = next(reversed(self._low_watermarks.values()), None)
+                low_watermark = self._low_watermarks.setdefault(id_, low_watermark_of(self._checkpoints[id_], before))
+                assert isinstance(low_watermark, tuple)
+                for earlier in self._since.pop(incarnation, ()):
+                    if earlier in self._batches and not covers(low_watermark, earlier):
+                        raise self.no(
+                            f"{incarnation} executes {earlier} before checkpoint {id_} with the floor {low_watermark}"
+                        )
                 break
-        self._since[life] += group
+        self._since[incarnation] += scc
 
 
 class ConfirmedOffers(Invariant):
@@ -128,10 +130,12 @@ class ConfirmedOffers(Invariant):
         self._held: dict[str, int] = defaultdict(int)
         """The letter of a replica -> its newest snapshot."""
 
-    def shared(self, life: Life, message: Kept | Part) -> None:
-        name = ascii_uppercase[life.replica]
+    def shared(self, incarnation: Incarnation, message: Kept | Part) -> None:
+        name = ascii_uppercase[incarnation.replica]
         self._held[name] = max(self._held[name], message.number)
         if isinstance(message, Part) and not message.part and (found := read_heads(message.data)[0].configuration):
             holders = [each for each in found.names if self._held[each] >= message.number]
             if len(holders) < quorums(found.n).majority:
-                raise self.no(f"{life} offers snapshot {message.number} of epoch {found.epoch}, held only by {holders}")
+                raise self.no(
+                    f"{incarnation} offers snapshot {message.number} of epoch {found.epoch}, held only by {holders}"
+                )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.testing.checkers.record import Applied, Life
+from epaxos.testing.checkers.record import Applied, Incarnation
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -12,9 +12,11 @@ class KnownOperations(Invariant):
     name = "known"
     reason = "Release 0.1.0 executes an unknown operation as an error, so its state would differ from the others'."
 
-    def applied(self, life: Life, applied: Applied) -> None:
+    def applied(self, incarnation: Incarnation, applied: Applied) -> None:
         newer = self.record.newer
         for command in applied.commands if newer else ():
             for entry in command:
                 if newer.get(entry.op, 0) > self.record.version:
-                    raise self.no(f"{life} executes operation {entry.op:#04x}, which another replica may not know")
+                    raise self.no(
+                        f"{incarnation} executes operation {entry.op:#04x}, which another replica may not know"
+                    )

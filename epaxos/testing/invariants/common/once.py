@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.ids import BatchNumber
-from epaxos.testing.checkers.record import Applied, Life, Outcome, Record
+from epaxos.testing.checkers.record import Applied, Incarnation, Outcome, Record
 from epaxos.testing.invariants.base import Final, Invariant
 
 
@@ -20,20 +20,20 @@ class AtMostOnce(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._seen: dict[Life, set[BatchNumber]] = defaultdict(set)
+        self._seen: dict[Incarnation, set[BatchNumber]] = defaultdict(set)
 
-    def applied(self, life: Life, applied: Applied) -> None:
-        seen = self._seen[life]
+    def applied(self, incarnation: Incarnation, applied: Applied) -> None:
+        seen = self._seen[incarnation]
         if applied.batch.name in seen:
-            raise self.no(f"{applied.batch} is applied a second time in {life}")
+            raise self.no(f"{applied.batch} is applied a second time in {incarnation}")
         seen.add(applied.batch.name)
 
-    def replaced(self, life: Life) -> None:
-        self._seen.pop(life, None)
+    def replaced(self, incarnation: Incarnation) -> None:
+        self._seen.pop(incarnation, None)
 
     def finished(self, final: Final) -> None:
         calls = self.record.by_command()
-        for life, log in self.record.logs.items():
+        for incarnation, log in self.record.logs.items():
             found: set[int] = set()
             for applied in log:
                 for command, ref in zip(applied.commands, applied.refs, strict=True):
@@ -41,7 +41,7 @@ class AtMostOnce(Invariant):
                     if call is None:
                         continue
                     if call.outcome is Outcome.REJECTED and not call.form.pure:
-                        raise self.no(f"{call} was executed in {life} as {ref}")
+                        raise self.no(f"{call} was executed in {incarnation} as {ref}")
                     if call.number in found:
-                        raise self.no(f"{call} was executed twice in {life}, the second time as {ref}")
+                        raise self.no(f"{call} was executed twice in {incarnation}, the second time as {ref}")
                     found.add(call.number)

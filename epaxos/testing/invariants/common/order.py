@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from epaxos.testing.checkers.record import Applied, Life, Record, Ref
+from epaxos.testing.checkers.record import Applied, Incarnation, Record, Ref
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -17,31 +17,31 @@ class EqualOrder(Invariant):
     def __init__(self, record: Record) -> None:
         super().__init__(record)
         self._writes: dict[bytes, list[Ref]] = defaultdict(list)
-        self._reads: dict[tuple[bytes, Ref], tuple[int, Life]] = {}
-        self._done: dict[Life, dict[bytes, int]] = defaultdict(lambda: defaultdict(int))
+        self._reads: dict[tuple[bytes, Ref], tuple[int, Incarnation]] = {}
+        self._done: dict[Incarnation, dict[bytes, int]] = defaultdict(lambda: defaultdict(int))
         """The number of writes of each key that a life has executed."""
 
-    def replaced(self, life: Life) -> None:
-        self._done.pop(life, None)
+    def replaced(self, incarnation: Incarnation) -> None:
+        self._done.pop(incarnation, None)
 
-    def applied(self, life: Life, applied: Applied) -> None:
-        done = self._done[life]
+    def applied(self, incarnation: Incarnation, applied: Applied) -> None:
+        done = self._done[incarnation]
         for ref, touches in zip(applied.refs, applied.touches, strict=True):
             for key, writes in touches:
                 if writes:
-                    self._write(life, key, ref, done[key])
+                    self._write(incarnation, key, ref, done[key])
                     done[key] += 1
                 else:
-                    self._read(life, key, ref, done[key])
+                    self._read(incarnation, key, ref, done[key])
 
-    def _write(self, life: Life, key: bytes, ref: Ref, position: int) -> None:
+    def _write(self, incarnation: Incarnation, key: bytes, ref: Ref, position: int) -> None:
         order = self._writes[key]
         if position == len(order):
             order.append(ref)
         elif order[position] != ref:
-            raise self.no(f"write {position} of {key!r} is {ref} in {life}, but {order[position]} elsewhere")
+            raise self.no(f"write {position} of {key!r} is {ref} in {incarnation}, but {order[position]} elsewhere")
 
-    def _read(self, life: Life, key: bytes, ref: Ref, position: int) -> None:
-        elsewhere, where = self._reads.setdefault((key, ref), (position, life))
+    def _read(self, incarnation: Incarnation, key: bytes, ref: Ref, position: int) -> None:
+        elsewhere, where = self._reads.setdefault((key, ref), (position, incarnation))
         if elsewhere != position:
-            raise self.no(f"{ref} reads {key!r} behind {position} writes in {life}, but {elsewhere} in {where}")
+            raise self.no(f"{ref} reads {key!r} behind {position} writes in {incarnation}, but {elsewhere} in {where}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.command import Command, writing
 from epaxos.ids import Frontier
-from epaxos.testing.checkers.record import Applied, Call, Life, Record, touches
+from epaxos.testing.checkers.record import Applied, Call, Incarnation, Record, touches
 from epaxos.testing.invariants.base import Final, Invariant
 
 
@@ -21,7 +21,7 @@ class UnloggedReads(Invariant):
         self._asked: dict[Call, int] = {}
         self._states: dict[Call, tuple[list[Applied], int]] = {}
 
-    def applied(self, life: Life, applied: Applied) -> None:
+    def applied(self, incarnation: Incarnation, applied: Applied) -> None:
         for command in applied.commands:
             self._applied.setdefault(command, len(self._applied))
 
@@ -30,7 +30,7 @@ class UnloggedReads(Invariant):
 
     def replied(self, call: Call, executed: Frontier) -> None:
         if call.form.pure and self._applied.keys().isdisjoint((call.form.command, writing(call.form.command))):
-            log = self.record.logs[call.life]
+            log = self.record.logs[call.incarnation]
             self._states[call] = log, len(log)
 
     def finished(self, final: Final) -> None:
@@ -48,5 +48,7 @@ class UnloggedReads(Invariant):
     def _judge(self, read: Call, write: Call, *, is_seen: bool) -> None:
         if not is_seen and self._applied[write.form.command] < self._asked[read]:
             raise self.no(f"{read} lacks {write}, which a replica had applied before")
-        if (write.stream, write.life) == (read.stream, read.life) and is_seen != (write.number < read.number):
+        if (write.connection_id, write.incarnation) == (read.connection_id, read.incarnation) and is_seen != (
+            write.number < read.number
+        ):
             raise self.no(f"{read} and {write} of one stream took effect in the opposite order")

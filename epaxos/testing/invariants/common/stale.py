@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.testing.checkers.record import Call, Life, Record
+from epaxos.testing.checkers.record import Call, Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -21,10 +21,12 @@ class StaleBound(Invariant):
         if not call.form.pure:
             self._answered.append((self.record.now_us(), call))
 
-    def read_here(self, life: Life, since_us: int) -> None:
-        executed = {command for applied in self.record.logs[life] for command in applied.commands}
+    def read_here(self, incarnation: Incarnation, since_us: int) -> None:
+        executed = {command for applied in self.record.logs[incarnation] for command in applied.commands}
         for at_us, call in self._answered:
             if at_us >= since_us:
                 break
             if call.form.command not in executed:
-                raise self.no(f"{life} has the state since {since_us} us, and lacks {call}, answered at {at_us} us")
+                raise self.no(
+                    f"{incarnation} has the state since {since_us} us, and lacks {call}, answered at {at_us} us"
+                )

@@ -6,7 +6,7 @@ from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.kinds import UNANIMOUS
 from epaxos.protocols.epaxos.messages import PreAcceptOK, Validate
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -22,10 +22,10 @@ class OwnAnswer(Invariant):
         super().__init__(record)
         self._answers: dict[tuple[ReplicaId, InstanceId], Vector] = {}
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, PreAcceptOK):
-            self._answers[life.replica, message.id] = message.dep
+            self._answers[incarnation.replica, message.id] = message.dep
         elif isinstance(message, Validate) and message.kind == UNANIMOUS:
-            answer = self._answers.get((life.replica, message.id), message.dep)
+            answer = self._answers.get((incarnation.replica, message.id), message.dep)
             if answer != message.dep:
-                raise self.no(f"{life} has answered {answer} for {message.id}, and validates {message.dep}")
+                raise self.no(f"{incarnation} has answered {answer} for {message.id}, and validates {message.dep}")

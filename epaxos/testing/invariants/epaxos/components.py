@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from epaxos.execution.interface import SccIds
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -19,8 +19,8 @@ class Components(Invariant):
     name = "components"
     reason = "Otherwise a command may wait for ever for those that come after it."
 
-    def executed(self, life: Life, group: SccIds) -> None:
-        if len(group) > self.record.window:
-            lane, size = Counter(id_.lane for id_ in group).most_common(1)[0]
+    def executed(self, incarnation: Incarnation, scc: SccIds) -> None:
+        if len(scc) > self.record.window:
+            lane, size = Counter(id_.lane for id_ in scc).most_common(1)[0]
             if size > self.record.window:
-                raise self.no(f"{size} ids of lane {lane} are one component at {life}: {sorted(group)}")
+                raise self.no(f"{size} ids of lane {lane} are one component at {incarnation}: {sorted(scc)}")

@@ -12,7 +12,7 @@ from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, RecoverOK, 
 from epaxos.protocols.epaxos.state import record_key
 from epaxos.protocols.interface import LogView
 from epaxos.quorums import MAX_REPLICAS
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 Slots = list[int]
@@ -43,35 +43,35 @@ class RegisteredForEver(Invariant):
         self._found: dict[ReplicaId, LogView] = {}
         """The disk of each replica as its present life found it."""
 
-    def began(self, life: Life) -> None:
-        if life.number > 1 and (replicas := self.record.replicas()):
-            self._found[life.replica] = replicas[life.replica].disk.copy()
+    def began(self, incarnation: Incarnation) -> None:
+        if incarnation.number > 1 and (replicas := self.record.replicas()):
+            self._found[incarnation.replica] = replicas[incarnation.replica].disk.copy()
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, PreAcceptOK):
-            if (life.replica, message.id) not in self._answered:
+            if (incarnation.replica, message.id) not in self._answered:
                 # It need not name later ids of the same lane. Their coordinator has ordered them behind this one.
                 lane, dep = message.id.lane, message.dep
-                self._answer(life, message.id, dep, (*dep[:lane], MAX_SLOT, *dep[lane + 1 :]))
+                self._answer(incarnation, message.id, dep, (*dep[:lane], MAX_SLOT, *dep[lane + 1 :]))
         elif isinstance(message, PreAccept):
             self._know(message.id, message.payload)
-            self._own_lane(life, message.id, message.init_dep)
-            if not message.kind and (life.replica, message.id) not in self._answered:
-                self._answer(life, message.id, message.init_dep, message.init_dep)
+            self._own_lane(incarnation, message.id, message.init_dep)
+            if not message.kind and (incarnation.replica, message.id) not in self._answered:
+                self._answer(incarnation, message.id, message.init_dep, message.init_dep)
         elif isinstance(message, Validate):
             self._know(message.id, message.payload)
         elif isinstance(message, ValidateOK):
-            self._register(life.replica, message.id)
+            self._register(incarnation.replica, message.id)
         elif isinstance(message, RecoverOK) and message.registered and isinstance(message.payload, Batch):
             self._know(message.id, message.payload)
-            self._register(life.replica, message.id)
+            self._register(incarnation.replica, message.id)
 
-    def _own_lane(self, life: Life, id_: InstanceId, init_dep: Vector) -> None:
+    def _own_lane(self, incarnation: Incarnation, id_: InstanceId, init_dep: Vector) -> None:
         """No answer adds to an id's own lane, so `initDep` must name the conflicts there, registered or not (L1)."""
         for key, writes in self._touches[id_].items():
             last = self._submitted.setdefault((id_.lane, key), [0, 0])
             if init_dep[id_.lane] < last[not writes] < id_.slot:
-                raise self.no(f"{life} submits {id_} with {init_dep}, after slot {last[not writes]} on {key!r}")
+                raise self.no(f"{incarnation} submits {id_} with {init_dep}, after slot {last[not writes]} on {key!r}")
             for mode in range(1 + writes):
                 last[mode] = max(last[mode], id_.slot)
 
@@ -82,15 +82,17 @@ class RegisteredForEver(Invariant):
                 for key, writes in command:
                     touches[key] = writes or touches.get(key, False)
 
-    def _answer(self, life: Life, id_: InstanceId, dep: Vector, named: Vector) -> None:
-        replica = life.replica
+    def _answer(self, incarnation: Incarnation, id_: InstanceId, dep: Vector, named: Vector) -> None:
+        replica = incarnation.replica
         self._answered.add((replica, id_))
         registered = self._registered[replica]
         for key, writes in self._touches[id_].items():
             slots = registered.get(key)
             if slots is not None and any(map(gt, slots[not writes], named)) and not self._is_old(replica, id_):
                 known = slots[not writes][: len(dep)]
-                raise self.no(f"{life} answers {dep} about {id_}, and has registered commands on {key!r} up to {known}")
+                raise self.no(
+                    f"{incarnation} answers {dep} about {id_}, and has registered commands on {key!r} up to {known}"
+                )
         self._register(replica, id_)
 
     def _is_old(self, replica: ReplicaId, id_: InstanceId) -> bool:

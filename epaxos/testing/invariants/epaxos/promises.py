@@ -7,7 +7,7 @@ from collections import defaultdict
 from epaxos.ids import Ballot, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import AcceptOK, RecoverOK
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -26,9 +26,9 @@ class Promises(Invariant):
         super().__init__(record)
         self._joined: dict[tuple[ReplicaId, InstanceId], Ballot] = defaultdict(int)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, AcceptOK | RecoverOK):
-            key = life.replica, message.id
+            key = incarnation.replica, message.id
             if message.ballot < self._joined[key]:
-                raise self.no(f"{life} answers {message}, having joined ballot {self._joined[key]}")
+                raise self.no(f"{incarnation} answers {message}, having joined ballot {self._joined[key]}")
             self._joined[key] = message.ballot

@@ -6,7 +6,7 @@ from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import PreAccept, RecoverOK, Validate
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -20,16 +20,16 @@ class Registration(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._registered: dict[InstanceId, tuple[Batch, Vector, Life]] = {}
+        self._registered: dict[InstanceId, tuple[Batch, Vector, Incarnation]] = {}
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, PreAccept | Validate):
-            self._check(life, message.id, message.payload, message.init_dep)
+            self._check(incarnation, message.id, message.payload, message.init_dep)
         elif isinstance(message, RecoverOK) and message.registered and not message.nop:
             assert message.payload is not None
-            self._check(life, message.id, message.payload, message.init_dep)
+            self._check(incarnation, message.id, message.payload, message.init_dep)
 
-    def _check(self, life: Life, id_: InstanceId, payload: Batch, init_dep: Vector) -> None:
-        known, dep, where = self._registered.setdefault(id_, (payload, init_dep, life))
+    def _check(self, incarnation: Incarnation, id_: InstanceId, payload: Batch, init_dep: Vector) -> None:
+        known, dep, where = self._registered.setdefault(id_, (payload, init_dep, incarnation))
         if known != payload or dep != init_dep:
-            raise self.no(f"{id_} is {payload} after {init_dep} in {life}, but {known} after {dep} in {where}")
+            raise self.no(f"{id_} is {payload} after {init_dep} in {incarnation}, but {known} after {dep} in {where}")

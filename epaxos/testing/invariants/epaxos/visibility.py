@@ -9,7 +9,7 @@ from epaxos.engine.epochs.position import is_checkpoint
 from epaxos.ids import InstanceId, Vector
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.dependencies import depends
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Final, Invariant
 
 
@@ -25,7 +25,7 @@ class Visibility(Invariant):
         self._checkpoints: dict[InstanceId, Vector] = {}
         self._touching: dict[bytes, dict[InstanceId, bool]] = defaultdict(dict)
 
-    def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         if id_ in self._orders or payload is NOP or isinstance(order, int):
             return
         self._orders[id_] = order

@@ -8,7 +8,7 @@ from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import PreAccept
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -25,20 +25,22 @@ class Window(Invariant):
         self._in_flight: dict[ReplicaId, set[InstanceId]] = defaultdict(set)
         self._ran: set[tuple[ReplicaId, InstanceId]] = set()
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
-        if isinstance(message, PreAccept) and (life.replica, message.id) not in self._ran:
-            in_flight = self._in_flight[life.replica]
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
+        if isinstance(message, PreAccept) and (incarnation.replica, message.id) not in self._ran:
+            in_flight = self._in_flight[incarnation.replica]
             in_flight.add(message.id)
             if len(in_flight) > self.record.window:
-                raise self.no(f"{life} sends {message.id}, and of its own {sorted(in_flight)} have not run there")
+                raise self.no(
+                    f"{incarnation} sends {message.id}, and of its own {sorted(in_flight)} have not run there"
+                )
 
-    def resumed(self, life: Life, executed: Frontier) -> None:
-        ran = {id_ for id_ in self._in_flight[life.replica] if id_ in executed}
-        self._ran.update((life.replica, id_) for id_ in ran)
-        self._in_flight[life.replica] -= ran
+    def resumed(self, incarnation: Incarnation, executed: Frontier) -> None:
+        ran = {id_ for id_ in self._in_flight[incarnation.replica] if id_ in executed}
+        self._ran.update((incarnation.replica, id_) for id_ in ran)
+        self._in_flight[incarnation.replica] -= ran
 
-    def executed(self, life: Life, group: SccIds) -> None:
-        for id_ in group:
-            if id_.lane == life.replica:
-                self._ran.add((life.replica, id_))
-                self._in_flight[life.replica].discard(id_)
+    def executed(self, incarnation: Incarnation, scc: SccIds) -> None:
+        for id_ in scc:
+            if id_.lane == incarnation.replica:
+                self._ran.add((incarnation.replica, id_))
+                self._in_flight[incarnation.replica].discard(id_)

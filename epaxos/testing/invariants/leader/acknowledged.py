@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from epaxos.ids import ReplicaId
 from epaxos.protocols.leader.view import Holds, Leads
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -22,15 +22,17 @@ class Acknowledged(Invariant):
         self._upto: dict[tuple[ReplicaId, object], int] = defaultdict(int)
         """(follower, term) -> the last entry that it acknowledged."""
 
-    def holds(self, life: Life, note: Holds) -> None:
-        key = life.replica, note.term
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
+        key = incarnation.replica, note.term
         self._upto[key] = max(self._upto[key], note.upto)
 
-    def leads(self, life: Life, note: Leads) -> None:
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
         if replicas := self.record.replicas():
-            status = replicas[life.replica].protocol.status()
+            status = replicas[incarnation.replica].protocol.status()
             copies = status["copies"]
             assert isinstance(copies, list)
             for peer, index in enumerate(copies):
-                if peer != life.replica and index > self._upto[peer, status["term"]]:
-                    raise self.no(f"{life} counts entry {index} at replica {peer}, which has not acknowledged it")
+                if peer != incarnation.replica and index > self._upto[peer, status["term"]]:
+                    raise self.no(
+                        f"{incarnation} counts entry {index} at replica {peer}, which has not acknowledged it"
+                    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.protocols.leader.view import Leads
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -23,7 +23,7 @@ class LeaderCompleteness(Invariant):
         self._led_with: dict[int, dict[int, int]] = defaultdict(dict)
         """index -> term of the entry -> the highest term whose leader has that entry there."""
 
-    def leads(self, life: Life, note: Leads) -> None:
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
         for index, term in note.entries.items():
             leaders = self._led_with[index]
             leaders[term] = max(note.term, leaders.get(term, 0))

@@ -9,7 +9,7 @@ from epaxos.command import Batch, Payload
 from epaxos.ids import InstanceId
 from epaxos.protocols.interface import LogView, Order
 from epaxos.protocols.leader.view import Holds
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 from epaxos.testing.invariants.common.disks import DurableWords, OnDisks
 
@@ -41,11 +41,11 @@ class EntriesOnDisks(_OfEntries, OnDisks):
 class DurableEntries(_OfEntries, DurableWords):
     """An acknowledged entry is on disk, unless a later term has replaced it."""
 
-    def holds(self, life: Life, note: Holds) -> None:
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
         if note.is_certain and (replicas := self.record.replicas()):
-            disk = replicas[life.replica].disk
+            disk = replicas[incarnation.replica].disk
             if not self.is_stored(disk, note.upto) and self.view.stored_term(disk) <= note.term:
-                raise self.no(f"{life} acknowledges entry {note.upto}, which its disk does not hold")
+                raise self.no(f"{incarnation} acknowledges entry {note.upto}, which its disk does not hold")
 
 
 class OwnCopies(_OfEntries):
@@ -55,8 +55,8 @@ class OwnCopies(_OfEntries):
     reason = "A leader is one of the quorum that commits an entry, so its own copy has to survive a power cut."
     inside = True
 
-    def holds(self, life: Life, note: Holds) -> None:
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
         if replicas := self.record.replicas():
-            durable = replicas[life.replica].protocol.status()["durable"]
-            if isinstance(durable, int) and not self.is_stored(replicas[life.replica].disk, durable):
-                raise self.no(f"{life} counts its copy of entry {durable}, which its disk does not hold")
+            durable = replicas[incarnation.replica].protocol.status()["durable"]
+            if isinstance(durable, int) and not self.is_stored(replicas[incarnation.replica].disk, durable):
+                raise self.no(f"{incarnation} counts its copy of entry {durable}, which its disk does not hold")

@@ -7,7 +7,7 @@ from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import Order
 from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
-from epaxos.testing.checkers.record import Call, Life, Record
+from epaxos.testing.checkers.record import Call, Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -22,30 +22,35 @@ class FreshReads(Invariant):
     def __init__(self, record: Record) -> None:
         super().__init__(record)
         self._decided = 0
-        self._floors: dict[int, int] = {}
+        self._lower_bounds: dict[int, int] = {}
         """Call -> what was decided anywhere when it was made."""
         self._requests: dict[tuple[ReplicaId, int, int], int] = {}
         """(replica, incarnation, number) of a request for an index -> what was decided anywhere when it was first sent.
         """
 
-    def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
+    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         if isinstance(order, int):
             self._decided = max(self._decided, order)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """An index that is too old is wrong even if the replica that reads has executed more by then."""
         if isinstance(message, ReadIndex):
-            self._requests.setdefault((life.replica, message.incarnation, message.number), self._decided)
+            self._requests.setdefault((incarnation.replica, message.incarnation, message.number), self._decided)
         elif isinstance(message, ReadIndexOK):
             for peer in peers:
-                floor = self._requests.get((peer, message.incarnation, message.number), 0)
-                if message.index < floor:
-                    raise self.no(f"{life} lets replica {peer} read at {message.index}, and {floor} was decided before")
+                lower_bound = self._requests.get((peer, message.incarnation, message.number), 0)
+                if message.index < lower_bound:
+                    raise self.no(
+                        f"{incarnation} lets replica {peer} read at {message.index}, "
+                        f"and {lower_bound} was decided before"
+                    )
 
     def asked(self, call: Call) -> None:
-        self._floors[call.number] = self._decided
+        self._lower_bounds[call.number] = self._decided
 
     def replied(self, call: Call, executed: Frontier) -> None:
-        floor = self._floors.get(call.number, 0)  # it may be older than the epoch
-        if floor and sum(executed.watermark) < floor:
-            raise self.no(f"{call} is answered at {sum(executed.watermark)}, and {floor} was decided when it was made")
+        lower_bound = self._lower_bounds.get(call.number, 0)  # it may be older than the epoch
+        if lower_bound and sum(executed.watermark) < lower_bound:
+            raise self.no(
+                f"{call} is answered at {sum(executed.watermark)}, and {lower_bound} was decided when it was made"
+            )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.leader.messages import TimeoutNow
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -17,14 +17,18 @@ class Handovers(Invariant):
     inside = True
     messages = (TimeoutNow,)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         assert isinstance(message, TimeoutNow)
         replicas = self.record.replicas()
-        status = replicas[life.replica].protocol.status() if replicas else {}
+        status = replicas[incarnation.replica].protocol.status() if replicas else {}
         copies = status.get("copies")
         if isinstance(copies, list) and copies and status["term"] == message.term:
             needed = status.get("election_quorum", len(copies) // 2 + 1)
-            ready = 1 + sum(index >= copies[peers[0]] for peer, index in enumerate(copies) if peer != life.replica)
+            ready = 1 + sum(
+                index >= copies[peers[0]] for peer, index in enumerate(copies) if peer != incarnation.replica
+            )
             assert isinstance(needed, int)
             if ready < needed:
-                raise self.no(f"{life} hands over to replica {peers[0]}; {ready} have its log, and {needed} elect")
+                raise self.no(
+                    f"{incarnation} hands over to replica {peers[0]}; {ready} have its log, and {needed} elect"
+                )

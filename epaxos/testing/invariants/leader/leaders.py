@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from epaxos.protocols.leader.view import Leads
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -16,9 +16,9 @@ class OneLeader(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._leaders: dict[int, Life] = {}
+        self._leaders: dict[int, Incarnation] = {}
 
-    def leads(self, life: Life, note: Leads) -> None:
-        leader = self._leaders.setdefault(note.term, life)
-        if leader != life:
-            raise self.no(f"{life} leads term {note.term}, and so does {leader}")
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
+        leader = self._leaders.setdefault(note.term, incarnation)
+        if leader != incarnation:
+            raise self.no(f"{incarnation} leads term {note.term}, and so does {leader}")

@@ -11,7 +11,7 @@ from epaxos.protocols.leader.history import SYNCED_KEY
 from epaxos.protocols.leader.log import load_entry
 from epaxos.protocols.leader.view import Holds, Leads
 from epaxos.quorums import quorums
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -27,24 +27,27 @@ class KeptPromises(Invariant):
         self._promised: dict[ReplicaId, int] = defaultdict(int)
         self._promisers: dict[int, set[ReplicaId]] = defaultdict(set)
 
-    def promises(self, life: Life, term: int) -> None:
+    def promises(self, incarnation: Incarnation, term: int) -> None:
         """Take note that a replica reports its log to the owner of `term`."""
-        self._promised[life.replica] = max(self._promised[life.replica], term)
-        self._promisers[term].add(life.replica)
-        if (replicas := self.record.replicas()) and load_number(replicas[life.replica].disk, TERM_KEY) < term:
-            raise self.no(f"{life} promises term {term}, and its disk does not hold that")
+        self._promised[incarnation.replica] = max(self._promised[incarnation.replica], term)
+        self._promisers[term].add(incarnation.replica)
+        if (replicas := self.record.replicas()) and load_number(replicas[incarnation.replica].disk, TERM_KEY) < term:
+            raise self.no(f"{incarnation} promises term {term}, and its disk does not hold that")
 
-    def holds(self, life: Life, note: Holds) -> None:
-        if note.term < self._promised[life.replica]:
-            raise self.no(f"{life} acknowledges in term {note.term}, and has promised {self._promised[life.replica]}")
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
+        if note.term < self._promised[incarnation.replica]:
+            raise self.no(
+                f"{incarnation} acknowledges in term {note.term}, "
+                f"and has promised {self._promised[incarnation.replica]}"
+            )
 
-    def leads(self, life: Life, note: Leads) -> None:
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
         if n := len(self.record.replicas()):
-            if life.replica != ballot_owner(note.term, n):
-                raise self.no(f"{life} leads term {note.term}, which is not its own")
+            if incarnation.replica != ballot_owner(note.term, n):
+                raise self.no(f"{incarnation} leads term {note.term}, which is not its own")
             if len(self._promisers[note.term]) + 1 < quorums(n).majority:
                 raise self.no(
-                    f"{life} leads term {note.term} with the promises of {sorted(self._promisers[note.term])}"
+                    f"{incarnation} leads term {note.term} with the promises of {sorted(self._promisers[note.term])}"
                 )
 
 
@@ -60,14 +63,14 @@ class WholeHistory(Invariant):
         self.inherited: dict[int, int] = {}
         """term -> the end of the log that its leader took over."""
 
-    def says_synced(self, life: Life, term: int) -> None:
+    def says_synced(self, incarnation: Incarnation, term: int) -> None:
         """Take note that a replica asks to be counted in `term`."""
-        if (replicas := self.record.replicas()) and load_number(replicas[life.replica].disk, SYNCED_KEY) < term:
-            raise self.no(f"{life} says that it is synced with term {term}, and its disk does not hold that")
+        if (replicas := self.record.replicas()) and load_number(replicas[incarnation.replica].disk, SYNCED_KEY) < term:
+            raise self.no(f"{incarnation} says that it is synced with term {term}, and its disk does not hold that")
 
-    def holds(self, life: Life, note: Holds) -> None:
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
         if replicas := self.record.replicas():
-            disk, end = replicas[life.replica].disk, self.inherited.get(note.term, 0)
+            disk, end = replicas[incarnation.replica].disk, self.inherited.get(note.term, 0)
             is_synced = load_number(disk, SYNCED_KEY) == load_number(disk, TERM_KEY) == note.term
             if is_synced and end > load_base(disk).behind and load_entry(disk, end) is None:
-                raise self.no(f"the disk of {life} is synced with term {note.term}, and lacks its entry {end}")
+                raise self.no(f"the disk of {incarnation} is synced with term {note.term}, and lacks its entry {end}")

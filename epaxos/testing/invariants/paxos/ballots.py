@@ -9,7 +9,7 @@ from epaxos.ids import Ballot, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.leader.view import Leads
 from epaxos.protocols.paxos.messages import Accept, Promise
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 from epaxos.testing.invariants.leader.promises import KeptPromises
 
@@ -19,9 +19,9 @@ class PromisedBallots(KeptPromises):
 
     messages = (Promise,)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         assert isinstance(message, Promise)
-        self.promises(life, message.ballot)
+        self.promises(incarnation, message.ballot)
 
 
 class SafeValues(Invariant):
@@ -38,13 +38,13 @@ class SafeValues(Invariant):
         self._chosen: dict[Ballot, int] = defaultdict(int)
         """ballot -> the commit index of its leader."""
 
-    def leads(self, life: Life, note: Leads) -> None:
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
         self._chosen[note.term] = max(self._chosen[note.term], note.commits)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         assert isinstance(message, Accept)
         for ballot, payload in self._proposed[message.slot].items():
             binds = ballot == message.ballot or (ballot < message.ballot and message.slot <= self._chosen[ballot])
             if binds and payload != message.payload:
-                raise self.no(f"{life} sends {message}, and ballot {ballot} has {payload} there")
+                raise self.no(f"{incarnation} sends {message}, and ballot {ballot} has {payload} there")
         self._proposed[message.slot][message.ballot] = message.payload

@@ -7,7 +7,7 @@ from epaxos.messages import Message
 from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
 from epaxos.protocols.raft.state import load_term
 from epaxos.quorums import quorums
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 from epaxos.testing.invariants.common.disks import DurableWords
 
@@ -22,35 +22,37 @@ class OneVote(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._votes: dict[tuple[ReplicaId, int], tuple[ReplicaId, Life]] = {}
+        self._votes: dict[tuple[ReplicaId, int], tuple[ReplicaId, Incarnation]] = {}
         self._replicas = 0
-        self._leaders: set[tuple[Life, int]] = set()
+        self._leaders: set[tuple[Incarnation, int]] = set()
         """The replicas that are known to have been elected."""
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, AppendEntries):
-            self._elected(life, message.term)
+            self._elected(incarnation, message.term)
         elif isinstance(message, RequestVote) and not message.pre:
             self._replicas = len(peers) + 1
-            self._vote(life, message.term, life.replica)
+            self._vote(incarnation, message.term, incarnation.replica)
         elif isinstance(message, Vote) and message.granted and not message.pre:
             for peer in peers:
-                self._vote(life, message.term, peer)
+                self._vote(incarnation, message.term, peer)
 
-    def _vote(self, life: Life, term: int, candidate: ReplicaId) -> None:
-        known, where = self._votes.setdefault((life.replica, term), (candidate, life))
+    def _vote(self, incarnation: Incarnation, term: int, candidate: ReplicaId) -> None:
+        known, where = self._votes.setdefault((incarnation.replica, term), (candidate, incarnation))
         if known != candidate:
-            raise self.no(f"{life} votes for {candidate} in term {term}, but {where} voted for {known}")
+            raise self.no(f"{incarnation} votes for {candidate} in term {term}, but {where} voted for {known}")
 
-    def _elected(self, life: Life, term: int) -> None:
-        if (life, term) in self._leaders:
+    def _elected(self, incarnation: Incarnation, term: int) -> None:
+        if (incarnation, term) in self._leaders:
             return
         voters = [
-            voter for (voter, of), (candidate, _) in self._votes.items() if of == term and candidate == life.replica
+            voter
+            for (voter, of), (candidate, _) in self._votes.items()
+            if of == term and candidate == incarnation.replica
         ]
         if len(voters) < quorums(self._replicas).majority:
-            raise self.no(f"{life} leads term {term} with the votes of {sorted(voters)}")
-        self._leaders.add((life, term))
+            raise self.no(f"{incarnation} leads term {term} with the votes of {sorted(voters)}")
+        self._leaders.add((incarnation, term))
 
 
 class DurableVotes(DurableWords):
@@ -58,8 +60,8 @@ class DurableVotes(DurableWords):
 
     messages = (Vote,)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, Vote) and message.granted and not message.pre and (replicas := self.record.replicas()):
-            term, vote = load_term(replicas[life.replica].disk)
+            term, vote = load_term(replicas[incarnation.replica].disk)
             if peers and term <= message.term and (term, vote) != (message.term, *peers):
-                raise self.no(f"{life} sends {message}, and its disk does not hold that vote")
+                raise self.no(f"{incarnation} sends {message}, and its disk does not hold that vote")

@@ -9,7 +9,7 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import Order
 from epaxos.protocols.raft.messages import AppendEntries
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -23,25 +23,25 @@ class OwnTerm(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._leads: dict[Life, int] = {}
-        self._logs: dict[Life, dict[int, int]] = defaultdict(dict)
+        self._leads: dict[Incarnation, int] = {}
+        self._logs: dict[Incarnation, dict[int, int]] = defaultdict(dict)
         """For each life, the terms of the entries that it sent while it led."""
-        self._first: dict[int, tuple[Life, int]] = {}
+        self._first: dict[int, tuple[Incarnation, int]] = {}
         """index -> (life that decided it first, the term that it led then)."""
 
-    def decided(self, life: Life, id_: InstanceId, payload: Payload, order: Order) -> None:
-        if isinstance(order, int) and life in self._leads:
-            self._first.setdefault(order, (life, self._leads[life]))
+    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
+        if isinstance(order, int) and incarnation in self._leads:
+            self._first.setdefault(order, (incarnation, self._leads[incarnation]))
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if not isinstance(message, AppendEntries):
             return
-        self._leads[life] = message.term
-        log = self._logs[life]
+        self._leads[incarnation] = message.term
+        log = self._logs[incarnation]
         log[message.prev_index] = message.prev_term
         if message.payload is not None:
             log[message.prev_index + 1] = message.entry_term
-        first, led = self._first.get(message.commit, (life, 0))
+        first, led = self._first.get(message.commit, (incarnation, 0))
         term = log.get(message.commit, led)
-        if first == life and led == message.term and term != led:
-            raise self.no(f"{life} commits entry {message.commit}, which is of term {term}, in term {led}")
+        if first == incarnation and led == message.term and term != led:
+            raise self.no(f"{incarnation} commits entry {message.commit}, which is of term {term}, in term {led}")

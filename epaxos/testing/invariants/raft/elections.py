@@ -8,7 +8,7 @@ from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.raft.messages import RequestVote, Vote
 from epaxos.quorums import quorums
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
@@ -24,11 +24,11 @@ class Elections(Invariant):
         super().__init__(record)
         self._willing: dict[tuple[ReplicaId, int], set[ReplicaId]] = defaultdict(set)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, Vote) and message.granted and message.pre:
             for peer in peers:
-                self._willing[peer, message.term].add(life.replica)
+                self._willing[peer, message.term].add(incarnation.replica)
         elif isinstance(message, RequestVote) and not message.pre and not message.transfer:
-            willing = self._willing[life.replica, message.term]
+            willing = self._willing[incarnation.replica, message.term]
             if len(willing) + 1 < quorums(len(peers) + 1).majority:
-                raise self.no(f"{life} begins term {message.term}, and only {sorted(willing)} would have it")
+                raise self.no(f"{incarnation} begins term {message.term}, and only {sorted(willing)} would have it")

@@ -19,7 +19,7 @@ from epaxos.protocols.vr.messages import (
     StartView,
     StartViewChange,
 )
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 from epaxos.testing.invariants.leader.promises import KeptPromises, WholeHistory
 
@@ -29,9 +29,9 @@ class LeftViews(KeptPromises):
 
     messages = (DoViewChange,)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         assert isinstance(message, DoViewChange)
-        self.promises(life, message.view)
+        self.promises(incarnation, message.view)
 
 
 class NormalViews(WholeHistory):
@@ -39,11 +39,11 @@ class NormalViews(WholeHistory):
 
     messages = (StartView, PrepareOK)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, StartView):
             self.inherited.setdefault(message.view, message.op)
         elif isinstance(message, PrepareOK):
-            self.says_synced(life, message.view)
+            self.says_synced(incarnation, message.view)
 
 
 class UncutLogs(Invariant):
@@ -59,16 +59,16 @@ class UncutLogs(Invariant):
         self._commits: dict[int, int] = defaultdict(int)
         self._acknowledged: dict[ReplicaId, PrepareOK] = {}
 
-    def leads(self, life: Life, note: Leads) -> None:
+    def leads(self, incarnation: Incarnation, note: Leads) -> None:
         self._commits[note.term] = max(self._commits[note.term], note.commits)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, PrepareOK):
-            self._acknowledged[life.replica] = message
-        elif (last := self._acknowledged.get(life.replica)) and (replicas := self.record.replicas()):
-            disk, op = replicas[life.replica].disk, min(last.op, self._commits[last.view])
+            self._acknowledged[incarnation.replica] = message
+        elif (last := self._acknowledged.get(incarnation.replica)) and (replicas := self.record.replicas()):
+            disk, op = replicas[incarnation.replica].disk, min(last.op, self._commits[last.view])
             if op > load_base(disk).behind and load_entry(disk, op) is None:
-                raise self.no(f"{life} sends {message}, and has dropped the committed operation {op}")
+                raise self.no(f"{incarnation} sends {message}, and has dropped the committed operation {op}")
 
 
 class FreshRecoveries(Invariant):
@@ -81,17 +81,17 @@ class FreshRecoveries(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._nonces: dict[Life, int] = {}
+        self._nonces: dict[Incarnation, int] = {}
         self._answered: set[tuple[ReplicaId, int]] = set()
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, Recovery):
-            self._nonces[life] = message.nonce
+            self._nonces[incarnation] = message.nonce
         elif isinstance(message, RecoveryResponse):
             self._answered.update((peer, message.nonce) for peer in peers if message.primary)
         elif isinstance(message, StartViewChange) and message.begun:
-            self._nonces.pop(life, None)
+            self._nonces.pop(incarnation, None)
 
-    def holds(self, life: Life, note: Holds) -> None:
-        if life in self._nonces and (life.replica, self._nonces[life]) not in self._answered:
-            raise self.no(f"{life} follows view {note.term}, and no primary has answered its nonce")
+    def holds(self, incarnation: Incarnation, note: Holds) -> None:
+        if incarnation in self._nonces and (incarnation.replica, self._nonces[incarnation]) not in self._answered:
+            raise self.no(f"{incarnation} follows view {note.term}, and no primary has answered its nonce")

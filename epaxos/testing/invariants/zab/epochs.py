@@ -7,7 +7,7 @@ from collections import defaultdict
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.zab.messages import AckEpoch, AckNewLeader, NewLeader, Proposal
-from epaxos.testing.checkers.record import Life, Record
+from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 from epaxos.testing.invariants.leader.promises import KeptPromises, WholeHistory
 
@@ -17,9 +17,9 @@ class AcceptedEpochs(KeptPromises):
 
     messages = (AckEpoch,)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         assert isinstance(message, AckEpoch)
-        self.promises(life, message.epoch)
+        self.promises(incarnation, message.epoch)
 
 
 class CurrentEpochs(WholeHistory):
@@ -27,11 +27,11 @@ class CurrentEpochs(WholeHistory):
 
     messages = (NewLeader, AckNewLeader)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, NewLeader):
             self.inherited[message.epoch] = message.counter
         elif isinstance(message, AckNewLeader):
-            self.says_synced(life, message.epoch)
+            self.says_synced(incarnation, message.epoch)
 
 
 class PrimaryOrder(Invariant):
@@ -47,12 +47,12 @@ class PrimaryOrder(Invariant):
         self._inherited: dict[int, int] = defaultdict(int)
         self._synced: dict[int, set[ReplicaId]] = defaultdict(set)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, NewLeader):
             self._inherited[message.epoch] = message.counter
         elif isinstance(message, AckNewLeader):
-            self._synced[message.epoch].add(life.replica)
+            self._synced[message.epoch].add(incarnation.replica)
         elif isinstance(message, Proposal) and message.zxid_epoch == message.epoch:
             is_synced = 2 * (len(self._synced[message.epoch]) + 1) > len(self.record.replicas())
             if not is_synced or message.commit < self._inherited[message.epoch]:
-                raise self.no(f"{life} sends {message} before its initial history is committed")
+                raise self.no(f"{incarnation} sends {message} before its initial history is committed")

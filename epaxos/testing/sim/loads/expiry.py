@@ -13,7 +13,7 @@ from typing import Any, Final as FinalName
 
 from epaxos.command import READ, Entry
 from epaxos.kv.commands.expiry import SET_FORM
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
 from epaxos.machines.interface import BatchMachine
@@ -47,7 +47,7 @@ class _Source:
             return self._mget(key) if chance(self._rng, 0.3) else self._get(key)
         tag = self._tag()
         form = SET_FORM.pack(0, 0, log_between(self._rng, *_LIFETIME_MS))
-        command = (Entry(Op.SETEX, 0, key, pack_words((tag, form))),)
+        command = (Entry(Op.SETEX, 0, key, pack_args((tag, form))),)
         return Form(command, "set", (Part(key, "set", tag),), pure=False)
 
     def survey(self) -> Form:

@@ -12,7 +12,7 @@ from typing import Final as FinalName
 
 from epaxos.client.lock import RELEASE, TOKEN_SUFFIX
 from epaxos.command import READ, Entry
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.fencing import TAKE
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
@@ -56,7 +56,7 @@ class _Source:
 
     def _script(self, source: str, keys: tuple[bytes, ...], holder: bytes, verb: str, *more: bytes) -> Form:
         """Return a script with these arguments. No two commands are equal."""
-        payload = pack_words((source.encode(), b"%d" % len(keys), *keys, holder, *more))
+        payload = pack_args((source.encode(), b"%d" % len(keys), *keys, holder, *more))
         command = tuple(Entry(Op.EVAL, 0, key, b"" if i else payload) for i, key in enumerate(keys))
         return Form(command, verb, (Part(_LOCK, verb, holder),), pure=False)
 

@@ -6,8 +6,8 @@ from typing import Final
 
 from epaxos.engine.submission import StaleRead
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import encode_run
-from epaxos.testing.checkers.record import Call, Life
+from epaxos.packing import pack_commands
+from epaxos.testing.checkers.record import Call, Incarnation
 from epaxos.testing.sim.faults import MEMBERS
 from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients, Commands
@@ -41,14 +41,22 @@ class StaleReader:
         reads = [call for call in world.record.calls if call.form.pure]
         if up and reads:
             node, form = pick(self._rng, up), pick(self._rng, reads).form
-            busy = [call.stream for call in world.record.calls if call.life == node.life and call.returned is None]
-            stream = pick(self._rng, busy) if busy and chance(self._rng, 0.5) else self._clients.new_stream()
-            reader = _Reader(self._clients, node, Call(len(world.record.calls), node.life, stream, form, 0))
-            run, deadline_us = (
-                encode_run(self._clients.secret, [form.command]),
+            busy = [
+                call.connection_id
+                for call in world.record.calls
+                if call.incarnation == node.incarnation and call.returned is None
+            ]
+            connection_id = (
+                pick(self._rng, busy) if busy and chance(self._rng, 0.5) else self._clients.new_connection_id()
+            )
+            reader = _Reader(
+                self._clients, node, Call(len(world.record.calls), node.incarnation, connection_id, form, 0)
+            )
+            packed, deadline_us = (
+                pack_commands(self._clients.secret, [form.command]),
                 node.mono_us(world.now_us + _TIMEOUT_US),
             )
-            node.put(StaleRead(reader, stream, run, 1, deadline_us, reader.aged))
+            node.put(StaleRead(reader, connection_id, packed, 1, deadline_us, reader.aged))
         self._later()
 
 
@@ -76,7 +84,7 @@ class _Reader:
         drift = 2 * (ppm[node.me] - min(ppm)) if MEMBERS in world.swarm.kinds else 0  # a source's clock counts a part
         since_us = node.when(node.mono_us(world.now_us) - age_ms * (1_000_000 + drift) // 1_000)
         for hook in world.watch.read_here:
-            hook(node.life, since_us)
+            hook(node.incarnation, since_us)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """As `Waiter.fail`."""
@@ -97,13 +105,13 @@ class Poller:
         if call.form.pure or not self._left or not chance(rng, 0.4):
             return
         self._left -= 1
-        node, stream = pick(rng, world.nodes), self._clients.new_stream()
-        delay_us = max(world.swarm.delay_us[call.life.replica])
+        node, connection_id = pick(rng, world.nodes), self._clients.new_connection_id()
+        delay_us = max(world.swarm.delay_us[call.incarnation.replica])
         at_us = between(rng, 0, 3 * delay_us)
         for _ in range(_READS):
-            world.after(at_us, self._read, node, node.life, stream, call.form.parts[0].key)
+            world.after(at_us, self._read, node, node.incarnation, connection_id, call.form.parts[0].key)
             at_us += between(rng, 0, delay_us // 2)
 
-    def _read(self, node: Node, life: Life, stream: int, key: bytes) -> None:
-        if self._clients.left and node.up and node.life == life and node.serves:
-            self._clients.visit(node, stream, self._commands.get(key))
+    def _read(self, node: Node, incarnation: Incarnation, connection_id: int, key: bytes) -> None:
+        if self._clients.left and node.up and node.incarnation == incarnation and node.serves:
+            self._clients.visit(node, connection_id, self._commands.get(key))

@@ -13,9 +13,9 @@ from typing import Final
 from epaxos.command import writing
 from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import encode_run
-from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, end_run, open_run, stamped
-from epaxos.testing.checkers.record import Call, Life, Outcome, Violation
+from epaxos.packing import pack_commands
+from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, pack_end, pack_open, stamped
+from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Violation
 from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
@@ -30,9 +30,9 @@ _CLOSES: Final = 0.15
 class Copy:
     """The waiter of one copy of one command."""
 
-    def __init__(self, order: Order | _Opening | _Closing, life: Life) -> None:
+    def __init__(self, order: Order | _Opening | _Closing, incarnation: Incarnation) -> None:
         self._order = order
-        self.life = life
+        self.incarnation = incarnation
         self._over = False
 
     @property
@@ -51,7 +51,7 @@ class Copy:
         if not self._over:
             self._over = True
             if isinstance(self._order, Order) and isinstance(error, Rejected) and error.reason == "out_of_order":
-                self._order.check_refusal(self.life)
+                self._order.check_refusal(self.incarnation)
             self._order.failed(error)
 
     def lose(self) -> None:
@@ -69,7 +69,7 @@ class Order:
         self.call = call
         # As in the gateway. Without clocks no key ends, and the commands stay as they are.
         command = writing(call.form.command) if client.clients.world.tells_clocks else call.form.command
-        self._run = encode_run(client.clients.secret, [stamped(command, stamp)])
+        self._run = pack_commands(client.clients.secret, [stamped(command, stamp)])
         self._doubtful = False
         """True if some copy may have been applied, or may still be."""
         self._copies = 0
@@ -83,7 +83,7 @@ class Order:
             self._client.later(self.send)
             return
         self._copies += 1
-        self._client.submit(node, Copy(self, node.life), self._run)
+        self._client.submit(node, Copy(self, node.incarnation), self._run)
         if chance(self._client.rng, _HEDGES):
             self._client.later(self.send)
 
@@ -96,14 +96,16 @@ class Order:
         elif call.outcome is Outcome.OPEN:
             self._settle(Outcome.DONE, data)
 
-    def check_refusal(self, life: Life) -> None:
+    def check_refusal(self, incarnation: Incarnation) -> None:
         """Check that a replica that refuses a copy as out of order has not executed the command. Raises Violation.
 
         The newest batch is left out: a later copy in it may have taken effect.
         """
-        log = self._client.clients.world.record.logs[life]
+        log = self._client.clients.world.record.logs[incarnation]
         if any(self.call.form.command in applied.commands for applied in log[:-1]):
-            raise Violation("at_most_once", f"{self.call} has run in {life}, which refuses a copy as out of order")
+            raise Violation(
+                "at_most_once", f"{self.call} has run in {incarnation}, which refuses a copy as out of order"
+            )
 
     def failed(self, error: Rejected | Unknown) -> None:
         """Take a copy's outcome without a result. Others may be in flight, or may have been applied."""
@@ -136,7 +138,7 @@ class SessionClient:
         self._fifo = chance(self.rng, 0.3)
         self._depth = between(self.rng, 1, 6)
         self._session: SessionId | None = None
-        self._stream = 0
+        self._connection_id = 0
         self._numbers = Numbers()
         self._open: list[Order] = []
         self._copies: list[Copy] = []
@@ -153,16 +155,16 @@ class SessionClient:
         up = [node for node in self.clients.world.nodes if node.serves]
         return pick(self.rng, up) if up else None
 
-    def submit(self, node: Node, copy: Copy, run: bytes) -> None:
+    def submit(self, node: Node, copy: Copy, packed: bytes) -> None:
         """Submit a run of one command to a replica, on a connection of its own."""
         self._copies.append(copy)
         deadline_us = self.clients.world.now_us + self.clients.draw_deadline_us()
-        node.put(Submit(copy, self.clients.new_stream(), run, 1, node.mono_us(deadline_us)))
+        node.put(Submit(copy, self.clients.new_connection_id(), packed, 1, node.mono_us(deadline_us)))
 
-    def lose(self, life: Life) -> None:
+    def lose(self, incarnation: Incarnation) -> None:
         """Report the copies at a replica that died."""
-        lost = [copy for copy in self._copies if copy.life == life]
-        self._copies = [copy for copy in self._copies if copy.life != life]
+        lost = [copy for copy in self._copies if copy.incarnation == incarnation]
+        self._copies = [copy for copy in self._copies if copy.incarnation != incarnation]
         for copy in lost:
             copy.lose()
 
@@ -177,13 +179,15 @@ class SessionClient:
             return
         session = node.engine.new_session()
         self.submit(
-            node, Copy(_Opening(self, session), node.life), open_run(self.clients.secret, session, fifo=self._fifo)
+            node,
+            Copy(_Opening(self, session), node.incarnation),
+            pack_open(self.clients.secret, session, fifo=self._fifo),
         )
 
     def opened(self, session: SessionId) -> None:
         """Take note that the session is open."""
         self._session = session
-        self._stream = self.clients.new_stream()
+        self._connection_id = self.clients.new_connection_id()
         self._numbers = Numbers()
         self.later(self._issue)
 
@@ -220,9 +224,9 @@ class SessionClient:
             return
         if node is not None and len(self._open) < self._depth:
             number = self._numbers.take()
-            stream = self._stream if self._fifo else self.clients.new_stream()
-            call = self.clients.new_call(node, stream, pure=self._fifo)
-            order = Order(self, session, Stamp(session, number, self._numbers.floor, self._fifo), call)
+            connection_id = self._connection_id if self._fifo else self.clients.new_connection_id()
+            call = self.clients.new_call(node, connection_id, pure=self._fifo)
+            order = Order(self, session, Stamp(session, number, self._numbers.low_watermark, self._fifo), call)
             self._open.append(order)
             order.send()
         self.later(self._issue)
@@ -266,7 +270,7 @@ class _Closing:
         if node is None:
             self._client.later(self.send)
         else:
-            self._client.submit(node, Copy(self, node.life), end_run([Ended(self._session, None)]))
+            self._client.submit(node, Copy(self, node.incarnation), pack_end([Ended(self._session, None)]))
 
     def replied(self, data: bytes) -> None:
         """The session has ended."""

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, Final as FinalName
 
 from epaxos.command import READ, Entry
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import INCREMENT, Op
 from epaxos.kv.machine import Kv
@@ -61,7 +61,7 @@ class _Attempts:
         key = self.keys[chance(self.rng, 0.2)]
         attempt = _Attempt(key, self._tag())
         self.under_way[attempt.watcher] = attempt
-        command = (Entry(Op.WATCH, 0, key, pack_words([attempt.watcher])),)
+        command = (Entry(Op.WATCH, 0, key, pack_args([attempt.watcher])),)
         return Form(command, "watch", (Part(key, "watch", attempt.watcher),), pure=False)
 
     def survey(self) -> Form:

@@ -16,8 +16,8 @@ from epaxos.engine.submission import Cancel, Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, Op
-from epaxos.packing import encode_run
-from epaxos.testing.checkers.record import Call, Form, Life, Outcome, Part, Violation
+from epaxos.packing import pack_commands
+from epaxos.testing.checkers.record import Call, Form, Incarnation, Outcome, Part, Violation
 from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.faults import HOT_KEY
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
@@ -194,9 +194,9 @@ class Commands:
 class Asker:
     """The waiter of one run."""
 
-    def __init__(self, clients: Clients, stream: Stream | None, calls: list[Call]) -> None:
+    def __init__(self, clients: Clients, connection: Connection | None, calls: list[Call]) -> None:
         self._clients = clients
-        self._stream = stream
+        self._connection = connection
         self.calls = calls
         self._lost: set[int] = set()
         """The numbers of the calls whose outcomes are ignored."""
@@ -212,7 +212,7 @@ class Asker:
         for call, reply in zip(self.calls[first : first + count], replies, strict=True):
             if call.number in self._lost:
                 continue
-            node = world.nodes[call.life.replica]
+            node = world.nodes[call.incarnation.replica]
             for hook in world.epochs[node.engine.epoch].watch.replied:
                 hook(call, node.executor.executed())
             self._clients.close(call, Outcome.DONE, reply)
@@ -236,18 +236,18 @@ class Asker:
         self._next()
 
     def _next(self) -> None:
-        if self._stream is not None and all(call.outcome is not Outcome.OPEN for call in self.calls):
-            self._stream.finished(self)
+        if self._connection is not None and all(call.outcome is not Outcome.OPEN for call in self.calls):
+            self._connection.finished(self)
 
 
-class Stream:
+class Connection:
     """One connection: commands in order, with up to `depth` runs in flight."""
 
     def __init__(self, clients: Clients, node: Node, number: int) -> None:
         rng = clients.rng
         self._clients = clients
         self._node = node
-        self._life = node.life
+        self._incarnation = node.incarnation
         self.number = number
         self._depth = between(rng, 1, 4)
         self._open: list[Asker] = []
@@ -258,14 +258,14 @@ class Stream:
         self._clients.world.after(think_us, self._issue)
 
     def _issue(self) -> None:
-        if self._node.life != self._life or not self._node.up:
+        if self._node.incarnation != self._incarnation or not self._node.up:
             return
         clients = self._clients
         if clients.left and not self._node.serves:
             clients.world.after(_PROMOTION_US, self._issue)
             return
         while len(self._open) < self._depth and clients.left:
-            asker = clients.ask(self._node, self.number, self, clients.draw_run())
+            asker = clients.ask(self._node, self.number, self, clients.draw_packed())
             self._open.append(asker)
             if not chance(clients.rng, 0.5):
                 break
@@ -303,13 +303,13 @@ class Clients:
             self.think_us = fault_us * world.n * self._streams_each // self.total
             if isinstance(self.commands, Commands):  # the other sources have few keys anyway
                 self.commands.heat()
-        self._run_max = min(pick(rng, (1, 1, 3)), batch_commands, self.commands.run_max)
+        self._commands_max = min(pick(rng, (1, 1, 3)), batch_commands, self.commands.run_max)
         self.deadlines_us = (50_000, 20_000_000)
         """The shortest and the longest deadline of a command."""
         self._deadline_rng = forks["workload.deadlines"]
         self._cancels = pick(rng, (0.0, 0.0, 0.05, 0.2))
-        self._streams: dict[Life, list[Stream]] = {}
-        self._visitors: dict[Life, list[Asker]] = {}
+        self._connections: dict[Incarnation, list[Connection]] = {}
+        self._visitors: dict[Incarnation, list[Asker]] = {}
         self._numbers = 0
         self.open = 0
         self.replies = 0
@@ -323,36 +323,38 @@ class Clients:
 
     def arrive(self, node: Node) -> None:
         """Connect clients to a replica that starts a life."""
-        self._streams[node.life] = [Stream(self, node, self.new_stream()) for _ in range(self._streams_each)]
+        self._connections[node.incarnation] = [
+            Connection(self, node, self.new_connection_id()) for _ in range(self._streams_each)
+        ]
 
-    def new_stream(self) -> int:
+    def new_connection_id(self) -> int:
         """Return the number of a new connection."""
         self._numbers += 1
         return self._numbers
 
-    def lose(self, life: Life) -> None:
+    def lose(self, incarnation: Incarnation) -> None:
         """Report a life that is over to its clients."""
-        for stream in self._streams.pop(life, ()):
-            stream.lost()
-        for asker in self._visitors.pop(life, ()):
+        for connection in self._connections.pop(incarnation, ()):
+            connection.lost()
+        for asker in self._visitors.pop(incarnation, ()):
             asker.lose()
 
-    def draw_run(self) -> list[Form]:
+    def draw_packed(self) -> list[Form]:
         """Return the commands of the next run."""
-        count = min(between(self.rng, 1, self._run_max), self.left)
+        count = min(between(self.rng, 1, self._commands_max), self.left)
         self.left -= count
         return [self.commands.next() for _ in range(count)]
 
-    def visit(self, node: Node, stream: int = 0, form: Form | None = None) -> None:
+    def visit(self, node: Node, connection_id: int = 0, form: Form | None = None) -> None:
         """Submit one additional command to a replica that is up: by default any command, from a new client."""
         if node.up and self.total:
             self.total += 1
-            asker = self.ask(node, stream or self.new_stream(), None, [form or self.commands.next()])
-            self._visitors.setdefault(node.life, []).append(asker)
+            asker = self.ask(node, connection_id or self.new_connection_id(), None, [form or self.commands.next()])
+            self._visitors.setdefault(node.incarnation, []).append(asker)
 
     def survey(self, node: Node, deadline_us: int) -> None:
         """Read everything at this replica, on a stream of its own."""
-        self.ask(node, self.new_stream(), None, [self.commands.survey()], deadline_us)
+        self.ask(node, self.new_connection_id(), None, [self.commands.survey()], deadline_us)
 
     # -- the calls
 
@@ -361,38 +363,47 @@ class Clients:
         return log_between(self._deadline_rng, *self.deadlines_us)
 
     def ask(
-        self, node: Node, stream: int, owner: Stream | None, forms: list[Form], deadline_us: int | None = None
+        self,
+        node: Node,
+        connection_id: int,
+        owner: Connection | None,
+        forms: list[Form],
+        deadline_us: int | None = None,
     ) -> Asker:
         """Submit a run to a replica."""
-        calls = [self._call(node, stream, form) for form in forms]
+        calls = [self._call(node, connection_id, form) for form in forms]
         for hook in self.world.watch.asked:
             for call in calls:
                 hook(call)
         asker = Asker(self, owner, calls)
-        run = encode_run(SECRET, [form.command for form in forms])
+        packed = pack_commands(SECRET, [form.command for form in forms])
         deadline = node.mono_us(self.world.now_us + (deadline_us or self.draw_deadline_us()))
-        node.put(Submit(asker, stream, run, len(calls), deadline))
+        node.put(Submit(asker, connection_id, packed, len(calls), deadline))
         if owner is not None and chance(self.rng, self._cancels):
             self.world.after(log_between(self.rng, 10, 200_000), lambda: self._cancel(node, asker))
         return asker
 
-    def new_call(self, node: Node, stream: int, *, pure: bool) -> Call:
+    def new_call(self, node: Node, connection_id: int, *, pure: bool) -> Call:
         """Return one more command for a client that submits it itself. One that only reads is returned if `pure` allows
         it."""
         self.left -= 1
         form = self.commands.next()
         while form.pure and not pure:
             form = self.commands.next()
-        return self._call(node, stream, form)
+        return self._call(node, connection_id, form)
 
-    def _call(self, node: Node, stream: int, form: Form) -> Call:
-        call = Call(len(self.world.record.calls), node.life, stream, form, self.world.tick())
+    def _call(self, node: Node, connection_id: int, form: Form) -> Call:
+        call = Call(len(self.world.record.calls), node.incarnation, connection_id, form, self.world.tick())
         self.world.record.calls.append(call)
         self.open += 1
         return call
 
     def _cancel(self, node: Node, asker: Asker) -> None:
-        if node.up and node.life == asker.calls[0].life and any(c.outcome is Outcome.OPEN for c in asker.calls):
+        if (
+            node.up
+            and node.incarnation == asker.calls[0].incarnation
+            and any(c.outcome is Outcome.OPEN for c in asker.calls)
+        ):
             only = 1 if len(asker.calls) > 1 and asker.calls[0].number % 3 else None  # as a task leaves its pool
             node.put(Cancel(asker, only))
             asker.lose(only)

@@ -8,32 +8,32 @@ from libc.string cimport memcpy
 from layout cimport load_u32, store_u32
 
 
-def pack_words(words):
-    """See `operations.py_pack_words`."""
-    cdef list listed = [each if type(each) is bytes else bytes(memoryview(each)) for each in words]
+def pack_args(args):
+    """See `operations.py_pack_args`."""
+    cdef list listed = [each if type(each) is bytes else bytes(memoryview(each)) for each in args]
     cdef Py_ssize_t size = 0
-    cdef bytes word
-    for word in listed:
-        size += 4 + len(word)
+    cdef bytes arg
+    for arg in listed:
+        size += 4 + len(arg)
     cdef bytes packed = PyBytes_FromStringAndSize(NULL, size)
     cdef unsigned char *to = <unsigned char *>PyBytes_AS_STRING(packed)
-    for word in listed:
-        store_u32(to, <uint32_t>len(word))
-        memcpy(to + 4, PyBytes_AS_STRING(word), len(word))
-        to += 4 + len(word)
+    for arg in listed:
+        store_u32(to, <uint32_t>len(arg))
+        memcpy(to + 4, PyBytes_AS_STRING(arg), len(arg))
+        to += 4 + len(arg)
     return packed
 
 
-def unpack_words(bytes packed not None):
-    """See `operations.py_unpack_words`."""
+def unpack_args(bytes packed not None):
+    """See `operations.py_unpack_args`."""
     cdef const unsigned char *at = packed
     cdef size_t left = len(packed), size
-    cdef list words = []
+    cdef list args = []
     while left:
         if left < 4 or load_u32(at) > left - 4:
             return None
         size = load_u32(at)
-        words.append(PyBytes_FromStringAndSize(<const char *>at + 4, size))
+        args.append(PyBytes_FromStringAndSize(<const char *>at + 4, size))
         at += 4 + size
         left -= 4 + size
-    return words
+    return args

@@ -7,13 +7,13 @@ from itertools import permutations
 import pytest
 
 from epaxos.command import Command, whole
-from epaxos.engine.epochs.position import CHECKPOINT_RUN
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import Clock, Submit, Version
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
-from epaxos.packing import encode_run
-from epaxos.sessions.stamps import Stamp, open_run, stamped
+from epaxos.packing import pack_commands
+from epaxos.sessions.stamps import Stamp, pack_open, stamped
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, append, get, mset, set_
 from tests.support.kv import command
 from tests.support.kv_scripts import evaluated
@@ -58,10 +58,10 @@ class Cluster(ByHand):
         for i in range(3):
             self.turn(i, *(Clock(peer, ahead_us[peer]) for peer in range(3) if peer != i))
 
-    def send(self, i: int, *commands: Command, stream: int = 1, timeout_us: int = FOREVER_US) -> Waiter:
+    def send(self, i: int, *commands: Command, connection_id: int = 1, timeout_us: int = FOREVER_US) -> Waiter:
         waiter = Waiter()
-        run = encode_run(SECRET, commands)
-        self.turn(i, Submit(waiter, stream, run, len(commands), self.now_us + timeout_us))
+        run = pack_commands(SECRET, commands)
+        self.turn(i, Submit(waiter, connection_id, run, len(commands), self.now_us + timeout_us))
         return waiter
 
     def ask(self, i: int, *commands: Command) -> bytes:
@@ -129,7 +129,7 @@ def test_a_read_that_finds_an_ended_key_comes_before_later_writes_of_its_other_k
     cluster = Cluster(protocol)
     cluster.send(0, mset(a="1", b="2"), command("pexpire a 1"))
     cluster.heal(500_000)
-    assert cluster.sites[1].machine.store.ends, "nobody has removed the key in the background"
+    assert cluster.sites[1].machine.store.expires, "nobody has removed the key in the background"
     found = cluster.send(1, command("exists a b"), *[command(write)][:together])
     if not together:
         cluster.send(1, command(write))
@@ -173,7 +173,7 @@ def test_reads_beside_commands_of_sessions_are_proposed_again_too(protocol: str)
     cluster = Cluster(protocol)
     session = cluster.sites[0].engine.new_session()
     opening = Waiter()
-    cluster.turn(0, Submit(opening, 1, open_run(SECRET, session), 1, FOREVER_US))
+    cluster.turn(0, Submit(opening, 1, pack_open(SECRET, session), 1, FOREVER_US))
     cluster.heal(1_000_000)
     cluster.ask(0, mset(a="1", b="2"), command("pexpire a 1"))
     numbered = stamped(append("c", "x"), Stamp(session, 1, 0))
@@ -186,12 +186,12 @@ def test_a_void_command_shifts_no_outcome_in_a_batch_with_an_ended_key(order: tu
     """The machine never sees the copy of a command, so its positions are not those of the batch."""
     cluster = Cluster("epaxos")
     session = cluster.sites[0].engine.new_session()
-    cluster.submit_run(0, open_run(SECRET, session), Waiter())
+    cluster.submit_packed(0, pack_open(SECRET, session), Waiter())
     numbered = stamped(append("c", "x"), Stamp(session, 1, 0))
     cluster.heal(200_000)
     cluster.send(0, numbered, mset(a="1", b="2"), command("pexpire a 1"))
     cluster.heal(200_000)
-    assert cluster.sites[0].machine.store.ends, "the key has not been removed in the background"
+    assert cluster.sites[0].machine.store.expires, "the key has not been removed in the background"
     kinds = {
         "copy": (numbered, b":1\r\n"),
         "write": (append("d", "yy"), b":2\r\n"),
@@ -230,7 +230,7 @@ def test_a_snapshot_says_how_late_it_was(protocol: str) -> None:
     """Of two clocks the slower one counts, unless it is behind that."""
     cluster = Cluster(protocol)
     cluster.ask(0, set_("k", "v"), command("expire k 60"))
-    cluster.submit_run(0, CHECKPOINT_RUN, Waiter())
+    cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
     cluster.heal(3_000_000)
     newest_ms = cluster.sites[0].engine.applier.newest_ms
     cluster.crash(0)
@@ -245,12 +245,12 @@ def test_lifetimes_wait_until_the_clocks_of_a_majority_are_known(protocol: str) 
     for i in range(3):
         cluster.measure(i, 10_000, 10_000, 10_000)
     cluster.heal(3_000_000)
-    late = cluster.submit(0, command("expire k 60"), timeout_us=1_000_000, stream=1)
-    other = cluster.submit(0, set_("k", "v"), stream=2)
+    late = cluster.submit(0, command("expire k 60"), timeout_us=1_000_000, connection_id=1)
+    other = cluster.submit(0, set_("k", "v"), connection_id=2)
     cluster.heal(2_000_000)
     assert other.replies == [b"+OK\r\n"]
     assert [str(error) for error in late.errors] == ["deadline: no batch took it in time"]
-    waiting = cluster.submit(0, command("expire k 60"), stream=1)
+    waiting = cluster.submit(0, command("expire k 60"), connection_id=1)
     cluster.heal(1_000_000)
     assert waiting.replies == []
     cluster.turn(0, Clock(1, 0))

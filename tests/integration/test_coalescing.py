@@ -9,8 +9,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import encode_run
-from epaxos.shell.pools import Coalescer
+from epaxos.packing import pack_commands
+from epaxos.shell.coalescer import Coalescer
 from epaxos.testing.byhand import Waiter, set_
 from tests.conftest import MakeConfig
 
@@ -30,7 +30,7 @@ async def test_a_failure_of_a_part_of_a_pool_reaches_only_its_clients(
 
     async def call(waiter: Waiter) -> None:
         if not are_tasks:
-            assert coalescer.add(waiter, encode_run(config.secret, [set_("k", "v")]), streams)
+            assert coalescer.add(waiter, pack_commands(config.secret, [set_("k", "v")]), streams)
             return
         outcome = await trio.lowlevel.wait_task_rescheduled(coalescer.join(set_("k", "v"), streams))
         (waiter.reply if isinstance(outcome, bytes) else waiter.fail)(0, 1, outcome)

@@ -38,9 +38,9 @@ ARRIVALS_MAX: Final = 4
 class Broken(AssertionError):
     """A law that does not hold."""
 
-    def __init__(self, law: str, what: str) -> None:
-        super().__init__(law, what)  # as they are: it crosses processes
-        self.law = law
+    def __init__(self, invariant: str, what: str) -> None:
+        super().__init__(invariant, what)  # as they are: it crosses processes
+        self.invariant = invariant
 
     def __str__(self) -> str:
         return ": ".join(self.args)
@@ -101,7 +101,7 @@ def check_restart(site: Site, said: Iterable[What]) -> None:
         if id_ is None:
             continue
         state = site.protocol.state
-        if state.is_deleted(id_):
+        if state.is_compacted(id_):
             continue  # it never answers about this one again
         instance = state.get(id_) or Instance(id_)
         if instance.phase is not Phase.COM and not _borne_out(instance, what):
@@ -248,7 +248,7 @@ class Judge:
         if self.inside:
             registered = self._registration(replicas)
             self._proposals(replicas, decided)
-            self._floor(replicas, decided, registered)
+            self._low_watermark(replicas, decided, registered)
             self._waiting(replicas)
         if len(decided) > 1:
             self._order(decided)
@@ -343,7 +343,7 @@ class Judge:
             if id_ in unanimous and (nop or dep != unanimous[id_]):
                 raise Broken("I8", f"the core answered {unanimous[id_]} for {id_}, and {what} is proposed at {ballot}")
 
-    def _floor(
+    def _low_watermark(
         self,
         replicas: list[Facts],
         decided: Decisions,
@@ -352,9 +352,9 @@ class Judge:
         answers = [(id_, dep) for facts in replicas for id_, acks in facts.acks.items() for dep in acks]
         answers += [(id_, dep) for id_, (payload, dep) in decided.items() if payload is not None]
         for id_, dep in answers:
-            floor = registered.get(id_)
-            if floor is None or any(a > b for a, b in zip(floor, dep, strict=True)):
-                raise Broken("I4", f"{dep} for {id_} lacks some of its initial dependencies {floor}")
+            low_watermark = registered.get(id_)
+            if low_watermark is None or any(a > b for a, b in zip(low_watermark, dep, strict=True)):
+                raise Broken("I4", f"{dep} for {id_} lacks some of its initial dependencies {low_watermark}")
 
     def _waiting(self, replicas: list[Facts]) -> None:
         for facts in replicas:
@@ -391,8 +391,8 @@ class Judge:
         ran: list[InstanceId] = []
         for id_ in order:
             payload, dep = decided[id_]
-            groups = executor.decide([(id_, NOP if payload is None else batches[payload], dep)])
-            ran += [one for group in groups for one in group]
+            sccs = executor.decide([(id_, NOP if payload is None else batches[payload], dep)])
+            ran += [one for scc in sccs for one in scc]
         return sorted((a, b) for a, b in combinations(ran, 2) if (decided[a][0], decided[b][0]) in self.scope.conflicts)
 
 

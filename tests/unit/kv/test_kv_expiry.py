@@ -10,7 +10,7 @@ from epaxos.command import Command, Entry
 from epaxos.errors import MachineError, StorageError
 from epaxos.kv.commands import expiry
 from epaxos.kv.commands.expiry import SET_FORM
-from epaxos.kv.commands.operations import pack_words
+from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
@@ -207,7 +207,7 @@ def test_a_key_that_is_set_to_end_now_can_be_seen_until_the_millisecond_is_over(
 )
 def test_a_form_of_a_later_release_stops_the_replica(machine: Machine, op: int, words: list[bytes]) -> None:
     with pytest.raises(MachineError, match="a newer release has written it"):
-        ask(machine(), T, "set k v", (Entry(op, 0, b"k", pack_words(words)),))
+        ask(machine(), T, "set k v", (Entry(op, 0, b"k", pack_args(words)),))
 
 
 @both
@@ -219,7 +219,7 @@ def test_the_compiled_set_is_the_pure_one(machine: Machine, options: int, how: i
     for kv in (PyKv(), machine()):
         ask(kv, T, "set k old px 50", "sadd s x", "pexpire s 50")
         form = SET_FORM.pack(options, how, number)
-        commands = [(Entry(Op.SETEX, 0, key, pack_words([b"new", form])),) for key in (b"k", b"s", b"none")]
+        commands = [(Entry(Op.SETEX, 0, key, pack_args([b"new", form])),) for key in (b"k", b"s", b"none")]
         found.append((ask(kv, T, *commands), kv.digest()))
     assert found[0] == found[1]
 
@@ -302,7 +302,7 @@ def test_nothing_ends_in_a_batch_without_a_time(machine: Machine) -> None:
 def test_a_watched_key_that_ends_counts_as_changed(machine: Machine, change: str, later_ms: int, runs: bool) -> None:
     kv, who = machine(), b"w" * 16
     ask(kv, T, "set k v", "pexpire k 100")
-    ask(kv, T, (Entry(Op.WATCH, 0, b"k", pack_words([who])),), change)
+    ask(kv, T, (Entry(Op.WATCH, 0, b"k", pack_args([who])),), change)
     transaction = exec_command(Op.EXEC, Op.WATCH, who, [b"k"], [command("exists k")])
     assert ask(kv, T + later_ms, transaction) == [b"*1\r\n:1\r\n" if runs else b"*-1\r\n"]
 

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from epaxos.config import Config
 from epaxos.kv.machine import PyKv
-from epaxos.packing import encode_run
+from epaxos.packing import pack_commands
 from epaxos.testing.virtual.cluster import BEGAN_US, VirtualCluster
 from tests.conftest import ClusterText
 from tests.support.cluster import linked, running
@@ -32,7 +32,7 @@ async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: 
 async def ask(cluster: Cluster, name: str, text: str) -> bytes:
     with trio.fail_after(60):
         replica = cluster.replicas[name]
-        return await replica.dispatcher.ask_run(encode_run(replica.config.secret, [command(text)]))
+        return await replica.dispatcher.ask_packed(pack_commands(replica.config.secret, [command(text)]))
 
 
 async def test_a_key_ends_everywhere_and_leaves_nothing_behind(autojump_clock: MockClock, cluster: Cluster) -> None:

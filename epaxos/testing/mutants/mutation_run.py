@@ -19,7 +19,7 @@ from epaxos.testing.scenarios.arguments import ScenarioError
 
 _PROCESS: Final = Path(__file__).with_name("process.py")
 
-HUNT_STRIDE: Final = 100_000
+RUN_STRIDE: Final = 100_000
 """Hunts of one mutant begin this many seeds apart, so that none repeats the seeds of another."""
 
 WALKS_A_SEED: Final = 100
@@ -27,7 +27,7 @@ WALKS_A_SEED: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Hunt:
+class MutationRun:
     """One hunt of one mutant."""
 
     mutant: Mutant
@@ -39,7 +39,7 @@ class Hunt:
     wall_s: float
 
 
-def hunt(mutant: Mutant, *, first: int, seeds_max: int) -> Hunt:
+def run_mutant(mutant: Mutant, *, first: int, seeds_max: int) -> MutationRun:
     """Run seeds from `first` on in a process with the mutant, until one of them kills it.
 
     A hunt in walks makes `WALKS_A_SEED` times as many of them.
@@ -49,10 +49,10 @@ def hunt(mutant: Mutant, *, first: int, seeds_max: int) -> Hunt:
     found = _sabotaged(mutant, {**_task(mutant), "seeds": [first, first + tries - 1]})
     seed = found["seed"]
     tried = tries if seed is None else seed - first + 1
-    return Hunt(mutant, tried, found["violation"], seed, time.perf_counter() - begun)
+    return MutationRun(mutant, tried, found["violation"], seed, time.perf_counter() - begun)
 
 
-def retold(found: Hunt) -> str:
+def as_scenario(found: MutationRun) -> str:
     """Return the seed (or walk) that killed a mutant as a scenario file of what the mutated code does.
 
     Raises ScenarioError with the reason if that is not possible.
@@ -70,13 +70,13 @@ def _task(mutant: Mutant) -> dict[str, object]:
         "changes": mutant.changes,
         "needs": mutant.needs,
         "where": mutant.where,
-        "temper": mutant.temper,
+        "temper": mutant.profile,
         "inside": mutant.inside,
         "protocol": mutant.protocol,
     }
 
 
-def told_under(mutant: Mutant, scenario: Path) -> str:
+def scenario_under(mutant: Mutant, scenario: Path) -> str:
     """Return what a scenario file tells differently under a mutant, as a diff. Empty if it does not notice."""
     return str(_sabotaged(mutant, {"edits": mutant.edits, "scenario": str(scenario)})["told"])
 
@@ -92,14 +92,14 @@ def _sabotaged(mutant: Mutant, task: dict[str, object]) -> dict[str, Any]:
     return found
 
 
-def hunts(
+def run_mutants(
     mutants: tuple[Mutant, ...], *, times: int = 3, seeds_max: int = 5000, jobs: int = 2
-) -> Iterator[tuple[Mutant, list[Hunt]]]:
+) -> Iterator[tuple[Mutant, list[MutationRun]]]:
     """Hunt each mutant `times` times, in `jobs` processes. Yields the hunts of each, in the order of the registry."""
     pool = ThreadPoolExecutor(jobs)
     try:
         under_way = [
-            (mutant, [pool.submit(hunt, mutant, first=i * HUNT_STRIDE, seeds_max=seeds_max) for i in range(times)])
+            (mutant, [pool.submit(run_mutant, mutant, first=i * RUN_STRIDE, seeds_max=seeds_max) for i in range(times)])
             for mutant in mutants
         ]
         for mutant, futures in under_way:
@@ -108,7 +108,7 @@ def hunts(
         pool.shutdown(cancel_futures=True)  # a caller that stops early waits only for the hunts that have begun
 
 
-def row(mutant: Mutant, found: list[Hunt]) -> tuple[str, str, str, str]:
+def row(mutant: Mutant, found: list[MutationRun]) -> tuple[str, str, str, str]:
     """Return (name, verdict, median seeds to kill, what killed it) for a table."""
     killed = [one for one in found if one.killed_by is not None]
     if len(killed) < len(found):

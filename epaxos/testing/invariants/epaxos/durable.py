@@ -19,7 +19,7 @@ from epaxos.protocols.epaxos.messages import (
     ValidatePart,
 )
 from epaxos.protocols.epaxos.state import Instance, Phase, record_key
-from epaxos.testing.checkers.record import Life
+from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.common.disks import DurableWords
 from epaxos.testing.invariants.epaxos.stored import stored
 
@@ -29,16 +29,16 @@ class DurableInstances(DurableWords):
 
     messages = (PreAccept, PreAcceptOK, Accept, AcceptOK, Recover, RecoverOK, Validate, ValidateOK, ValidatePart)
 
-    def sent(self, life: Life, peers: tuple[ReplicaId, ...], message: Message) -> None:
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         replicas = self.record.replicas()
         if not replicas or not peers:
             return
-        disk = replicas[life.replica].disk
+        disk = replicas[incarnation.replica].disk
         record = stored(disk, _about(message), len(replicas))
         if record is None or not (record.phase is Phase.COM or _supports(record, message)):
-            raise self.no(f"{life} sends {message}, and its disk does not hold what that rests on")
+            raise self.no(f"{incarnation} sends {message}, and its disk does not hold what that rests on")
         if isinstance(message, AcceptOK) and not message.nop and disk.get(record_key(b"c", message.id)) is None:
-            raise self.no(f"{life} sends {message}, and its disk does not hold the batch")
+            raise self.no(f"{incarnation} sends {message}, and its disk does not hold the batch")
 
 
 def _about(message: Any) -> InstanceId:

@@ -1,7 +1,7 @@
 """The ends of keys, with a calendar of what has ended and no command has touched since.
 
 The calendar is no part of the replicated state. It tells a replica which keys to propose for removal. This is the pure
-twin of `ext/ends.pxi`.
+twin of `ext/expires.pxi`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ GRACE_MS: Final = 2_000
 """How long a replica leaves the keys of a second to the one whose turn comes before its own."""
 
 
-class Ends(PyTable[int]):
+class Expires(PyTable[int]):
     """key -> its end in milliseconds since 1970."""
 
     __slots__ = ("_keys_of", "_seconds")
@@ -29,8 +29,8 @@ class Ends(PyTable[int]):
         self._seconds: list[int] = []
         """The seconds in `_keys_of`, in order."""
 
-    def __setitem__(self, key: bytes, end_ms: int) -> None:
-        second, before_ms = end_ms // 1000, self.get(key)
+    def __setitem__(self, key: bytes, expires_at_ms: int) -> None:
+        second, before_ms = expires_at_ms // 1000, self.get(key)
         if before_ms is None or before_ms // 1000 != second:
             self._leave(key)
             keys = self._keys_of.get(second)
@@ -38,15 +38,15 @@ class Ends(PyTable[int]):
                 keys = self._keys_of[second] = {}
                 insort(self._seconds, second)
             keys[key] = None
-        super().__setitem__(key, end_ms)
+        super().__setitem__(key, expires_at_ms)
 
     def pop(self, key: bytes, default: int | None = None) -> int | None:  # type: ignore[override]  # as in `PyTable`
         """See `dict.pop`."""
-        end_ms = self.get(key)
-        if end_ms is None:
+        expires_at_ms = self.get(key)
+        if expires_at_ms is None:
             return default
         del self[key]
-        return end_ms
+        return expires_at_ms
 
     def __delitem__(self, key: bytes) -> None:
         self._leave(key)
@@ -59,10 +59,10 @@ class Ends(PyTable[int]):
         super().clear()
 
     def _leave(self, key: bytes) -> None:
-        end_ms = self.get(key)
-        if end_ms is None:
+        expires_at_ms = self.get(key)
+        if expires_at_ms is None:
             return
-        second = end_ms // 1000
+        second = expires_at_ms // 1000
         keys = self._keys_of[second]
         del keys[key]
         if not keys:
@@ -78,8 +78,8 @@ class Ends(PyTable[int]):
 
     def _due(self, now_ms: int, me: int, n: int) -> Iterator[bytes]:
         for second in self._seconds:
-            ended_ms = now_ms - (second + 1) * 1000
-            if ended_ms < 0:
+            expired_ms = now_ms - (second + 1) * 1000
+            if expired_ms < 0:
                 return
-            if ended_ms >= (me - second) % n * GRACE_MS:
+            if expired_ms >= (me - second) % n * GRACE_MS:
                 yield from self._keys_of[second]

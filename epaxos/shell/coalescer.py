@@ -3,8 +3,8 @@
 A *pool* holds such commands from their arrival until the next turn. `Replica` adds commands to the driver's
 `Coalescer`, and the driver takes all pools at the start of a turn.
 
-The commands of a pool share one connection id (`stream`), and the engine keeps the order within a connection. So either
-all commands of a pool write one key each, or all read one. Then none waits for a command on another key.
+The commands of a pool share one connection id (`connection_id`), and the engine keeps the order within a connection. So
+either all commands of a pool write one key each, or all read one. Then none waits for a command on another key.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from epaxos.command import WHOLE, Command, has_one_key
 from epaxos.config import Config
 from epaxos.engine.submission import SubmitSingly, Waiter
 from epaxos.errors import Rejected, Unknown
-from epaxos.packing import encode_run, keys_read, merge_runs
+from epaxos.packing import keys_read, merge_packed, pack_commands
 from epaxos.runtime.clock import now_us
 from epaxos.sessions.table import Outcome
 
-POOLED_BYTES_MAX: Final = 1024
+COALESCED_BYTES_MAX: Final = 1024
 """The size of the largest command that may join a pool, including its key."""
 
 Canceller = Callable[[Waiter, int | None], None]
 """A function that withdraws commands. It takes the fields of `submission.Cancel`."""
 
 
-class TaskPool:
+class CoalescedTasks:
     """A pool of commands from trio tasks in this process. As their `Waiter`, it wakes each task with its outcome."""
 
-    def __init__(self, stream: int, cancel: Canceller) -> None:
-        self.stream = stream
+    def __init__(self, connection_id: int, cancel: Canceller) -> None:
+        self.connection_id = connection_id
         """The connection id under which the pool is submitted."""
         self.commands: dict[trio.lowlevel.Task, Command] = {}
         """The command of each task that still waits for its outcome."""
@@ -54,7 +54,7 @@ class TaskPool:
     def close(self, secret: bytes) -> tuple[bytes, int]:
         """Return the packed commands and their number. The pool must not be empty."""
         self._tasks = list(self.commands)
-        return encode_run(secret, self.commands.values()), len(self._tasks)
+        return pack_commands(secret, self.commands.values()), len(self._tasks)
 
     def reply(self, first: int, count: int, data: Outcome) -> None:
         """See `submission.Waiter`."""
@@ -68,21 +68,21 @@ class TaskPool:
             self.reply(number, 1, copy(error))  # each task raises its own
 
 
-class RunPool:
+class CoalescedRequests:
     """A pool of packed commands from client connections. As their `Waiter`, it passes each outcome to its client.
 
     A client that disconnects does not cancel its command.
     """
 
-    def __init__(self, stream: int) -> None:
-        self.stream = stream
+    def __init__(self, connection_id: int) -> None:
+        self.connection_id = connection_id
         self.commands: list[bytes] = []
         self.waiters: list[Waiter] = []
 
     def close(self, secret: bytes) -> tuple[bytes, int]:
-        """As `TaskPool.close`."""
-        run, self.commands = merge_runs(self.commands), []
-        return run, len(self.waiters)
+        """As `CoalescedTasks.close`."""
+        packed, self.commands = merge_packed(self.commands), []
+        return packed, len(self.waiters)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
@@ -94,7 +94,7 @@ class RunPool:
             waiter.fail(0, 1, error)
 
 
-_Pool = TypeVar("_Pool", TaskPool, RunPool)
+_Coalesced = TypeVar("_Coalesced", CoalescedTasks, CoalescedRequests)
 
 
 class Coalescer:
@@ -102,65 +102,71 @@ class Coalescer:
 
     def __init__(self, config: Config, cancel: Canceller, wake: Callable[[], None]) -> None:
         limits = config.limits
-        self.waiting: list[tuple[TaskPool | RunPool, int]] = []
+        self.waiting: list[tuple[CoalescedTasks | CoalescedRequests, int]] = []
         """The pools for the next turn, each with the monotonic time of its first command, in microseconds."""
         self.awaited_commands = 0
         """The number of packed commands that may still join before a turn is needed. See `Turn.awaited_commands`."""
-        self._of_tasks: dict[int, TaskPool] = {}
+        self._of_tasks: dict[int, CoalescedTasks] = {}
         """The task pools that take new commands, by the flags of their commands."""
-        self._of_runs: dict[int, RunPool] = {}
+        self._of_requests: dict[int, CoalescedRequests] = {}
         """The pools that take new packed commands, by the result of `keys_read`."""
         self._secret, self._timeout_us = config.secret, limits.request_timeout_ms * 1_000
         self._cancel, self._wake = cancel, wake
         # A pool is rejected as a whole, so it is small beside the queue.
         commands_max = min(limits.batch_commands, limits.pending_commands // 64)
-        self._size = min(commands_max, limits.batch_bytes // (2 * POOLED_BYTES_MAX))
+        self._size = min(commands_max, limits.batch_bytes // (2 * COALESCED_BYTES_MAX))
 
-    def join(self, command: Command, streams: Iterator[int]) -> Callable[[object], trio.lowlevel.Abort] | None:
+    def join(self, command: Command, connection_ids: Iterator[int]) -> Callable[[object], trio.lowlevel.Abort] | None:
         """Add a command of the current task, which is rescheduled with the outcome. Return its abort function.
 
         Return None if the command is too large or does not name exactly one key. The caller then submits it alone.
         """
         _, flags, key, payload = command[0]
-        if len(command) > 1 or flags & WHOLE or len(key) + len(payload) > POOLED_BYTES_MAX:
+        if len(command) > 1 or flags & WHOLE or len(key) + len(payload) > COALESCED_BYTES_MAX:
             return None
-        pool = self._of_tasks.get(flags)
-        if pool is None or len(pool.commands) >= self._size:
-            pool = self._of_tasks[flags] = self._open(TaskPool(next(streams), self._cancel))
+        coalesced = self._of_tasks.get(flags)
+        if coalesced is None or len(coalesced.commands) >= self._size:
+            coalesced = self._of_tasks[flags] = self._open(CoalescedTasks(next(connection_ids), self._cancel))
             self.awaited_commands = 0  # tasks return together
         task = trio.lowlevel.current_task()
-        pool.commands[task] = command
-        return MethodType(pool.leave, task)
+        coalesced.commands[task] = command
+        return MethodType(coalesced.leave, task)
 
-    def add(self, waiter: Waiter, run: bytes, streams: Iterator[int]) -> int:
+    def add(self, waiter: Waiter, packed: bytes, connection_ids: Iterator[int]) -> int:
         """Add one packed command to a pool, and return the pool's connection id.
 
         Return 0 if the command is too large or does not name exactly one key. The caller then submits it alone.
         """
-        if len(run) > POOLED_BYTES_MAX or not has_one_key(run):
+        if len(packed) > COALESCED_BYTES_MAX or not has_one_key(packed):
             return 0
-        reads = keys_read(run)
-        pool = self._of_runs.get(reads)
-        if pool is None or len(pool.commands) >= self._size:
-            pool = self._of_runs[reads] = self._open(RunPool(next(streams)))
-        pool.commands.append(run)
-        pool.waiters.append(waiter)
+        reads = keys_read(packed)
+        coalesced = self._of_requests.get(reads)
+        if coalesced is None or len(coalesced.commands) >= self._size:
+            coalesced = self._of_requests[reads] = self._open(CoalescedRequests(next(connection_ids)))
+        coalesced.commands.append(packed)
+        coalesced.waiters.append(waiter)
         self.awaited_commands -= 1
         if not self.awaited_commands:
             self._wake()
-        return pool.stream
+        return coalesced.connection_id
 
-    def _open(self, pool: _Pool) -> _Pool:
-        self.waiting.append((pool, now_us()))
+    def _open(self, coalesced: _Coalesced) -> _Coalesced:
+        self.waiting.append((coalesced, now_us()))
         self._wake()
-        return pool
+        return coalesced
 
     def take(self, turn_us: int) -> list[SubmitSingly]:
         """Close all pools, and return their submissions for the turn that begins at `turn_us`."""
-        waiting, self.waiting, self._of_tasks, self._of_runs = self.waiting, [], {}, {}
+        waiting, self.waiting, self._of_tasks, self._of_requests = self.waiting, [], {}, {}
         deadline_us = turn_us + self._timeout_us  # not from a pool's first command: the process may have been frozen
         return [
-            SubmitSingly(pool, pool.stream, *pool.close(self._secret), deadline_us, waited_us=turn_us - at_us)
-            for pool, at_us in waiting
-            if pool.commands
+            SubmitSingly(
+                coalesced,
+                coalesced.connection_id,
+                *coalesced.close(self._secret),
+                deadline_us,
+                waited_us=turn_us - at_us,
+            )
+            for coalesced, at_us in waiting
+            if coalesced.commands
         ]

@@ -9,12 +9,12 @@ from __future__ import annotations
 from functools import cache
 
 from epaxos.command import Batch, Payload
-from epaxos.engine.epochs.position import floor_of, is_checkpoint
+from epaxos.engine.epochs.position import is_checkpoint, low_watermark_of
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.messages import Kept
 from epaxos.protocols.epaxos.state import Phase
-from epaxos.protocols.interface import Checkpoint, Forget
+from epaxos.protocols.interface import Checkpoint, GarbageCollect
 from epaxos.quorums import quorums
 from epaxos.testing.model.site import NOW, Deliver, Event, Said, Site
 
@@ -22,13 +22,13 @@ KEPT = Kept(number=1, digest=0, deleted=0)
 """The message that a replica sends once it has executed the checkpoint."""
 
 
-class KeepingSite(Site):
+class HoldingSite(Site):
     """One replica in a scope with one checkpoint."""
 
-    __slots__ = ("floor", "holders")
+    __slots__ = ("holders", "low_watermark")
 
     def __init__(self, me: ReplicaId, n: int) -> None:
-        self.floor: Vector | None = None
+        self.low_watermark: Vector | None = None
         """The low watermark of the checkpoint, once it has executed here."""
         self.holders: frozenset[ReplicaId] = frozenset()
         """The replicas that have executed it, as far as this one knows. It stays empty once it has forgotten."""
@@ -39,41 +39,41 @@ class KeepingSite(Site):
 
     def take(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and event.message == KEPT:
-            said = self._keeps(event.source)
+            said = self._on_held(event.source)
         else:
             said = super().take(event)
-        if self.floor is None and (floor := self._floor()) is not None:
-            self.floor = floor
-            said += self._carry_out(self.protocol.step(NOW, Checkpoint(floor=floor)))
+        if self.low_watermark is None and (low_watermark := self._low_watermark()) is not None:
+            self.low_watermark = low_watermark
+            said += self._carry_out(self.protocol.step(NOW, Checkpoint(low_watermark=low_watermark)))
             said += [(peer, KEPT) for peer in range(self.n) if peer != self.me]
-            said += self._keeps(self.me)
+            said += self._on_held(self.me)
         return said
 
-    def _floor(self) -> Vector | None:
+    def _low_watermark(self) -> Vector | None:
         decided = self.protocol.state.live.values()
         return _executed(
             self.n, frozenset((each.id, each.payload, each.dep) for each in decided if each.phase is Phase.COM)
         )
 
-    def _keeps(self, replica: ReplicaId) -> list[Said]:
+    def _on_held(self, replica: ReplicaId) -> list[Said]:
         """Take note that a replica keeps the state, and forget what is up to the floor once a majority does."""
-        if self.protocol.state.forgotten == self.floor:
+        if self.protocol.state.collected == self.low_watermark:
             return []
         self.holders |= {replica}
-        if self.floor is None or len(self.holders) < quorums(self.n).majority:
+        if self.low_watermark is None or len(self.holders) < quorums(self.n).majority:
             return []
         self.holders = frozenset()
-        return self._carry_out(self.protocol.step(NOW, Forget(floor=self.floor)))
+        return self._carry_out(self.protocol.step(NOW, GarbageCollect(low_watermark=self.low_watermark)))
 
 
 @cache
 def _executed(n: int, decided: frozenset[tuple[InstanceId, Payload, Vector]]) -> Vector | None:
     """Return the floor of the checkpoint if it executes with these decisions."""
-    groups = GraphExecutor(n).decide(sorted(decided))
-    ran = {id_ for group in groups for id_ in group}
+    sccs = GraphExecutor(n).decide(sorted(decided))
+    ran = {id_ for scc in sccs for id_ in scc}
     for id_, payload, dep in decided:
         if id_ in ran and isinstance(payload, Batch) and is_checkpoint(payload):
-            floor = floor_of(dep, None)
-            assert isinstance(floor, tuple)
-            return floor
+            low_watermark = low_watermark_of(dep, None)
+            assert isinstance(low_watermark, tuple)
+            return low_watermark
     return None

@@ -54,8 +54,20 @@ class Node:
     """One known, unexecuted id."""
 
     __slots__ = (
-        "id", "lane", "slot", "touch", "deps", "state", "lot", "announced",
-        "stamp", "index", "low", "hint", "step", "part",
+        "announced",
+        "deps",
+        "hint",
+        "id",
+        "index",
+        "lane",
+        "low",
+        "part",
+        "slot",
+        "stamp",
+        "state",
+        "step",
+        "touch",
+        "wait_list",
     )  # fmt: skip
 
     def __init__(self, id_: InstanceId, touch: Touch) -> None:
@@ -65,7 +77,7 @@ class Node:
         self.touch = touch
         self.deps: Vector = ()
         self.state = UNDECIDED
-        self.lot: WaitList | None = None
+        self.wait_list: WaitList | None = None
         """The lot in which it was parked last. While it is undecided, the lot of the ids that wait for its decision."""
         self.announced = False
         """True if its rows know what it waits for (`KeyIndex.want`)."""
@@ -94,7 +106,7 @@ class WaitList:
     looked at again for each link of the chain.
     """
 
-    __slots__ = ("owner", "members", "parts", "into", "woken")
+    __slots__ = ("into", "members", "owner", "parts", "woken")
 
     def __init__(self, owner: Node) -> None:
         self.owner = owner
@@ -107,12 +119,12 @@ class WaitList:
 
     def top(self) -> WaitList:
         """Return the lot that this one is a part of in the end, or itself."""
-        lot = self
-        while lot.into is not None:
-            if lot.into.into is not None:
-                lot.into = lot.into.into
-            lot = lot.into
-        return lot
+        wait_list = self
+        while wait_list.into is not None:
+            if wait_list.into.into is not None:
+                wait_list.into = wait_list.into.into
+            wait_list = wait_list.into
+        return wait_list
 
     def put_into(self, other: WaitList) -> None:
         """Become a part of `other`."""
@@ -121,18 +133,18 @@ class WaitList:
 
     def all_members(self) -> list[Node]:
         """Return the members of this lot and of all its parts."""
-        lots, found = [self], list[Node]()
-        while lots:
-            lot = lots.pop()
-            lots += lot.parts
-            found += lot.members
+        wait_lists, found = [self], list[Node]()
+        while wait_lists:
+            wait_list = wait_lists.pop()
+            wait_lists += wait_list.parts
+            found += wait_list.members
         return found
 
 
 class SlotList:
     """The ids of one row, lane and mode, in the order of their slots."""
 
-    __slots__ = ("lane", "slots", "head", "want", "stamp", "lows")
+    __slots__ = ("head", "lane", "lows", "slots", "stamp", "want")
 
     def __init__(self, lane: Lane) -> None:
         self.lane = lane
@@ -194,17 +206,17 @@ class SlotList:
 class KeyIndex:
     """The known, unexecuted ids that touch one key. An id that reads and writes it counts as both."""
 
-    __slots__ = ("strips", "writers", "readers")
+    __slots__ = ("readers", "slot_lists", "writers")
 
     def __init__(self, n: int) -> None:
-        self.strips = [SlotList(lane) for lane in (*range(n), *range(n))]
+        self.slot_lists = [SlotList(lane) for lane in (*range(n), *range(n))]
         """The writers of each lane, then the readers of each lane."""
         self.writers = 0
         self.readers = 0
 
     def conflicting(self, write: bool) -> list[SlotList]:
         """Return the strips that conflict with a writer, or with a reader."""
-        return self.strips if write else self.strips[: len(self.strips) // 2]
+        return self.slot_lists if write else self.slot_lists[: len(self.slot_lists) // 2]
 
     def has_conflict(self, write: bool) -> bool:
         """True if anything here conflicts with a writer, or with a reader."""
@@ -212,24 +224,26 @@ class KeyIndex:
 
     def add(self, lane: Lane, slot: int, write: bool) -> bool:
         """Add an id. Return True if a decided id waits for it."""
-        strip = self.strips[lane if write else len(self.strips) // 2 + lane]
+        slot_list = self.slot_lists[lane if write else len(self.slot_lists) // 2 + lane]
         if write:
-            self.writers += strip.add(slot)
+            self.writers += slot_list.add(slot)
         else:
-            self.readers += strip.add(slot)
-        return slot <= strip.want
+            self.readers += slot_list.add(slot)
+        return slot <= slot_list.want
 
     def remove(self, lane: Lane, slot: int) -> None:
         """Remove an id if it is here."""
-        self.writers -= self.strips[lane].remove(slot)
-        self.readers -= self.strips[len(self.strips) // 2 + lane].remove(slot)
+        self.writers -= self.slot_lists[lane].remove(slot)
+        self.readers -= self.slot_lists[len(self.slot_lists) // 2 + lane].remove(slot)
 
     def want(self, deps: Vector, write: bool) -> list[tuple[Lane, int]]:
         """Mark what a waiting writer or reader depends on. Return the (lane, slot) pairs that nothing waited for
         before."""
-        strips = self.conflicting(write)
-        return [(strip.lane, slot) for strip in strips for slot in strip.raise_want(deps[strip.lane])]
+        slot_lists = self.conflicting(write)
+        return [
+            (slot_list.lane, slot) for slot_list in slot_lists for slot in slot_list.raise_want(deps[slot_list.lane])
+        ]
 
     def has_under(self, deps: Vector, write: bool) -> bool:
         """True if anything up to `deps` conflicts with a writer, or with a reader."""
-        return any(strip.has_under(deps[strip.lane]) for strip in self.conflicting(write))
+        return any(slot_list.has_under(deps[slot_list.lane]) for slot_list in self.conflicting(write))

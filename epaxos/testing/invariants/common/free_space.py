@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from epaxos.storage.interface import FreeSpace
-from epaxos.testing.checkers.record import Call, Life, Record
+from epaxos.testing.checkers.record import Call, Incarnation, Record
 from epaxos.testing.invariants.base import Final, Invariant
 
 
-class RefusedForRoom(Invariant):
+class RefusedForSpace(Invariant):
     """A disk of the simulator has room for everything, or for nothing."""
 
     name = "room"
@@ -15,18 +15,18 @@ class RefusedForRoom(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._full: set[Life] = set()
+        self._full: set[Incarnation] = set()
         self._hopeless: set[int] = set()
         """The numbers of the calls that found a full disk."""
 
-    def measured(self, life: Life, room: FreeSpace) -> None:
-        if room.disk_bytes:
-            self._full.discard(life)
+    def measured(self, incarnation: Incarnation, free_space: FreeSpace) -> None:
+        if free_space.disk_bytes:
+            self._full.discard(incarnation)
         else:
-            self._full.add(life)
+            self._full.add(incarnation)
 
     def asked(self, call: Call) -> None:
-        if call.life in self._full and not call.form.pure:
+        if call.incarnation in self._full and not call.form.pure:
             self._hopeless.add(call.number)
 
     def answered(self, call: Call) -> None:

@@ -40,13 +40,13 @@ PACE: Final = 2
 """The number of ids that lose their records for each id that executes. Above 1, so that deletion keeps up."""
 
 
-class Forgetting:
+class GarbageCollector:
     """Garbage-collects instances from the conflict indexes, and deletes their records a few at a time."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._saved = state.zero
-        """The value of `State.deleted` that the next incarnation will find.
+        """The value of `State.compacted` that the next incarnation will find.
 
         It rises only in a turn in which something executes. The engine records in the same write that consumers of the
         log cannot read these records any more.
@@ -54,11 +54,11 @@ class Forgetting:
         self._erased = list(state.zero)
         """For each lane, the slot up to which the records have been deleted."""
 
-    def copy(self, state: State) -> Forgetting:
+    def copy(self, state: State) -> GarbageCollector:
         """Return an independent copy that works on `state`."""
-        twin = Forgetting(state)
-        twin._saved, twin._erased = self._saved, self._erased[:]
-        return twin
+        clone = GarbageCollector(state)
+        clone._saved, clone._erased = self._saved, self._erased[:]
+        return clone
 
     def restore(self) -> None:
         """Load the watermarks that an earlier incarnation saved. Call it before the rest of the state is restored."""
@@ -68,65 +68,65 @@ class Forgetting:
         version, *vectors = cbor2.loads(value)
         if version != VERSION:
             raise newer("the garbage collection record", version, VERSION)
-        self.state.forgotten, self._saved, erased = map(tuple, vectors)
-        self.state.deleted, self._erased = self._saved, list(erased)
+        self.state.collected, self._saved, erased = map(tuple, vectors)
+        self.state.compacted, self._erased = self._saved, list(erased)
 
-    def forget(self, floor: Vector) -> None:
-        """Garbage-collect the ids up to `floor`. After a restart it may be lower than the saved watermark."""
+    def garbage_collect(self, low_watermark: Vector) -> None:
+        """Garbage-collect the ids up to `low_watermark`. After a restart it may be lower than the saved watermark."""
         state = self.state
-        state.forgotten = join(state.forgotten, floor)
-        state.index.forget(floor)
-        state.unregistered.forget(floor)
+        state.collected = join(state.collected, low_watermark)
+        state.index.garbage_collect(low_watermark)
+        state.unregistered.garbage_collect(low_watermark)
         self._save(())
 
-    def delete(self, floor: Vector) -> None:
-        """Treat the ids up to `floor` as compacted. `proceed` deletes their records as commands execute."""
-        self.state.deleted = floor
+    def compact(self, low_watermark: Vector) -> None:
+        """Treat the ids up to `low_watermark` as compacted. `proceed` deletes their records as commands execute."""
+        self.state.compacted = low_watermark
 
     def proceed(self, executed: int) -> None:
         """Delete the next records: those of up to `PACE` ids for each of the `executed` ids that have just run."""
         self.state.unregistered.tidy(PACE * executed)  # it gets few registrations, which would do that
-        if tuple(self._erased) == self.state.deleted:
+        if tuple(self._erased) == self.state.compacted:
             return
         room = PACE * executed
         drops: list[bytes] = []
-        for lane, deleted in enumerate(self.state.deleted):
+        for lane, compacted in enumerate(self.state.compacted):
             erased = self._erased[lane]
-            count = min(room, deleted - erased)
+            count = min(room, compacted - erased)
             for slot in range(erased + 1, erased + count + 1):
                 id_ = InstanceId(EPOCH, slot, lane)
                 drops += record_key(b"i", id_), record_key(b"c", id_)
             self._erased[lane] += count
             room -= count
         if drops:
-            self._saved = self.state.deleted
+            self._saved = self.state.compacted
             self._save(tuple(drops))
 
     # -- snapshots
 
-    def memory(self, floor: Vector, executed: Frontier) -> bytes:
-        """Return the decisions that have executed above `floor`, as CBOR: the SCC of the checkpoint."""
+    def memory(self, low_watermark: Vector, executed: Frontier) -> bytes:
+        """Return the decisions that have executed above `low_watermark`, as CBOR: the SCC of the checkpoint."""
         watermark, beyond = executed
         ids = [
             InstanceId(EPOCH, slot, lane)
             for lane, last in enumerate(watermark)
-            for slot in range(floor[lane] + 1, last + 1)
+            for slot in range(low_watermark[lane] + 1, last + 1)
         ]
         rows = []
-        for id_ in (*ids, *sorted(id_ for id_ in beyond if id_.slot > floor[id_.lane])):
+        for id_ in (*ids, *sorted(id_ for id_ in beyond if id_.slot > low_watermark[id_.lane])):
             instance = self.state.live.get(id_) or self.state.load(id_)
             assert instance is not None, f"{id_} has executed, and nothing is known of it"
             payload = instance.payload
             rows.append([id_, payload.data if isinstance(payload, Batch) else None, instance.dep])
         return cbor.dumps(rows)
 
-    def install(self, floor: Vector, memory: bytes) -> None:
+    def install(self, low_watermark: Vector, memory: bytes) -> None:
         """Save the records with which the next incarnation begins after the checkpoint with this floor.
 
         `memory` is the result of the method `memory` at the sender of the snapshot.
         """
         state = self.state
-        state.forgotten = state.deleted = self._saved = floor
+        state.collected = state.compacted = self._saved = low_watermark
         for id_, data, dep in cbor2.loads(memory):
             place = InstanceId(*id_)
             # what this replica has registered stays, also of an id that became a NOP (D3)
@@ -139,19 +139,19 @@ class Forgetting:
 
     def _save(self, drops: tuple[bytes, ...], *, urgent: bool = False) -> None:
         state = self.state
-        state.mark += 1
-        record = cbor.dumps([VERSION, state.forgotten, self._saved, self._erased])
-        state.effects.append(Save(puts=((KEY, record),), drops=drops, mark=state.mark, urgent=urgent))
+        state.write_seq += 1
+        record = cbor.dumps([VERSION, state.collected, self._saved, self._erased])
+        state.effects.append(Save(puts=((KEY, record),), drops=drops, write_seq=state.write_seq, urgent=urgent))
 
 
-def without_deleted(state: State, message: Any) -> Any:
+def without_compacted(state: State, message: Any) -> Any:
     """Return the message without the ids that are compacted here, or None if it names only such ids."""
     if isinstance(message, Recover):
-        first = max(message.first, state.deleted[message.lane] + 1)
+        first = max(message.first, state.compacted[message.lane] + 1)
         if first == message.first:
             return message
         if first > message.last:
             return None
         return Recover(epoch=message.epoch, lane=message.lane, first=first, last=message.last, ballot=message.ballot)
     # the answers to a query leave deleted ids out, and other messages without an id are about no single instance
-    return None if hasattr(message, "id") and state.is_deleted(message.id) else message
+    return None if hasattr(message, "id") and state.is_compacted(message.id) else message

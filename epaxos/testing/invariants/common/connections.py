@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from epaxos.command import Command, writing
 from epaxos.ids import Frontier
-from epaxos.testing.checkers.record import EVERYTHING, Call, Life, Outcome, Record, touches
+from epaxos.testing.checkers.record import EVERYTHING, Call, Incarnation, Outcome, Record, touches
 from epaxos.testing.invariants.base import Final, Invariant
 
 _AWAITED = (Outcome.OPEN, Outcome.DONE)
@@ -35,16 +35,16 @@ class StreamOrder(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._reads: dict[tuple[Life, int], list[_Read]] = defaultdict(list)
-        self._asked: dict[tuple[Life, int], list[Call]] = defaultdict(list)
+        self._reads: dict[tuple[Incarnation, int], list[_Read]] = defaultdict(list)
+        self._asked: dict[tuple[Incarnation, int], list[Call]] = defaultdict(list)
 
     def asked(self, call: Call) -> None:
-        self._asked[call.life, call.stream].append(call)
+        self._asked[call.incarnation, call.connection_id].append(call)
 
     def read_stale(self, read: Call) -> None:
-        state = [each for applied in self.record.logs[read.life] for each in applied.commands]
-        self._reads[read.life, read.stream].append(_Read(read.number - 0.5, read.form.command, state))
-        for call in self._asked[read.life, read.stream]:
+        state = [each for applied in self.record.logs[read.incarnation] for each in applied.commands]
+        self._reads[read.incarnation, read.connection_id].append(_Read(read.number - 0.5, read.form.command, state))
+        for call in self._asked[read.incarnation, read.connection_id]:
             if not call.form.pure and _conflict(call.form.command, read.form.command):
                 is_seen, is_earlier = call.form.command in state, call.number < read.number
                 if is_seen > is_earlier or (is_earlier and not is_seen and call.outcome in _AWAITED):
@@ -52,36 +52,38 @@ class StreamOrder(Invariant):
 
     def replied(self, call: Call, executed: Frontier) -> None:
         if call.form.pure:
-            command, log = call.form.command, self.record.logs[call.life]
+            command, log = call.form.command, self.record.logs[call.incarnation]
             state = [each for applied in log for each in applied.commands]
             for at, each in enumerate(log[-1].commands if log else ()):
                 if each in (command, writing(command)):  # a logged read is answered as its batch executes
                     del state[at - len(log[-1].commands) :]
-            self._reads[call.life, call.stream].append(_Read(call.number, command, state))
+            self._reads[call.incarnation, call.connection_id].append(_Read(call.number, command, state))
 
     def finished(self, final: Final) -> None:
         self._judge_logged()
-        for (life, stream), reads in self._reads.items():
+        for (incarnation, connection_id), reads in self._reads.items():
             for earlier, later in combinations(sorted(reads, key=lambda read: read.rank), 2):
                 shared = _shared(earlier.command, later.command)
                 for command in earlier.state[len(later.state) :]:
                     if any(writes and _meet(key, each) for key, writes in touches(command) for each in shared):
-                        raise self.no(f"{life}, stream {stream}: {earlier} saw {command}, and {later} did not")
+                        raise self.no(
+                            f"{incarnation}, stream {connection_id}: {earlier} saw {command}, and {later} did not"
+                        )
 
     def _judge_logged(self) -> None:
-        streams: dict[int, list[Call]] = defaultdict(list)
+        connections: dict[int, list[Call]] = defaultdict(list)
         for call in self.record.calls:
-            streams[call.stream].append(call)
+            connections[call.connection_id].append(call)
         for replica, log in self.record.newest().items():
             places: dict[Command, int] = {}
             for applied in log:
                 for command in applied.commands:
                     places[command] = len(places)
-            for stream, calls in streams.items():
+            for connection_id, calls in connections.items():
                 executed = [(places[call.form.command], call) for call in calls if call.form.command in places]
                 for (place, earlier), (later_place, later) in combinations(executed, 2):
                     if place > later_place and _conflict(earlier.form.command, later.form.command):
-                        raise self.no(f"replica {replica}, stream {stream}: {later} executed before {earlier}")
+                        raise self.no(f"replica {replica}, stream {connection_id}: {later} executed before {earlier}")
 
 
 def _conflict(a: Command, b: Command) -> bool:
