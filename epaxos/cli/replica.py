@@ -8,8 +8,9 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,13 +18,15 @@ from typing import Final
 import trio
 
 from epaxos.config import Config
+from epaxos.config.reload import LiveConfig, differences, reloaded
 from epaxos.embedding.restart import reincarnate
-from epaxos.errors import ConfigError
+from epaxos.errors import ConfigError, redacted
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.port import serve_store
 from epaxos.membership.role import Joining
 from epaxos.monitor.port import serving_http
 from epaxos.monitor.subject import CONNECTIONS_MAX
+from epaxos.observe.levels import level_named
 from epaxos.observe.log import Log
 from epaxos.peers.links import MAX_STRANGERS
 from epaxos.replica import Replica
@@ -72,18 +75,17 @@ async def serve(
     log: Log,
     matrix: str | None,
     parent: int | None,
+    read_again: Callable[[], Config],
 ) -> None:
-    """Run the replica until SIGINT, SIGTERM, or the end of the process `parent`.
+    """Run the replica until SIGINT, SIGTERM, or the end of the process `parent`. SIGHUP reloads from `read_again`.
 
     Raises ConfigError, StorageError and MachineError, as `open_replica` does.
     """
     delays_us = {} if matrix is None else emulated_delays_us(config, name, matrix)
-    clients_max = _room_for_clients(config, log)
+    reloads = _Reloads(config, name, read_again, log)
     Users(config.password, config.users)  # a missing secret ends the start before the data is opened
-    if config.tls is not None:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # renewal hooks send it; certificates reload without it
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
-        nursery.start_soon(_until_signal, log, nursery.cancel_scope)
+        nursery.start_soon(_until_signal, log, reloads.reload, nursery.cancel_scope)
         nursery.start_soon(_trim_heap)
         if parent is not None:
             nursery.start_soon(_until_orphaned, parent, log, nursery.cancel_scope)
@@ -96,14 +98,14 @@ async def serve(
         async def live() -> None:
             async with (
                 open_incarnation(
-                    config,
+                    reloads.live.config,
                     name,
                     Kv(),
                     data=data,
                     log=log,
                     joining=joining,
                     waiting=waiting,
-                    server=partial(serve_store, clients_max),
+                    server=partial(serve_store, reloads.live),
                     delays_us=delays_us,
                 ) as driver,
                 AsyncExitStack() as at_end,
@@ -117,6 +119,40 @@ async def serve(
             gc.unfreeze()
 
         await reincarnate(live, release, log)
+
+
+class _Reloads:
+    """Applies the settings of the file that a running replica can change, at the start and at each SIGHUP."""
+
+    def __init__(self, config: Config, name: str, read_again: Callable[[], Config], log: Log) -> None:
+        self._name = name
+        self._read_again = read_again
+        self._log = log
+        self.live = LiveConfig(config)
+        """The configuration in use. It has fewer connections than the file if the process may open too few files."""
+        self._use(config)
+
+    def reload(self) -> None:
+        """Read the file again, and log what has changed. An invalid file changes nothing."""
+        try:
+            wanted = self._read_again()
+            wanted.replica(self._name)
+            Users(wanted.password, wanted.users)  # reads the passwords
+            config = reloaded(self._config, wanted)
+            changed = differences(self._config, config)
+            self._use(config)
+        except ConfigError as error:
+            self._log.event("reload_failed", f"nothing was changed: {redacted(str(error))}")
+            return
+        self._log.always("reloaded", "; ".join(changed) or "nothing has changed")
+        if left := differences(config, wanted):
+            self._log.always("restart_needed", f"these settings of the file are not in use: {'; '.join(left)}")
+
+    def _use(self, config: Config) -> None:
+        limits = replace(config.limits, connections=_room_for_clients(config, self._log))
+        self._config = config
+        self._log.level = level_named(config.observe.log_level)
+        self.live.set(replace(config, limits=limits))
 
 
 async def _trim_heap() -> None:
@@ -160,9 +196,12 @@ def _room_for_clients(config: Config, log: Log) -> int:
     return allowed - own
 
 
-async def _until_signal(log: Log, scope: trio.CancelScope) -> None:
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+async def _until_signal(log: Log, reload: Callable[[], None], scope: trio.CancelScope) -> None:
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async for number in signals:
+            if number == signal.SIGHUP:
+                reload()
+                continue
             log.event("stopping", signal.Signals(number).name)
             scope.cancel()
             return

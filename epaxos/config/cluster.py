@@ -45,6 +45,7 @@ _NUMERIC: Final = re.compile(r"[0-9.]+")
 _KEY: Final = re.compile(r"\s*[\w-]*(\s*\.\s*[\w-]*)*\s*")
 _HARMLESS: Final = re.compile(r"(?!.*(pass|secret))(cluster|leader|limit|protocol|raft|replica|tls)[\w.]*=[\w.:\[\]-]*")
 """An override that an error may repeat. Any other may be a secret under a mistyped key."""
+LOG_LEVELS: Final = ("info", "warning", "error")
 EVERY_HOST: Final = "*"
 """In an address to listen on: all addresses of the machine, in IPv4 and IPv6."""
 
@@ -121,10 +122,12 @@ class ReplicaConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObserveConfig:
-    """The settings for the measurements that a replica reports beyond totals."""
+    """The settings for the event log, and for the measurements that a replica reports beyond totals."""
 
     keys: tuple[str, ...] = ()
     """Keys whose commands are counted separately."""
+    log_level: str = "info"
+    """The event log of `epaxos replica` leaves out the levels below this one of `LOG_LEVELS`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,6 +150,8 @@ class Config:
     """The 16 bytes that key the hash of keys, the same at every replica. If empty, the cluster's name gives them."""
     password: bytes | None = field(default=None, repr=False)
     """The password of the user `default`, an admin, or None."""
+    next_password: bytes | None = field(default=None, repr=False)
+    """See `UserConfig.next_password`."""
     users: tuple[UserConfig, ...] = ()
     login: LoginConfig = field(default_factory=LoginConfig)
     tls: TlsConfig | None = None
@@ -179,6 +184,8 @@ class Config:
             _check_replicas(self.replicas)
         object.__setattr__(self, "replicas", tuple(sorted(self.replicas, key=lambda each: each.read_replica)))
         _check_users(self.users, has_default=self.password is not None)
+        if self.next_password is not None and self.password is None:
+            raise BadValue(("next_password",), "…", "absent without a `password`")
         if self.login.user:
             _check_user_name(self.login.user, ("login", "user"))
         for table, name in (("leader", self.leader.preferred), ("raft", self.raft.preferred)):
@@ -354,7 +361,8 @@ class _Where:
         return self.source
 
 
-_TOP: Final = ("cluster", "cluster_id", "protocol", "secret", "password", "replica", "user")
+_TOP: Final = ("cluster", "cluster_id", "protocol", "secret", "password", "next_password", "replica", "user")
+_PASSWORDS: Final = ("password", "next_password")
 _TABLES: Final = ("limits", "observe", "leader", "raft", "tls", "login")
 """The tables of single keys."""
 _REPLICA: Final = tuple(each.name for each in dataclasses.fields(ReplicaConfig))
@@ -369,8 +377,7 @@ def _build(document: Mapping[str, Any], base: Path) -> Config:
     if "secret" in document:
         secret = _secret(document["secret"], ("secret",), base).value
         values["secret"] = derive_secret(secret.decode(errors="surrogateescape"))
-    if "password" in document:
-        values["password"] = _secret(document["password"], ("password",), base).value
+    values |= {key: _secret(document[key], (key,), base).value for key in _PASSWORDS if key in document}
     if "tls" in document:
         values["tls"] = _tls(_table(document, "tls"), base)
     values["users"] = tuple(_users(document.get("user", []), base))
@@ -432,8 +439,9 @@ def _users(tables: Any, base: Path) -> Iterable[UserConfig]:
         if "prefixes" in table and not (isinstance(texts, list) and 0 < len(texts) <= PREFIXES_MAX):
             raise BadValue((*path, "prefixes"), texts, f"an array of 1 to {PREFIXES_MAX} strings, or absent")
         prefixes = tuple(_string(text, (*path, "prefixes")).encode() for text in texts)
-        password = _secret(_required(table, path, "password"), (*path, "password"), base)
-        yield UserConfig(name=name, role=role, password=password, prefixes=prefixes)
+        _required(table, path, "password")
+        passwords = {key: _secret(table[key], (*path, key), base) for key in _PASSWORDS if key in table}
+        yield UserConfig(name=name, role=role, prefixes=prefixes, **passwords)
 
 
 def _login(table: Mapping[str, Any], base: Path) -> LoginConfig:
@@ -460,7 +468,9 @@ def _observe(table: Mapping[str, Any]) -> ObserveConfig:
     keys = table.get("keys", [])
     if not isinstance(keys, list) or not all(isinstance(key, str) for key in keys):
         raise BadValue(("observe", "keys"), keys, "an array of strings")
-    return ObserveConfig(keys=tuple(keys))
+    if (level := table.get("log_level", LOG_LEVELS[0])) not in LOG_LEVELS:
+        raise BadValue(("observe", "log_level"), level, f"one of: {', '.join(LOG_LEVELS)}")
+    return ObserveConfig(keys=tuple(keys), log_level=level)
 
 
 def _leader(document: Mapping[str, Any], name: str) -> LeaderConfig:

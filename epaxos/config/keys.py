@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from epaxos.config.limits import explain_limits
+from epaxos.config.reload import RELOADED_LIMITS
 from epaxos.config.security import PREFIXES_MAX
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
@@ -61,6 +62,7 @@ _KEYS: Final = (
         "clients must give it with AUTH or HELLO before any other command; the native client does so automatically; "
         "it belongs to the user `default`, an admin; without TLS it is sent in clear text",
     ),
+    KeyDoc("next_password", _SECRET, "none", "as `user.next_password`, for the user `default`"),
     KeyDoc(
         "replica.name",
         "1 to 64 letters, digits, '-' or '_', unique",
@@ -123,7 +125,10 @@ _KEYS: Final = (
         "one [[user]] table a user; with any such table, every client must log in",
     ),
     KeyDoc("user.role", '"read", "write" or "admin"', "", "what the user may do; each role includes the ones before"),
-    KeyDoc("user.password", _SECRET, "", "a replica reads all passwords at its start, a client only its own"),
+    KeyDoc(
+        "user.password", _SECRET, "", "a replica reads all passwords at its start and at SIGHUP, a client only its own"
+    ),
+    KeyDoc("user.next_password", _SECRET, "none", "a second password that replicas accept, while clients move to it"),
     KeyDoc(
         "user.prefixes",
         f"an array of 1 to {PREFIXES_MAX} strings",
@@ -147,6 +152,12 @@ _KEYS: Final = (
         "[]",
         "keys whose commands are counted separately in the status and the metrics",
     ),
+    KeyDoc(
+        "observe.log_level",
+        '"info", "warning" or "error"',
+        '"info"',
+        "`epaxos replica` leaves out the events below this level; `--log-level` takes precedence",
+    ),
 )
 
 
@@ -157,7 +168,7 @@ def key_docs() -> tuple[KeyDoc, ...]:
             f"limits.{doc.name}",
             f"{doc.range.low} to {doc.range.high} {doc.range.unit}",
             str(doc.default),
-            doc.bounds,
+            doc.bounds + "; SIGHUP reloads it" * (doc.name in RELOADED_LIMITS),
             doc.too_small,
             doc.too_large,
         )

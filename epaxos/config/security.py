@@ -61,8 +61,20 @@ class UserConfig:
     role: str
     """One of `ROLES`. Each includes the ones before it."""
     password: Secret
+    next_password: Secret | None = None
+    """A second password that replicas accept, while clients move to it."""
     prefixes: tuple[bytes, ...] = ()
     """Its keys and channels begin with one of these. Without any, it has all."""
+
+    @property
+    def passwords(self) -> list[bytes]:
+        """The passwords that replicas accept. Raises ConfigError."""
+        return [each.value for each in (self.password, self.next_password) if each is not None]
+
+    def includes(self, other: UserConfig) -> bool:
+        """True if it has all rights of another user."""
+        has_keys = not self.prefixes or all(each.startswith(self.prefixes) for each in other.prefixes or [b""])
+        return has_keys and ROLES.index(self.role) >= ROLES.index(other.role)
 
     @property
     def is_free(self) -> bool:

@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from epaxos.config import Config
 from epaxos.config.security import UserConfig
 from epaxos.net.endpoint import remote_address
 from epaxos.replica import Replica
@@ -43,11 +44,16 @@ class AdminPort:
     """Answers admin commands. Unless the replica `is_embedded`, another server has its clients while it takes any."""
 
     def __init__(self, driver: Driver, *, is_embedded: bool) -> None:
-        self._users = Users(driver.config.password, driver.config.users, driver.log)
+        self._log = driver.log
+        self.reload(driver.config)
         self._replica = Replica(driver)
         self._membership = driver.membership
         self._is_embedded = is_embedded
         self._clients = {"connected": 0, "max": CONNECTIONS_MAX, "refused": 0}
+
+    def reload(self, config: Config) -> None:
+        """Take the users of a configuration. A connection whose user has lost a right ends at its next command."""
+        self._users = Users(config.password, config.users, self._log, config.next_password)
 
     async def serve(self, stream: trio.abc.Stream) -> None:
         """Serve one connection until it is closed."""
@@ -76,6 +82,8 @@ class AdminPort:
                     if not (data := await stream.receive_some(REQUEST_BYTES_MAX)):
                         return
                     received += data
+                if user is not None and (user := self._users.current(user)) is None:
+                    return
                 if args[0].upper() == b"AUTH" and len(args) > 1:
                     found = self._users.log_in(args[1] if len(args) > 2 else None, args[-1], address)
                     user, reply = found or user, admin.OK if found else b"-WRONGPASS invalid password\r\n"

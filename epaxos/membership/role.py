@@ -63,7 +63,7 @@ class Membership:
         self._source = NOBODY
         """The peer that the engine was last told to copy, if `Joining.source` names one."""
         self._log = log
-        self._settings = SharedSettings(self.roster.file)
+        self.settings = SharedSettings(self.roster.file)
         self._configuration = engine.configuration
         self._was_voter = self.is_voter
         """True if this replica voted in the epoch that it entered last. It serves to detect a removal."""
@@ -245,7 +245,7 @@ class Membership:
         is_drained = self._is_draining and not self._servers
         report = self.roster.me.report._replace(draining=self._draining, is_drained=is_drained)
         report = report._replace(links=tuple(peer.disk for peer in self.roster.peers.values() if peer.is_linked))
-        report = self._settings.add_to(report, self._callers())
+        report = self.settings.add_to(report, self._callers())
         fitness = self.engine.preflight.fitness(now_us())
         fields = {name: getattr(fitness, name) for name in _REPORTED}
         if not self.is_voter:
@@ -260,7 +260,7 @@ class Membership:
             **{name: getattr(report, name) for name in _REPORTED},
             is_memory_full=peer.is_memory_full,
             links=links,
-            settings_differ=self._settings.differences(peer),
+            settings_differ=self.settings.differences(peer),
         )
         return PeerFitness(peer.id, fitness)
 
@@ -273,7 +273,7 @@ class Membership:
         found: dict[str, list[str]] = {}
         for peer in self._callers():
             is_member = peer in self.roster.others() or self.role_of(peer) != REMOVED
-            if is_member and (names := self._settings.differences(peer)):
+            if is_member and (names := self.settings.differences(peer)):
                 found[peer.name] = sorted({*names, *found.get(peer.name, ())})
         return found
 

@@ -1,7 +1,7 @@
 """The settings that all replicas must share, and their comparison through reports.
 
-A difference closes no link, so a setting can be changed by a rolling restart. It shows in the status, and it blocks the
-promotion of a learner.
+A difference closes no link, so a setting can be changed by a reload or a rolling restart. It shows in the status, and
+it blocks the promotion of a learner.
 
 `role.py` adds the settings to this replica's report, and compares them with each peer's. A report never holds a
 password: passwords are compared by challenge and response (`security/equality.py`).
@@ -40,7 +40,8 @@ class SharedSettings:
         self._test: EqualityTest | None = None
         if config.password is not None or users:
             with suppress(ConfigError):  # a replica that cannot read the passwords opens no client port
-                self._test = EqualityTest(cbor.dumps([config.password, *(user.password.value for user in users)]))
+                passwords = [config.password, config.next_password, *(user.passwords for user in users)]
+                self._test = EqualityTest(cbor.dumps(passwords))
         self._responses: dict[PeerId, tuple[bytes, Responses]] = {}
         """The last challenge of each peer, with the responses to it."""
 

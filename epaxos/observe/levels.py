@@ -20,6 +20,7 @@ INFO: Final = {
     "peer_up",
     "reading",
     "ready",
+    "reloaded",
     "replaying",
     "restoring",
     "serving",
@@ -36,11 +37,17 @@ ERROR: Final = {
     "fetch_failed",
     "http_failed",
     "memory_full",
+    "reload_failed",
     "snapshot_failed",
     "states_differ",
     "tls_reload_failed",
 }
 """An operator has to act."""
+
+
+def level_named(name: str) -> int:
+    """Return the level that `observe.log_level` names."""
+    return logging.getLevelNamesMapping()[name.upper()]
 
 
 def level_of(event: str) -> int:

@@ -51,7 +51,7 @@ class Log:
 
         Events below `level`, a level of `logging`, are left out.
         """
-        self._level = level
+        self.level = level
         self.follow(names, names.__getitem__)
         self._trace = trace
         self._out = unwaited(sys.stderr if out is None else out)
@@ -72,8 +72,12 @@ class Log:
 
     def event(self, event: str, text: str = "", **fields: object) -> None:
         """Write one event: `text` is for people, `fields` are JSON-able values."""
-        if (level := level_of(event)) >= self._level:
+        if (level := level_of(event)) >= self.level:
             self._write(level, event, text, fields)
+
+    def always(self, event: str, text: str = "", **fields: object) -> None:
+        """Write an event whatever its level: it answers a request of the operator."""
+        self._write(level_of(event), event, text, fields)
 
     def _write(self, level: int, event: str, text: str, fields: Mapping[str, object]) -> None:
         with suppress(OSError, ValueError):

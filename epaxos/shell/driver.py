@@ -34,6 +34,7 @@ from epaxos.machines.opaque import OpaqueMachine
 from epaxos.membership.changes import Changes
 from epaxos.membership.restored import apply_backup, promote_members
 from epaxos.membership.role import Joining, Membership
+from epaxos.membership.settings import SharedSettings
 from epaxos.net.inbox import Inbox
 from epaxos.net.loop import Loop
 from epaxos.net.tcp import LOOKUP_US, Network, TcpNetwork
@@ -209,6 +210,13 @@ class Driver:
     def cluster_time_ms(self) -> int:
         """See `Engine.time_ms`."""
         return self.engine.time_ms(Now(self.now_us(), self._wall_us()))
+
+    def reload(self, config: Config) -> None:
+        """Take a configuration that differs only as `config/reload.py` allows."""
+        self.config = config
+        self.membership.settings = SharedSettings(config)
+        self.memory.set_limit(config.limits.memory_bytes)
+        self.loop.wake()  # a turn measures the memory
 
     def now_us(self) -> int:
         """Return the time of the monotonic clock on which deadlines are counted, in microseconds."""

@@ -43,12 +43,17 @@ class MemoryLimit:
     def __init__(self, setting_bytes: int, log: Log, *, has_default: bool) -> None:
         """`setting_bytes` is `limits.memory_bytes`. If that is 0, there is a limit only with `has_default`."""
         self.pressure = Pressure.NONE
-        self._setting_bytes = setting_bytes
-        self._is_on = has_default or setting_bytes > 0
+        self._has_default = has_default
         self._log = log
         self._freed = heap.FreedMemory()
-        self._freed_bytes = self._resident_bytes = self._allowed_bytes = self.limit_bytes = 0
+        self._freed_bytes = self._resident_bytes = self._allowed_bytes = 0
         self._source = ""
+        self.set_limit(setting_bytes)
+
+    def set_limit(self, setting_bytes: int) -> None:
+        """Take `limits.memory_bytes`. The next `look` derives `limit_bytes` from it."""
+        self._setting_bytes, self.limit_bytes = setting_bytes, 0
+        self._is_on = self._has_default or setting_bytes > 0
         self._measure_s = self._survey_s = 0.0
 
     def look(self) -> bool:

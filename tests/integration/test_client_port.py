@@ -18,6 +18,7 @@ from epaxos.client import Change, Client
 from epaxos.client.route import FOLLOW_S, WrongReplica
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
+from epaxos.config.reload import LiveConfig
 from epaxos.errors import AddressUnavailable, Rejected
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
@@ -85,7 +86,7 @@ def ports(monkeypatch: pytest.MonkeyPatch) -> Ports:
     """Replicas that are started with `admin` serve the store as `epaxos replica` does."""
 
     async def serve(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
-        await serve_store(100, driver, listeners)
+        await serve_store(LiveConfig(driver.config), driver, listeners)
 
     found = Ports()
     monkeypatch.setattr("epaxos.shell.incarnation.reserve", found.reserve)

@@ -37,13 +37,14 @@ NOT_RUN: Final = {
     "apt-get |pip ": "it installs packages",
     r"python \w+\.py": "the program needs its peers; tests/e2e/test_examples.py runs them together",
     "docker |kubectl |cd deploy/": "it needs Docker or Kubernetes; tests/deploy runs the command lines of their files",
+    "systemctl reload ": "it needs systemd; tests/integration/test_reload.py sends the signal",
     "mkdir try": "tests/e2e/test_tutorial.py types this block into a shell",
     "epaxos (members (add|remove|replace)|protocol|replica (SG |.*--(join|read-replica)))": (
         "it changes the cluster; tests/e2e/test_members.py runs these pages in their order"
     ),
     "for name in ": "it restarts the replicas; tests/e2e/test_health.py runs it",
     "epaxos reset-state": "it needs a replica that has diverged, which the tests of divergence set up",
-    r"epaxos (recover|restore) |.*(restored\.toml|--from ca|(inspect|--from) shop\.backup)": (
+    r"epaxos (recover|restore) |gunzip |.*(restored\.toml|--from ca|(inspect|--from) shop\.backup)": (
         "it is a step of a runbook, which tests/e2e/test_disasters.py runs in order"
     ),
     "epaxos mutants": "it takes minutes; tests/sim/test_mutants.py runs the quick mutants",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import os
+import signal
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -14,6 +14,8 @@ import click
 
 from epaxos.cli.options import config_option, json_option, set_option
 from epaxos.config import Config
+from epaxos.config.cluster import LOG_LEVELS
+from epaxos.errors import ConfigError
 
 
 @click.command()
@@ -39,10 +41,8 @@ from epaxos.config import Config
 )
 @click.option(
     "--log-level",
-    type=click.Choice(["info", "warning", "error"]),
-    default="info",
-    show_default=True,
-    help="Leave out events below this level.",
+    type=click.Choice(LOG_LEVELS),
+    help="Leave out events below this level, in the place of observe.log_level.",
 )
 @click.option("--trace", is_flag=True, help="Also log protocol events: one line for each committed batch.")
 @click.option("--emulate", metavar="MATRIX", help="Delay messages to peers as in this matrix: a name, or a file.")
@@ -57,7 +57,7 @@ def replica(
     source: str | None,
     overrides: Sequence[str],
     log_form: Literal["auto", "json", "text"],
-    log_level: str,
+    log_level: str | None,
     trace: bool,
     emulate: str | None,
     exit_with_parent: bool,
@@ -65,28 +65,40 @@ def replica(
 ) -> None:
     """Run the replica NAME with the key-value store, and serve Redis clients, until SIGINT or SIGTERM.
 
-    The event log goes to stderr; with --json, as JSON lines, to stdout.
+    The event log goes to stderr; with --json, as JSON lines, to stdout. SIGHUP reloads users, passwords, the log
+    level and some limits from the file.
 
     Example: epaxos replica CA --config cluster.toml --data ./ca
     """
     parent = os.getppid() if exit_with_parent else None
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload must not end a replica that starts or stops
+    click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGHUP, before))
     from epaxos.cli.replica import serve
     from epaxos.membership.role import Joining
     from epaxos.net import host
+    from epaxos.observe.levels import level_named
     from epaxos.observe.log import Log
     from epaxos.observe.outlet import unwaited
     from epaxos.shell.watchdog import Watchdog
 
     # a paused pager must not stop the replica
     sys.stdout, sys.stderr = unwaited(sys.stdout), unwaited(sys.stderr)
+    overrides = [*overrides, *([f"observe.log_level={log_level}"] if log_level else [])]
     found = Config.load(config_path, overrides)
     # the log is the only result of a replica, so with --json it goes to stdout
     out = sys.stdout if as_json else sys.stderr
-    level = logging.getLevelNamesMapping()[log_level.upper()]
+    level = level_named(found.observe.log_level)
     log = Log(name, found.names, out=out, form="json" if as_json else log_form, trace=trace, level=level)
     watchdog, joining = Watchdog(), Joining(join, read_replica, source)
+    run = partial(serve, watchdog, found, name, joining, read_again=partial(_read_again, config_path, overrides))
     with watchdog.watching():
-        host.run(partial(serve, watchdog, found, name, joining, data=data, log=log, matrix=emulate, parent=parent))
+        host.run(partial(run, data=data, log=log, matrix=emulate, parent=parent))
+
+
+def _read_again(path: str, overrides: Sequence[str]) -> Config:
+    if not os.path.isfile(path):  # a pipe would stop the replica until it has a writer
+        raise ConfigError(f"cannot read {path}: it is missing, or no regular file")
+    return Config.load(path, overrides)
 
 
 COMMANDS = (replica,)

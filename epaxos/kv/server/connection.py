@@ -43,6 +43,7 @@ from epaxos.kv.server.subscriptions import Subscription, Subscriptions
 from epaxos.kv.server.transaction import Transactions
 from epaxos.net.endpoint import READ_BYTES, Endpoint
 from epaxos.security.tls import Tls
+from epaxos.security.users import Users
 
 _PUBLISH: Final = int(Op.PUBLISH)
 
@@ -191,6 +192,15 @@ class Connection(Endpoint):
         while len(self._queue) > first:
             self._queue.pop().leave(self._dispatcher)
         self.carrier.wake()
+
+    def reload(self, users: Users) -> None:
+        """Follow new limits and users. If its user has lost a right, the connection ends after its replies."""
+        self._limits = self._gateway.limits
+        if self._client.user is not None:
+            if (user := users.current(self._client.user)) is None:
+                self.input_ended()
+            else:
+                self._client.become(user)
 
     @property
     def is_waiting(self) -> bool:

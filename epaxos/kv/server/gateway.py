@@ -7,12 +7,13 @@ import math
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol as Interface, runtime_checkable
 
 import trio
 
-from epaxos.config.cluster import Address
+from epaxos.config.cluster import Address, Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.notifications import Notifications
@@ -143,7 +144,7 @@ class Gateway:
         if isinstance(machine, KeyCounter):
             count_keys = machine.__len__ if count_keys is _no_keys else count_keys
             count_ends = machine.count_ends if count_ends is _no_ends else count_ends
-        users = Users(password, replica.config.users, log)
+        users = Users(password, replica.config.users, log, replica.config.next_password)
         connected: dict[int, context.Client] = {}
         self.shares = Shares(dispatcher, limits, replica.config.users, connected.values())
         self._server = context.Server(
@@ -151,6 +152,15 @@ class Gateway:
             self.blocked_clients, self.channels, self.shares, connected,
         )  # fmt: skip
         self._ids = itertools.count(1)
+
+    def reload(self, config: Config) -> None:
+        """Take the users and the limits of a configuration, also for the open connections."""
+        users = Users(config.password, config.users, self._log, config.next_password)
+        self.limits = config.limits
+        self.shares.reload(config.limits, config.users)
+        self._server = replace(self._server, users=users, max_clients=config.limits.connections)
+        for connection in list(self._listening):
+            connection.reload(users)
 
     async def run(self) -> None:
         """Wake blocked clients, and disconnect waiting ones while the replica is not ready. Runs until cancelled."""

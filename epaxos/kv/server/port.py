@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import replace
+from contextlib import AsyncExitStack
 
 import trio
 
+from epaxos.config import Config
+from epaxos.config.reload import LiveConfig
 from epaxos.embedding.admin import AdminPort
 from epaxos.kv.server.gateway import Gateway
 from epaxos.replica import Replica
@@ -18,14 +20,14 @@ from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
 
 
-async def serve_store(clients_max: int, driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
+async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
     """Answer on the client port of a replica of the key-value store until cancelled."""
     membership, replica = driver.membership, Replica(driver)
     addresses = [listener.socket.getsockname()[:2] for listener in listeners]
     admin = AdminPort(driver, is_embedded=False)
     gateway = Gateway(
         replica,
-        replace(driver.config.limits, connections=clients_max),
+        driver.config.limits,
         password=driver.config.password,
         port=addresses[0][1],
         log=driver.log,
@@ -50,7 +52,14 @@ async def serve_store(clients_max: int, driver: Driver, listeners: Sequence[trio
             each.cancel()
         scope.cancel()
 
-    async with trio.open_nursery() as nursery:
+    def reload(config: Config) -> None:
+        if config is not driver.config:
+            driver.reload(config)
+            admin.reload(config)
+            gateway.reload(config)
+
+    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+        stack.enter_context(live.following(reload))
         nursery.start_soon(gateway.run)
         nursery.start_soon(trio.serve_listeners, serve, list(listeners))
         while True:

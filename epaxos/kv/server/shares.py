@@ -61,11 +61,15 @@ class Shares:
         self, dispatcher: Keeper, limits: LimitsConfig, users: Sequence[UserConfig], connected: Collection[Holder]
     ) -> None:
         self._dispatcher = dispatcher
-        self._limits = limits
-        self._readers = [user for user in users if is_reader(user)]
+        self.reload(limits, users)
         self._connected = connected
         self._opening: defaultdict[int, OrderedDict[SessionId, int]] = defaultdict(OrderedDict)
         """The tag of a user -> its sessions that may be in flight, each with the deadline of its opening."""
+
+    def reload(self, limits: LimitsConfig, users: Sequence[UserConfig]) -> None:
+        """Take the limits and the users that the shares follow from."""
+        self._limits = limits
+        self._readers = [user for user in users if is_reader(user)]
 
     def may_connect(self, holder: Holder, user: UserConfig) -> bool:
         """True if a connection may log in as this user."""

@@ -1,0 +1,85 @@
+"""The configuration of a running replica, and which of its settings a reload changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import fields, replace
+from typing import Any, Final
+
+from epaxos.config.cluster import Config
+from epaxos.config.security import UserConfig
+from epaxos.errors import ConfigError
+
+RELOADED_LIMITS: Final = (
+    *("connections", "client_reply_bytes", "client_output_bytes", "client_output_total_bytes", "memory_bytes"),
+)
+"""The limits that only the shell of one replica enforces. The engine and the links keep those of their start."""
+
+
+class LiveConfig:
+    """The configuration in use, and the parts of a replica that follow it. It outlasts an incarnation."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self._followers: list[Callable[[Config], None]] = []
+
+    @contextmanager
+    def following(self, follower: Callable[[Config], None]) -> Iterator[None]:
+        """Call `follower` with the configuration now, and with each new one while the block lasts."""
+        follower(self.config)
+        self._followers.append(follower)
+        try:
+            yield
+        finally:
+            self._followers.remove(follower)
+
+    def set(self, config: Config) -> None:
+        """Use a configuration that `reloaded` has returned."""
+        self.config = config
+        for follower in self._followers:
+            follower(config)
+
+
+def reloaded(old: Config, new: Config) -> Config:
+    """Return `old` with the settings of `new` that need no restart. Raises ConfigError if none may be taken."""
+    if new.cluster != old.cluster:
+        raise ConfigError(f"the file is that of cluster {new.cluster!r}, not of {old.cluster!r}")
+    if (old.users or old.password) and not (new.users or new.password):
+        raise ConfigError("the file has no user and no password. Only a restart opens the replica to every client")
+    return replace(
+        old,
+        password=new.password,
+        next_password=new.next_password,
+        users=new.users,
+        limits=replace(old.limits, **{name: getattr(new.limits, name) for name in RELOADED_LIMITS}),
+        observe=replace(old.observe, log_level=new.observe.log_level),
+    )
+
+
+def differences(old: Config, new: Config) -> list[str]:
+    """Describe the settings that differ, without any secret. Raises ConfigError for an unreadable password.
+
+    A running replica does not use `protocol`, `cluster_id` and `[login]`, so they do not count.
+    """
+    found = _differing(old, new, "password next_password secret tls leader raft")
+    found += ["replica"] * (old.replicas != new.replicas)
+    found += [f"observe.{name}" for name in _differing(old.observe, new.observe)]
+    found += [f"limits.{name} = {getattr(new.limits, name)}" for name in _differing(old.limits, new.limits)]
+    before, after = ({user.name: user for user in each.users} for each in (old, new))
+    for name in before | after:
+        if name not in before or name not in after:
+            found.append(f"user {name} {'added' if name in after else 'removed'}")
+        elif what := _user_differences(before[name], after[name]):
+            found.append(f"{' and '.join(what)} of user {name}")
+    return found
+
+
+def _user_differences(old: UserConfig, new: UserConfig) -> list[str]:
+    return _differing(old, new, "role prefixes") + ["passwords"] * (old.passwords != new.passwords)
+
+
+def _differing(old: Any, new: Any, names: str = "") -> list[str]:
+    """Return those of these fields, by default of all, in which two dataclasses differ."""
+    compared = names.split() or [each.name for each in fields(old)]
+    return [name for name in compared if getattr(old, name) != getattr(new, name)]

@@ -1,0 +1,173 @@
+"""SIGHUP at replicas that serve."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+import trio
+
+from epaxos import Client, Rejected
+from epaxos.client.link import encode
+from epaxos.testing.operations.hosts import Host
+from epaxos.testing.operations.world import World
+from tests.integration.world import events, in_a_world, result
+
+
+def user(name: str, role: str = "write", password: str = '"one"', more: str = "") -> str:
+    return f'[[user]]\nname = "{name}"\nrole = "{role}"\npassword = {password}\n{more}\n'
+
+
+OPS = user("ops", "admin")
+
+
+async def reload(world: World, tables: str, *hosts: Host, limits: str = "") -> list[str]:
+    """Reload these replicas, by default all, and return what the first one has logged about it."""
+    names, hosts = ("reloaded", "restart_needed", "reload_failed"), hosts or world.hosts
+    seen = len(events(hosts[0], *names))
+    for host in hosts:
+        host.file.write_text(world.config(world.hosts, "").replace("[limits]\n", f"[limits]\n{limits}\n") + tables)
+        host.replica.signal.send_nowait(signal.SIGHUP)
+        await trio.sleep(0.3)
+    return [f"{each['event']}: {each['text']}" for each in events(hosts[0], *names)[seen:]]
+
+
+async def connect(host: Host, name: str = "", password: str = "one") -> trio.abc.Stream:
+    stream = await trio.open_tcp_stream(*host.client)
+    if name:
+        assert await say(stream, "AUTH", name, password) == b"+OK\r\n"
+    return stream
+
+
+async def say(stream: trio.abc.Stream, *words: str) -> bytes:
+    """Return the reply, or nothing if the connection has ended."""
+    try:
+        await stream.send_all(encode(words))
+        return await stream.receive_some()
+    except trio.BrokenResourceError:
+        return b""
+
+
+@in_a_world
+async def test_users_change_under_load_without_a_failed_command(world: World) -> None:
+    await world.found(3)
+    await reload(world, OPS + user("shop") + user("old"))
+    password, count = "one", 0
+
+    async def log_in_and_write(host: Host) -> None:
+        nonlocal count
+        async with Client(f"redis://ops:one@{host.client}", retry_ms=0) as lasting:
+            while True:
+                async with Client(f"redis://shop:{password}@{host.client}", retry_ms=0) as kv:
+                    await kv.incr("n")
+                count = await lasting.incr("n")
+
+    async with trio.open_nursery() as nursery:
+        for host in world.hosts:
+            nursery.start_soon(log_in_and_write, host)
+        idle, blocked, subscribed = [await connect(world.hosts[1], "old") for _ in range(3)]
+        await say(subscribed, "SUBSCRIBE", "news")
+        await blocked.send_all(encode(("BLPOP", "jobs", "0")))
+        both = user("shop", more='next_password = "two"')
+        assert await reload(world, OPS + both + user("old") + user("new")) == [
+            "reloaded: passwords of user shop; user new added"
+        ]
+        await connect(world.hosts[2], "new")
+        password = "two"
+        await trio.sleep(1)
+        assert await reload(world, OPS + user("shop", password='"two"') + user("new")) == [
+            "reloaded: passwords of user shop; user old removed"
+        ]
+        assert [await each.receive_some() for each in (idle, blocked, subscribed)] == [b""] * 3
+        for name in ("old", "shop"):
+            assert b"WRONGPASS" in await say(await connect(world.hosts[0]), "AUTH", name, "one")
+        before = count
+        await trio.sleep(2)
+        assert count > before > 10
+        nursery.cancel_scope.cancel()
+    ops = "--endpoint", f"redis://ops:one@{world.hosts[0].client}"
+    assert {each["incarnation"] for each in await result(world, "status", *ops)} == {1}
+    await result(world, "health", *ops)
+    await reload(world, OPS + user("shop", password='"two"', more='next_password = "3"') + user("new"), world.hosts[0])
+    await trio.sleep(2)
+    assert "password" in str((await world.run("health", *ops)).result["faults"])
+
+
+@in_a_world
+async def test_a_connection_ends_when_it_loses_a_right_and_gains_new_ones(world: World) -> None:
+    await world.found(1)
+    (host,) = world.hosts
+    anonymous = await connect(host)
+    await say(anonymous, "PING")
+    narrow, wide = 'prefixes = ["a:1"]', 'prefixes = ["a:"]'
+    before = user("default", "admin"), user("r"), user("p"), user("n", more=wide), user("w", "read", more=narrow)
+    await reload(world, "".join(before))
+    assert await say(anonymous, "PING") == b""
+    streams = [await connect(host, name) for name in "rpnw"]
+    await reload(world, user("r", "read") + user("p", more=wide) + user("n", more=narrow) + user("w", more=wide))
+    assert [await say(each, "SET", "a:2", "v") for each in streams] == [b"", b"", b"", b"+OK\r\n"]
+
+
+@in_a_world
+async def test_the_port_of_a_learner_follows_too(world: World) -> None:
+    await world.found(1)
+    learner = world.new_host()
+    learner.file.write_text(world.config(world.hosts, "shop") + OPS + user("old"))
+    world.start(learner)
+    await trio.sleep(2)
+    old = await connect(learner, "old")
+    await reload(world, OPS + user("new"), learner)
+    assert await say(old, "EPAXOS", "STATUS") == b""
+    await connect(learner, "new")
+
+
+@in_a_world
+async def test_an_invalid_file_changes_nothing(world: World) -> None:
+    await world.found(1)
+    (host,) = world.hosts
+    word = world.new_path("word")
+    from_file = user("ops", "admin", f'{{ file = "{word}" }}')
+    word.write_text("one\n")
+    await reload(world, from_file)
+    word.unlink()
+    for tables, complaint in {
+        user("new") + "[[user": "at end of document",
+        user("new") + user("x", "root"): "user.role",
+        user("new") + from_file: "cannot read the secret",
+        user("new") + '[observe]\nlog_level = "loud"': "observe.log_level",
+        "": "no user and no password",
+    }.items():
+        (line,) = await reload(world, tables, limits="connections = 1")
+        assert line.startswith("reload_failed: nothing was changed") and complaint in line
+    for text in (world.config([host], "").replace("shop", "other") + user("new"), None):
+        host.file.write_text(text) if text else host.file.unlink()
+        host.replica.signal.send_nowait(signal.SIGHUP)
+        await trio.sleep(0.1)
+    assert len(events(host, "reload_failed")) == 7
+    assert b"WRONGPASS" in await say(await connect(host, "ops"), "AUTH", "new", "one")
+    word.write_text("two\n")
+    assert await reload(world, from_file) == ["reloaded: passwords of user ops"]
+
+
+@in_a_world
+async def test_limits_and_the_level_change_and_the_log_names_the_rest(world: World) -> None:
+    await world.found(1)
+    (host,) = world.hosts
+    async with Client(str(host.client), retry_ms=0) as kv:
+        await kv.set("large", bytes(60_000))
+        limits = "connections = 2\nmemory_bytes = 1000\nwindow = 7"
+        assert await reload(world, '[observe]\nlog_level = "error"', limits=limits) == [
+            "reloaded: observe.log_level; limits.connections = 2; limits.memory_bytes = 1000",
+            "restart_needed: these settings of the file are not in use: limits.window = 7",
+        ]
+        with pytest.raises(Rejected, match="memory"):
+            await kv.set("k", "v")
+        assert b"max number of clients" in await (await connect(host)).receive_some()
+        assert events(host, "memory_full") and not events(host, "clients_refused")
+        await reload(world, "")
+        stream = await connect(host)
+        assert await say(stream, "SET", "k", "v") == b"+OK\r\n" and events(host, "memory_ok")
+        await reload(world, "", limits="client_output_bytes = 65536")
+        await stream.send_all(encode(("GET", "large")) * 20)
+        await trio.sleep(1)
+        assert events(host, "client_closed")
