@@ -55,7 +55,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A shared setting of {{ $labels.instance }} differs from that of a peer"
-          description: Finish the rolling restart, or correct the file. `epaxos health` names the setting.
+          description: Finish the reload or the rolling restart, or correct the file. `epaxos health` names the setting.
+
+      # A replica forgets the time at a restart, so the rule looks back. It spares a cluster in its first 26 hours.
+      - alert: EpaxosBackupOld
+        expr: >-
+          time() - max by (job) (max_over_time(epaxos_backup_timestamp_seconds[2d])) > 26 * 3600
+          and on (job) count_over_time(epaxos_backup_timestamp_seconds[7d] offset 26h)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has no backup of the last 26 hours"
+          description: Read the log of the timer or the CronJob, or run `epaxos backup`.
 
       - alert: EpaxosCertificateExpiring
         expr: >-

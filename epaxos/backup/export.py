@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -12,7 +13,7 @@ from epaxos.backup.save import OFFSETS
 from epaxos.command import Batch
 from epaxos.config import Config
 from epaxos.engine.core import Engine
-from epaxos.engine.snapshot.backups import BackupRange, BeginBackup, Pin, Unpin
+from epaxos.engine.snapshot.backups import BackupRange, BeginBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.store import Head
 from epaxos.engine.turn import Input
@@ -21,6 +22,7 @@ from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import InstanceId, PeerId
 from epaxos.packing import pack_barrier
 from epaxos.peers.hello import fingerprint
+from epaxos.protocols.interface import Now
 from epaxos.runtime.clock import now_us, wall_us
 from epaxos.storage.damage import damaged
 
@@ -29,6 +31,8 @@ PIECE_RECORDS: Final = 64
 """The most that one piece has. Commands wait while it is read."""
 SCAN_SCCS: Final = 256
 """The SCCs that one scan yields. The store reads far ahead, so a scan for each would cost a hundred times as much."""
+MEASURE_US: Final = 3_000_000
+"""How long a stale backup waits for a probe of the age. Without a quorum none is answered."""
 HOLDERS: Final = range(-104, -100)
 """The ids under which backups hold pins, as if they were peers. Their number bounds the concurrent backups."""
 
@@ -68,12 +72,19 @@ class Exports:
         self._open: dict[str, _Export] = {}
         self.delivered = 0
         """`Turn.delivered`."""
+        self.done_at_s = 0
+        """The time of the state in the newest backup that a client has finished, in seconds since 1970, or 0."""
 
     def answer(self, verb: str, *handles: str) -> bytes:
         """Return the reply to `EPAXOS BACKUP`, as `saving.Ask`. Raises Refused."""
         match verb.upper(), *handles:
             case ["BEGIN"]:
-                return self._begin().encode()
+                return self._begin(is_stale=False).encode()
+            case ["BEGIN", option] if option.upper() == "STALE":
+                return self._begin(is_stale=True).encode()
+            case ["DONE", seconds] if re.fullmatch(r"[0-9]{1,12}", seconds):
+                self.done_at_s = max(self.done_at_s, min(int(seconds), wall_us() // 10**6))
+                return b""
             case ["READ", handle] if handle in self._open:
                 return self._open[handle].read(self.delivered)
             case ["READ", _]:
@@ -81,9 +92,9 @@ class Exports:
             case ["END", handle]:
                 self._end(handle)
                 return b""
-        raise Refused("EPAXOS BACKUP takes BEGIN, READ handle or END handle. `epaxos backup FILE` sends them")
+        raise Refused("EPAXOS BACKUP takes BEGIN [STALE], READ handle, END handle or DONE time: use `epaxos backup`")
 
-    def _begin(self) -> str:
+    def _begin(self, *, is_stale: bool) -> str:
         for handle, export in list(self._open.items()):
             if now_us() - export.used_us > PIN_US:
                 self._end(handle)
@@ -91,9 +102,10 @@ class Exports:
         if not free:
             raise Refused(f"{len(HOLDERS)} backups are in progress here: wait a minute, or ask another replica")
         handle = secrets.token_hex(8)
-        origin = {**self._origin, "created_us": wall_us()}
+        origin = {**self._origin, "created_us": wall_us(), "stale": is_stale}
         export = self._open[handle] = _Export(self._engine, self._put, min(free), origin)
-        self._put(BeginBackup(export, 0, pack_barrier(), 1, now_us() + self._timeout_us, export.holder, export.pinned))
+        barrier = BeginBackup(export, 0, pack_barrier(), 1, now_us() + self._timeout_us, export.holder, export.pinned)
+        self._put(MeasureAge() if is_stale else barrier)
         return handle
 
     def _end(self, handle: str) -> None:
@@ -110,6 +122,8 @@ class _Export:
         self.holder = holder
         self._origin = origin
         self.used_us = now_us()
+        self._measures_since_us = self.used_us if origin["stale"] else None
+        """The time from which a stale backup has waited for the age of the state, or None if it does not wait."""
         self._failure = ""
         self._content: BackupRange | None = None
         """The snapshot and the log that the engine has pinned, once the Barrier has executed."""
@@ -121,6 +135,9 @@ class _Export:
         """Prepare to read the content. The engine calls this when the Barrier has executed."""
         self._content, self.used_us, head = content, now_us(), content.head
         origin = self._origin | {"complete": not content.is_disputed, "disputed_state": content.is_disputed}
+        if origin["stale"]:
+            origin |= {"complete": False, "created_us": wall_us(), "age_ms": self._age_ms()}
+            origin["last_write_ms"] = content.newest_ms or None
         manifest = Manifest.of(content.configuration, head, cluster_version=content.cluster_version, **origin)
         batches = self._batches(head.positions[-1].sccs if head else 0, content.last_scc)
         self._records = encode(manifest, self._parts(head), batches)
@@ -130,11 +147,26 @@ class _Export:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        self._failure = f"a backup needs a voter with a quorum ({error}). Without a quorum, see `epaxos recover`"
+        advice = "Add --stale for the state of this replica as it is, or see `epaxos recover`"
+        self._failure = (
+            str(error) if self._origin["stale"] else f"a backup needs a voter with a quorum ({error}). {advice}"
+        )
+
+    def _age_ms(self) -> int | None:
+        return self._engine.state_age_ms(Now(now_us(), wall_us()))
+
+    def _begin_if_measured(self, waited_us: int) -> None:
+        """Let a stale backup begin once its age is known to be small, or when it has waited for long enough."""
+        age_ms = self._age_ms()
+        if waited_us >= MEASURE_US or (age_ms is not None and 1_000 * age_ms <= MEASURE_US):
+            self._measures_since_us = None
+            self._put(BeginStaleBackup(self, self.holder, self.pinned))
 
     def read(self, delivered: int) -> bytes:
         if self._failure:
             raise Refused(self._failure)
+        if self._measures_since_us is not None:
+            self._begin_if_measured(now_us() - self._measures_since_us)
         if self._content is None or delivered < self._content.cursor:
             return b""
         self.used_us = now_us()

@@ -15,12 +15,14 @@ import glob
 import hashlib
 import json
 import os
+import stat
 import struct
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, fields
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
@@ -30,7 +32,7 @@ from epaxos.command import HEADER, Batch
 from epaxos.engine.epochs.configuration import Configuration, is_stop
 from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.engine.snapshot.store import Head
-from epaxos.errors import ConfigError, StorageError
+from epaxos.errors import ConfigError, ProtocolError, StorageError
 from epaxos.ids import Frontier
 from epaxos.packing import check_batch, count_commands
 from epaxos.storage.identity import NEWEST_VERSION
@@ -46,10 +48,14 @@ _PART: Final = 2
 _OMITTED: Final = 3
 _PARTIAL: Final = ".partial"
 _READ_BYTES: Final = 1 << 20
+_HELD_BYTES_MAX: Final = 1 << 26
+"""More than any batch or manifest has. A longer one is damaged, and is not held in memory."""
 SYNC_BYTES: Final = 8 << 20
 """A draft is synced at this interval. The syncs of a replica on the same disk wait for each of these."""
 
 Progress = Callable[[str], object]
+Source = Path | BinaryIO
+"""A backup file, or a stream that is read once, such as standard input."""
 
 
 def quiet(text: str) -> None:
@@ -90,6 +96,12 @@ class Manifest:
     """False if writes may be missing that were acknowledged before it began."""
     disputed_state: bool = False
     """True if a voter had another state than the snapshot, and no majority decided. `complete` is False then."""
+    stale: bool = False
+    """True if one replica gave its state without asking the others. `complete` is False then."""
+    age_ms: int | None = None
+    """A stale backup has every write that was acknowledged this long before `created_us`. None if that is not known."""
+    last_write_ms: int | None = None
+    """The cluster time of the last command in a stale backup, or None if no command carried one."""
     epoch: int
     protocol: str
     voters: list[str]
@@ -124,6 +136,8 @@ class Backup(NamedTuple):
     manifest: Manifest
     parts: Callable[[], Iterator[bytes]]
     batches: Callable[[], Iterator[tuple[Standing, Batch]]]
+    size_bytes: int = 0
+    """The size of its file, if it has one."""
 
     def encoded(self) -> Iterator[bytes]:
         """Yield the bytes of its file."""
@@ -131,11 +145,15 @@ class Backup(NamedTuple):
 
     def summary(self) -> dict[str, Any]:
         """Return the manifest, with the number of commands in the snapshot and of each standing."""
-        head = self.manifest.head
-        commands = Counter({"snapshot": head.commands if head else 0} | {each.name.lower(): 0 for each in Standing})
+        commands = Counter[int]()
         for standing, batch in self.batches():
-            commands[standing.name.lower()] += count_commands(batch.data, HEADER.size)
-        return asdict(self.manifest) | {"commands": dict(commands)}
+            commands[standing] += count_commands(batch.data, HEADER.size)
+        return _summary(self.manifest, commands)
+
+
+def _summary(manifest: Manifest, commands: Counter[int]) -> dict[str, Any]:
+    in_snapshot = manifest.head.commands if manifest.head else 0
+    return asdict(manifest) | {"commands": {"snapshot": in_snapshot} | {e.name.lower(): commands[e] for e in Standing}}
 
 
 def encode(
@@ -168,70 +186,163 @@ def belongs(batch: Batch) -> bool:
 # -------------------------------------------------------------------------------------------------------------- reading
 
 
+def name_of(source: Source) -> str:
+    """Return the name of a backup in messages."""
+    return str(source) if isinstance(source, Path) else "standard input"
+
+
+def verify(source: Source, progress: Progress = quiet) -> dict[str, Any]:
+    """Read a backup once, and return its summary with its `size_bytes`. Raises StorageError."""
+    with _opened(source) as file:
+        return _verify(file, name_of(source), progress).summary()
+
+
 @contextmanager
-def open_backup(path: Path, progress: Progress = quiet) -> Iterator[Backup]:
-    """Verify a file, and read it while the block lasts. Raises StorageError."""
-    try:
-        file = path.open("rb")
-    except OSError as error:
-        raise StorageError(f"{path}: cannot be read: {error.strerror}") from None
-    with file:
-        yield _Reader(file, path, progress).backup()
+def open_backup(source: Source, progress: Progress = quiet, *, spool: Path | None = None) -> Iterator[Backup]:
+    """Verify a backup, and read it while the block lasts. Raises StorageError.
 
-
-class _Reader:
-    def __init__(self, file: BinaryIO, path: Path, progress: Progress) -> None:
-        self._fd = file.fileno()
-        self._path = path
-        self._progress = progress
-        self._end = os.fstat(self._fd).st_size - _TRAILER_BYTES
-
-    def backup(self) -> Backup:
-        self._verify()
+    Only its end shows that a stream is whole. So it is first copied to a nameless file in the directory `spool`, by
+    default the temporary one.
+    """
+    with ExitStack() as stack:
+        file, copy = stack.enter_context(_opened(source)), None
         try:
-            said = json.loads(next(self._records(_MANIFEST))[1])
-            manifest = Manifest(**{each.name: said[each.name] for each in fields(Manifest) if each.name in said})
-        except (StopIteration, ValueError, KeyError, TypeError):
-            raise self._damaged("has no valid manifest") from None
-        if manifest.cluster_version > NEWEST_VERSION:
-            raise StorageError(f"{self._path}: needs release {manifest.release} or later, which wrote it")
-        return Backup(manifest, lambda: (part for _, part in self._records(_PART)), self._batches)
+            if not isinstance(source, Path):
+                copy = stack.enter_context(tempfile.TemporaryFile(dir=spool))
+            verifier = _verify(file, name_of(source), progress, copy)
+        except OSError as error:
+            where = spool or f"{tempfile.gettempdir()} (TMPDIR)"
+            raise StorageError(f"{name_of(source)}: cannot be copied to {where}: {error.strerror}") from None
+        records = partial(_records, (copy or file).fileno(), verifier.size_bytes - _TRAILER_BYTES)
+        yield Backup(
+            verifier.finish(),
+            lambda: (part for _, part in records(_PART)),
+            lambda: ((Standing(kind), check_batch(data)) for kind, data in records(*Standing)),
+            verifier.size_bytes,
+        )
 
-    def _verify(self) -> None:
-        start = os.pread(self._fd, len(MAGIC) + 1, 0)
-        if not MAGIC.startswith(start[: len(MAGIC)]):
-            raise StorageError(f"{self._path}: not a backup. `epaxos backup` writes one; unpack it if it is compressed")
-        trailer = os.pread(self._fd, _TRAILER_BYTES, max(0, self._end))
-        if not trailer.startswith(END):
+
+@contextmanager
+def _opened(source: Source) -> Iterator[BinaryIO]:
+    with ExitStack() as stack:
+        try:
+            file = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
+        except OSError as error:
+            raise StorageError(f"{source}: cannot be read: {error.strerror}") from None
+        yield file
+
+
+def _verify(file: BinaryIO, name: object, progress: Progress, copy: BinaryIO | None = None) -> _Verifier:
+    """Return a verifier that was fed all of a file. Raises StorageError, and OSError if `copy` cannot be written."""
+    verifier, total_bytes = _Verifier(name), os.fstat(file.fileno()).st_size
+    while True:
+        try:
+            data = file.read(_READ_BYTES)
+        except OSError as error:
+            raise StorageError(f"{name}: cannot be read: {error.strerror}") from None
+        if not data:
+            return verifier
+        verifier.feed(data)
+        if copy is not None:
+            copy.write(data)
+            copy.flush()
+        done_bytes = verifier.size_bytes
+        progress(
+            megabytes("verifying", done_bytes, total_bytes) if total_bytes else f"reading: {done_bytes // 10**6} MB"
+        )
+
+
+def _records(fd: int, end: int, *kinds: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the records of these kinds from a verified file, whose trailer begins at `end`."""
+    at = len(MAGIC) + 1
+    while at < end:
+        kind, size_bytes = _RECORD.unpack(os.pread(fd, _RECORD.size, at))
+        at += _RECORD.size + size_bytes
+        if kind in kinds:
+            yield kind, os.pread(fd, size_bytes, at - size_bytes)
+
+
+class _Verifier:
+    """Checks the bytes of a backup as they pass, and counts its commands. It holds one batch at most."""
+
+    def __init__(self, name: object) -> None:
+        self.size_bytes = 0
+        self._name = name
+        self._summed = hashlib.sha256()
+        self._start = self._trailer = b""
+        """The first and the last bytes so far."""
+        self._held = bytearray()
+        """The bytes before `_trailer` that no record has taken yet."""
+        self._skip_bytes = len(MAGIC) + 1
+        self._manifest: Manifest | None = None
+        self._commands = Counter[int]()
+        self._fault = ""
+        """The first fault of a record. It is reported last, since a cut or an altered byte causes one too."""
+
+    def feed(self, data: bytes) -> None:
+        """Take the next bytes. Raises StorageError if they do not begin a backup."""
+        self.size_bytes += len(data)
+        self._start += data[: len(MAGIC) + 1 - len(self._start)]
+        if not MAGIC.startswith(self._start[: len(MAGIC)]):
+            raise StorageError(f"{self._name}: not a backup. `epaxos backup` writes one; unpack it if it is compressed")
+        data = self._trailer + data
+        body, self._trailer = data[:-_TRAILER_BYTES], data[-_TRAILER_BYTES:]
+        self._summed.update(body)
+        if not self._fault:
+            self._held += body
+            try:
+                self._take_records()
+            except (ProtocolError, ValueError, TypeError) as error:
+                self._fault = f"has an invalid record ({error})"
+
+    def _take_records(self) -> None:
+        held = self._held
+        while True:
+            skipped = min(self._skip_bytes, len(held))
+            del held[:skipped]
+            self._skip_bytes -= skipped
+            if len(held) < _RECORD.size:
+                return
+            kind, size_bytes = _RECORD.unpack_from(held)
+            if kind == _MANIFEST or Standing.APPLIED <= kind <= Standing.PREACCEPTED:
+                if size_bytes > _HELD_BYTES_MAX:
+                    raise ValueError(f"it has {size_bytes} bytes")
+                if len(held) < _RECORD.size + size_bytes:
+                    return
+                self._take(kind, bytes(held[_RECORD.size : _RECORD.size + size_bytes]))
+            self._skip_bytes = _RECORD.size + size_bytes
+
+    def _take(self, kind: int, body: bytes) -> None:
+        if kind != _MANIFEST:
+            self._commands[kind] += count_commands(check_batch(body).data, HEADER.size)
+        elif self._manifest is None:
+            said = json.loads(body)
+            self._manifest = Manifest(**{each.name: said[each.name] for each in fields(Manifest) if each.name in said})
+
+    def finish(self) -> Manifest:
+        """Return the manifest if the bytes were those of a whole backup. Raises StorageError."""
+        if self.size_bytes < _TRAILER_BYTES or not self._trailer.startswith(END):
             raise self._damaged("is cut short, or has bytes after its end")
-        summed = hashlib.sha256()
-        for at in range(0, self._end, _READ_BYTES):
-            summed.update(os.pread(self._fd, min(_READ_BYTES, self._end - at), at))
-            self._progress(megabytes("verifying", at, self._end))
+        summed = self._summed.copy()
         summed.update(END)
-        if trailer != END + summed.digest():
+        if self._trailer != END + summed.digest():
             raise self._damaged("was altered: its checksum is wrong")
-        if start[-1] != FORMAT:
-            raise StorageError(f"{self._path}: has format {start[-1]}. Use the newer release that wrote it")
+        if self._start[-1] != FORMAT:
+            raise StorageError(f"{self._name}: has format {self._start[-1]}. Use the newer release that wrote it")
+        if self._manifest is None:
+            raise self._damaged("has no valid manifest")
+        if self._manifest.cluster_version > NEWEST_VERSION:
+            raise StorageError(f"{self._name}: needs release {self._manifest.release} or later, which wrote it")
+        if self._fault or self._held or self._skip_bytes:
+            raise self._damaged(self._fault or "has a record that passes its end")
+        return self._manifest
 
-    def _records(self, *kinds: int) -> Iterator[tuple[int, bytes]]:
-        at = len(MAGIC) + 1
-        while at < self._end:
-            header = os.pread(self._fd, _RECORD.size, at).ljust(_RECORD.size, b"\xff")
-            kind, size_bytes = _RECORD.unpack(header)
-            at += _RECORD.size + size_bytes
-            if at > self._end:
-                raise self._damaged("has a record that passes its end")
-            if kind in kinds:
-                yield kind, os.pread(self._fd, size_bytes, at - size_bytes)
-
-    def _batches(self) -> Iterator[tuple[Standing, Batch]]:
-        for kind, data in self._records(*Standing):
-            check_batch(data)
-            yield Standing(kind), Batch(data)
+    def summary(self) -> dict[str, Any]:
+        """Return `Backup.summary` and the size. Raises as `finish`."""
+        return _summary(self.finish(), self._commands) | {"size_bytes": self.size_bytes}
 
     def _damaged(self, how: str) -> StorageError:
-        return StorageError(f"{self._path}: the backup {how}. Copy it again, or use another one")
+        return StorageError(f"{self._name}: the backup {how}. Copy it again, or use another one")
 
 
 # -------------------------------------------------------------------------------------------------------------- writing
@@ -273,10 +384,10 @@ class Draft:
         with self._explained():
             progress("syncing")
             os.fsync(self._file.fileno())
-            summary = _Reader(self._file, self._path, progress).backup().summary()
+            summary = _verify(self._file, self._path, progress).summary()
             self._draft.replace(self._path)
             sync_directory(self._path.parent)
-        return summary | {"size_bytes": self.size_bytes}
+        return summary
 
     def close(self) -> None:
         """Release the file."""
@@ -289,6 +400,48 @@ class Draft:
             yield
         except OSError as error:
             raise StorageError(f"{self._path}: cannot be written: {error.strerror}. Choose another place") from None
+
+
+class Pipe:
+    """A backup that is being written to standard output. It takes the place of a `Draft`."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._verifier = _Verifier("standard output")
+        self._early: dict[int, bytes] = {}
+        """The pieces that have overtaken an earlier one, by offset. They are fewer than the requests in flight."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes that have been written."""
+        return self._verifier.size_bytes
+
+    def write(self, data: bytes, at: int) -> None:
+        """Write a piece once all before it are written. It blocks while the pipe is full. Raises StorageError."""
+        self._early[at] = data
+        while data := self._early.pop(self.size_bytes, b""):
+            self._verifier.feed(data)
+            with self._explained():
+                while data:
+                    data = data[os.write(self._fd, data) :]
+
+    def finish(self, progress: Progress = quiet) -> dict[str, Any]:
+        """Return the summary if a whole backup was written. A file behind the output is synced. Raises StorageError."""
+        with self._explained():
+            if stat.S_ISREG(os.fstat(self._fd).st_mode):
+                os.fsync(self._fd)
+        return self._verifier.summary()
+
+    def close(self) -> None:
+        """Do nothing: the output stays open."""
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            why = "its reader has closed it" if isinstance(error, BrokenPipeError) else error.strerror
+            raise StorageError(f"standard output: cannot be written: {why}. What it got is no whole backup") from None
 
 
 def _remove_abandoned(path: Path) -> None:

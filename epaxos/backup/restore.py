@@ -19,7 +19,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from epaxos.backup.file import Backup, Manifest, Progress, megabytes, open_backup, quiet
+from epaxos.backup.file import Backup, Manifest, Progress, Source, megabytes, name_of, open_backup, quiet
 from epaxos.backup.skip import Skipping
 from epaxos.command import Batch
 from epaxos.config import Config
@@ -49,7 +49,7 @@ _DRAFT: Final = ".restoring"
 
 
 def restore(
-    backup: str | Path,
+    backup: str | Source,
     config: Config | str | Path,
     name: str,
     *,
@@ -61,18 +61,20 @@ def restore(
 ) -> dict[str, Any]:
     """Create the directory `data` for the replica `name` of a new cluster, as `epaxos restore` does. It blocks.
 
-    Return the fields of `epaxos restore FILE --json`. Its `cluster_id` goes into the configuration of all replicas.
-    Raises ConfigError and StorageError, and leaves no data then.
+    `backup` is a path, or an open binary file or pipe. Return the fields of `epaxos restore FILE --json`. Its
+    `cluster_id` goes into the configuration of all replicas. Raises ConfigError and StorageError, and leaves no data
+    then.
     """
     config, progress = Config.of(config), progress or quiet
     if config.replica(name).read_replica:
         raise ConfigError(f"{name} is a read replica, and never votes: restore as one of {' '.join(config.voters)}")
-    with _empty(Path(data)) as draft, open_backup(Path(backup), progress) as contents:
+    source = Path(backup) if isinstance(backup, str | os.PathLike) else backup
+    with _empty(Path(data)) as draft, open_backup(source, progress, spool=Path(data)) as contents:
         manifest = contents.manifest
         if manifest.secret != fingerprint(config.secret).hex():
             raise ConfigError(
-                f"{backup}: taken from the cluster {manifest.cluster!r}, under another secret. Give the configuration "
-                "that cluster's `secret`, or its name if it had none: stored commands are hashed with it"
+                f"{name_of(source)}: taken from the cluster {manifest.cluster!r}, under another secret. Give the "
+                "configuration that cluster's `secret`, or its name if it had none: stored commands are hashed with it"
             )
         skipping = Skipping(contents, [skip] if isinstance(skip, str) else skip, config.secret, force=force)
         owner = Owner(
@@ -85,7 +87,7 @@ def restore(
             joined=True,
             cluster_id=secrets.token_hex(8),
         )
-        size_bytes = Path(backup).stat().st_size
+        size_bytes = contents.size_bytes
         with DirectoryVolume(draft).open(owner, map_bytes=config.limits.map_bytes) as mounted:
             free_bytes = min(mounted.store.free_space[:2])
             if free_bytes < 2 * size_bytes:

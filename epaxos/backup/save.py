@@ -1,4 +1,4 @@
-"""The receiving side of a backup: write the pieces that a replica exports into a file."""
+"""The receiving side of a backup: write the pieces that a replica exports into a file or a pipe."""
 
 from __future__ import annotations
 
@@ -10,30 +10,44 @@ from typing import Any, Final
 
 import trio
 
-from epaxos.backup.file import Draft, Progress, megabytes, quiet
-from epaxos.errors import EpaxosError, Rejected
+from epaxos.backup.file import Draft, Pipe, Progress, megabytes, quiet
+from epaxos.errors import EpaxosError, Rejected, StorageError
 
 OFFSETS: Final = struct.Struct("<QQ")
 """The start of a piece: its offset in the file, and an estimate of the file's size. No bytes follow at the end."""
 PIECE_WITHIN_S: Final = 60.0
 POLL_S: Final = 0.05
 END_WITHIN_S: Final = 2.0
+WRITE_WITHIN_S: Final = 600.0
 
 Ask = Callable[..., Awaitable[bytes]]
 """Takes the arguments of `EPAXOS BACKUP`. `READ` returns the next piece, or nothing until the Barrier is durable."""
 
 
-async def save(path: Path, ask: Ask, *, in_flight: int = 1, progress: Progress = quiet) -> dict[str, Any]:
-    """Take a backup, and return its summary. After an error or a cancellation `path` is as it was."""
-    with closing(Draft(path)) as draft:
-        progress("waiting for a quorum")
-        handle = (await _answer(ask, "BEGIN")).decode()
+async def save(
+    target: Path | Pipe, ask: Ask, *, stale: bool = False, in_flight: int = 1, progress: Progress = quiet
+) -> dict[str, Any]:
+    """Take a backup, and return its summary. After an error or a cancellation a file is as it was.
+
+    A `stale` backup has the state of the replica as it is, and needs no quorum.
+    """
+    with closing(Draft(target) if isinstance(target, Path) else target) as draft:
+        progress("measuring the age of the state" if stale else "waiting for a quorum")
+        handle = (await _answer(ask, "BEGIN", *["STALE"] * stale)).decode()
         try:
             await _copy(ask, handle, draft, in_flight, progress)
         finally:
-            with trio.move_on_after(END_WITHIN_S, shield=True), suppress(EpaxosError):
-                await ask("END", handle)
-        return await trio.to_thread.run_sync(draft.finish, lambda text: trio.from_thread.run_sync(progress, text))
+            await _tell(ask, "END", handle)
+        summary = await trio.to_thread.run_sync(draft.finish, lambda text: trio.from_thread.run_sync(progress, text))
+    if summary["complete"] or (summary["age_ms"] is not None and not summary["disputed_state"]):
+        await _tell(ask, "DONE", str((summary["created_us"] // 1_000 - (summary["age_ms"] or 0)) // 1_000))
+    return summary
+
+
+async def _tell(ask: Ask, *arguments: str) -> None:
+    """Send a command on which the backup does not depend. Releases up to 0.2.0 refuse `DONE`."""
+    with trio.move_on_after(END_WITHIN_S, shield=True), suppress(EpaxosError):
+        await ask(*arguments)
 
 
 async def _answer(ask: Ask, *arguments: str) -> bytes:
@@ -45,15 +59,21 @@ async def _answer(ask: Ask, *arguments: str) -> bytes:
     raise Rejected("deadline", f"the replica sent nothing for {PIECE_WITHIN_S:g} s: take the backup from another one")
 
 
-async def _copy(ask: Ask, handle: str, draft: Draft, in_flight: int, progress: Progress) -> None:
+async def _copy(ask: Ask, handle: str, draft: Draft | Pipe, in_flight: int, progress: Progress) -> None:
     failures: list[EpaxosError] = []
     writer = trio.CapacityLimiter(1)
+
+    async def write(data: bytes, at: int) -> None:
+        with trio.move_on_after(WRITE_WITHIN_S):
+            may_hang = isinstance(draft, Pipe)
+            return await trio.to_thread.run_sync(draft.write, data, at, limiter=writer, abandon_on_cancel=may_hang)
+        raise StorageError(f"the output took nothing for {WRITE_WITHIN_S:g} s, and has no whole backup")
 
     async def copy() -> None:
         try:
             while len(piece := await _answer(ask, "READ", handle)) > OFFSETS.size:
                 offset, total_bytes = OFFSETS.unpack_from(piece)
-                await trio.to_thread.run_sync(draft.write, piece[OFFSETS.size :], offset, limiter=writer)
+                await write(piece[OFFSETS.size :], offset)
                 progress(megabytes("backup", draft.size_bytes, total_bytes))
         except EpaxosError as error:
             failures.append(error)

@@ -6,7 +6,8 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
+from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -16,26 +17,28 @@ import click
 import hiredis
 import trio
 
-from epaxos.backup.file import Progress, open_backup
-from epaxos.backup.load import load_state
+from epaxos.backup.file import Pipe, Progress, Source, name_of, open_backup, verify
+from epaxos.backup.load import apply, load_state
 from epaxos.backup.recover import recover as recover_directories
 from epaxos.backup.restore import restore as restore_directory
 from epaxos.backup.save import save
 from epaxos.cli.do import ANY_SIZE, first_ready
+from epaxos.cli.restore_keys import KeyRestore
 from epaxos.client import Client, ResponseError
+from epaxos.client.handshake import Identity
 from epaxos.client.link import failure
 from epaxos.command import LAST_VERSION, Batch, writing
 from epaxos.config import Config
 from epaxos.config.writing import has_comments, rewritten
 from epaxos.errors import ConfigError, Refused, Unknown
 from epaxos.ids import BatchNumber
-from epaxos.kv.machine import Kv
+from epaxos.kv.machine import Kv, PyKv
 from epaxos.kv.parse import items
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.table import TABLE
 from epaxos.packing import SECRET_BYTES, pack_commands
-from epaxos.storage.identity import MACHINE_KEY_VALUE
-from epaxos.terminal.console import Console, echo
+from epaxos.storage.identity import MACHINE_KEY_VALUE, takes_machine
+from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console, echo
 from epaxos.terminal.tables import Column, render
 
 IN_FLIGHT: Final = 16
@@ -74,50 +77,68 @@ def _working(console: Console) -> Iterator[Progress]:
         console.progress_done()
 
 
-def take(config: Config, path: Path, at: str | None, console: Console) -> None:
-    """Run `epaxos backup`."""
+def take(config: Config, target: Path | Pipe, at: str | None, console: Console, *, stale: bool) -> None:
+    """Run `epaxos backup`. If the backup takes standard output, the result goes to standard error."""
     with _working(console) as progress:
-        summary = trio.run(_take, config, path, at, progress)
-    console.result(summary, _described(path, summary))
-    _warn(path, summary, console)
+        summary = trio.run(_take, config, target, at, stale, progress)
+    name = str(target) if isinstance(target, Path) else "standard output"
+    with redirect_stdout(sys.stdout if isinstance(target, Path) else sys.stderr):
+        console.result(summary, _described(name, summary))
+    _warn(name, summary, console)
 
 
-def _warn(path: Path, summary: Summary, console: Console) -> None:
+def _warn(name: str, summary: Summary, console: Console) -> None:
     """Say so if a backup may not have the state that its cluster's clients saw."""
     if summary["disputed_state"]:
-        console.warn(f"{path}: {_DISPUTED}")
+        console.warn(f"{name}: {_DISPUTED}")
     elif not summary["complete"]:
-        console.warn(f"{path}: it was recovered from a minority: {_INCOMPLETE}")
+        console.warn(f"{name}: it {_why_incomplete(summary)}")
 
 
-async def _take(config: Config, path: Path, at: str | None, progress: Progress) -> Summary:
+def _why_incomplete(summary: Summary) -> str:
+    if not summary["stale"]:
+        return f"was recovered from a minority: {_INCOMPLETE}"
+    if summary["age_ms"] is not None:
+        return f"is stale: it may lack the writes of the last {summary['age_ms'] / 1e3:.1f} s before it was taken"
+    last = summary["last_write_ms"] and f", and its last write is from {_utc(summary['last_write_ms'] // 1_000)}"
+    return f"is stale, and no quorum could tell its age{last or ''}: {_INCOMPLETE}"
+
+
+async def _take(config: Config, target: Path | Pipe, at: str | None, stale: bool, progress: Progress) -> Summary:
     source = at or await first_ready(config)
     async with Client(config.only(source) if source else config, retry_ms=0) as client:
         ask = partial(client.execute, "EPAXOS", "BACKUP")
         try:
-            return await save(path, ask, in_flight=IN_FLIGHT, progress=progress)
+            return await save(target, ask, stale=stale, in_flight=IN_FLIGHT, progress=progress)
         except ResponseError as error:
-            if "unknown subcommand" not in str(error):
+            if "unknown subcommand" not in str(error) and "BACKUP takes BEGIN, READ" not in str(error):
                 raise
-            raise Refused("that replica runs an earlier release: upgrade one, and name it with --at") from None
+            lacking = ", without --stale" if stale else ""
+            raise Refused(
+                f"that replica runs an earlier release{lacking}: upgrade one, and name it with --at"
+            ) from None
         except Unknown as error:
             raise Refused(f"no backup was written: {error}. Take it again") from None
 
 
-def inspect(path: Path, console: Console) -> None:
-    """Run `epaxos inspect` on a file."""
-    with _working(console) as progress, open_backup(path, progress) as backup:
-        summary = backup.summary() | {"size_bytes": path.stat().st_size}
-    caveat = "" if summary["complete"] else f"\nIt was recovered from a minority: {_INCOMPLETE}."
+def inspect(source: Source, console: Console) -> None:
+    """Run `epaxos inspect` on a backup."""
+    with _working(console) as progress:
+        summary = verify(source, progress)
+    caveat = "" if summary["complete"] else f"\nIt {_why_incomplete(summary)}."
     caveat = f"\nIt may be damaged, since {_DISPUTED}." if summary["disputed_state"] else caveat
-    console.result(summary, f"{_described(path, summary)}\n\n{_classes(summary)}\n{caveat}".rstrip())
+    console.result(summary, f"{_described(name_of(source), summary)}\n\n{_classes(summary)}\n{caveat}".rstrip())
 
 
-def _described(path: Path, summary: Summary) -> str:
-    when = datetime.fromtimestamp(summary["created_us"] // 10**6, UTC)
+def _utc(time_s: int) -> str:
+    return f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _described(name: object, summary: Summary) -> str:
     return (
-        f"{path}: a verified backup of cluster {summary['cluster']}, {summary['size_bytes']:,} bytes\n"
-        f"taken {when:%Y-%m-%d %H:%M:%S} UTC from {' '.join(summary['sources'])}, by release {summary['release']}\n"
+        f"{name}: a verified backup of cluster {summary['cluster']}, {summary['size_bytes']:,} bytes\n"
+        f"taken {_utc(summary['created_us'] // 10**6)} from {' '.join(summary['sources'])}, by release "
+        f"{summary['release']}\n"
         f"state machine {summary['machine'] or 'unknown'}; epoch {summary['epoch']}: {summary['protocol']} with the "
         f"voters {' '.join(summary['voters'])}"
     )
@@ -163,16 +184,18 @@ def _verdict(report: Summary) -> Iterator[str]:
         yield f"{survivors} {_INCOMPLETE}: those that reached only the other replicas."
 
 
-def restore(path: Path, config_path: str, config: Config, console: Console, name: str | None, **chosen: Any) -> None:
+def restore(
+    source: Source, config_path: str, config: Config, console: Console, name: str | None, **chosen: Any
+) -> None:
     """Run `epaxos restore`. Only the new configuration goes to stdout."""
     name = name or config.names[0]
     with _working(console) as progress:
-        found = restore_directory(path, config, name, progress=progress, **chosen)
+        found = restore_directory(source, config, name, progress=progress, **chosen)
     text = rewritten(config_path, cluster=config.cluster, cluster_id=found["cluster_id"], protocol=config.protocol)
     console.result(found | {"config": text}, text.rstrip())
     if has_comments(config_path):
         console.warn(f"the comments of {config_path} are not copied")
-    _warn(path, found["backup"], console)
+    _warn(name_of(source), found["backup"], console)
     if found["skipped"]:
         console.warn(
             f"commands skipped: {found['skipped']}. Clients may have seen their effect before a replica crashed"
@@ -180,12 +203,64 @@ def restore(path: Path, config_path: str, config: Config, console: Console, name
     machine, others = found["backup"]["machine"], " ".join(each for each in config.voters if each != name)
     program = "`epaxos replica`" if machine in ("", MACHINE_KEY_VALUE) else f"the program of the machine {machine!r}"
     lines = [
-        _described(path, found["backup"]),
+        _described(name_of(source), found["backup"]),
         f"restored as the new cluster {found['cluster_id']}; fencing tokens continue above {found['token_base']}",
         f"Next: keep the old replicas off. With the printed configuration, run {program} as {name} on {chosen['data']}"
         + (f", and as {others} on empty directories. Do not restore there." if others else "."),
     ]
     echo("\n".join(lines), err=True)
+
+
+def restore_keys(source: Source, config: Config, console: Console, prefixes: Sequence[str], **chosen: bool) -> int:
+    """Run `epaxos restore --prefix`, and return the exit code."""
+    with _working(console) as progress:
+        counts, refusal = trio.run(partial(_restore_keys, source, config, console, prefixes, progress, **chosen))
+    others = {"existing": "exist and stay", "expired": "have expired", "too_large": "are too large"}
+    parts = [f"{counts['restored']:,} {'would be ' * chosen['dry_run']}restored"]
+    parts += [f"{counts[name]:,} {text}" for name, text in others.items() if counts[name]]
+    total = sum(counts.values())
+    text = f"keys of the backup with that prefix: {total:,}; {', '.join(parts)}"
+    console.result({"keys": total, **counts, "dry_run": chosen["dry_run"]}, text)
+    if refusal:
+        console.warn(f"too large for the cluster, first of all {refusal}. Raise that limit, and run this again")
+    elif not total:
+        console.warn("no key of the backup begins with that. A prefix is literal, and no pattern")
+    return EXIT_FAILED if refusal or not total else EXIT_DONE
+
+
+async def _restore_keys(
+    source: Source,
+    config: Config,
+    console: Console,
+    prefixes: Sequence[str],
+    progress: Progress,
+    *,
+    replace: bool,
+    dry_run: bool,
+    force: bool,
+) -> tuple[dict[str, int], str]:
+    """Return `KeyRestore.counts` and `KeyRestore.refusal`."""
+    async with Client(config, retry_ms=0) as client:
+        found = Identity.parse(await client.execute("EPAXOS", "MEMBERS"))
+    cluster, name, machine = (found and found.cluster) or config.cluster, name_of(source), PyKv()
+    with open_backup(source, progress) as backup:
+        manifest = backup.manifest
+        if not takes_machine(manifest.machine, MACHINE_KEY_VALUE):
+            raise ConfigError(f"{name}: is for the state machine {manifest.machine!r}, which has no keys to restore")
+        if manifest.cluster != cluster and not force:
+            raise ConfigError(f"{name}: taken from the cluster {manifest.cluster!r}, not {cluster!r}. --force takes it")
+        _warn(name, asdict(manifest), console)
+        progress("loading the state")
+        apply(backup, machine)
+    keys = KeyRestore(machine.store, tuple(map(os.fsencode, prefixes)), config, replace=replace)
+    try:
+        await keys.run(progress, dry_run)
+    except BaseException:
+        if not dry_run:
+            done = f"{keys.counts.total():,} of {len(keys.names):,} keys"
+            console.warn(f"stopped after {done}. No key is half written, and the same command continues")
+        raise
+    return dict(keys.counts), keys.refusal
 
 
 def read(path: Path, words: Sequence[str], console: Console) -> Any:
@@ -200,8 +275,8 @@ def read(path: Path, words: Sequence[str], console: Console) -> Any:
     machine = Kv()
     with _working(console) as progress:
         summary = load_state(path, machine, progress=progress)
-    if summary["disputed_state"]:
-        _warn(path, summary, console)
+    if summary["disputed_state"] or summary["stale"]:
+        _warn(str(path), summary, console)
     elif not summary["complete"]:
         console.warn("this is the state of a minority: it may lack the last writes, or have unacknowledged ones")
     packed = pack_commands(bytes(SECRET_BYTES), [writing(command)])  # so that it removes an expired key

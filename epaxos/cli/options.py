@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -39,6 +41,13 @@ def config_with(
     if endpoints and (by_name or at is not None):
         config = trio.run(discover, config, wait_s or 0)
     return config if at is None or at in config.names else trio.run(locate, config, at)
+
+
+def source_of(path: str) -> Path | BinaryIO:
+    """Return the path of a backup, or standard input for `-`."""
+    if path == "-" and sys.stdin.isatty():
+        raise click.UsageError("standard input is a terminal: pipe a backup into the command, or name its file")
+    return sys.stdin.buffer if path == "-" else Path(path)
 
 
 def _remember_endpoints(context: click.Context, option: click.Parameter, endpoints: tuple[str, ...]) -> None:

@@ -144,9 +144,9 @@ class _Reloads:
         except ConfigError as error:
             self._log.event("reload_failed", f"nothing was changed: {redacted(str(error))}")
             return
-        self._log.always("reloaded", "; ".join(changed) or "nothing has changed")
+        self._log.event("reloaded", "; ".join(changed) or "nothing has changed")
         if left := differences(config, wanted):
-            self._log.always("restart_needed", f"these settings of the file are not in use: {'; '.join(left)}")
+            self._log.event("restart_needed", f"these settings of the file are not in use: {'; '.join(left)}")
 
     def _use(self, config: Config) -> None:
         limits = replace(config.limits, connections=_room_for_clients(config, self._log))

@@ -37,7 +37,7 @@ from epaxos.engine.learner.cleaner import Cleaner
 from epaxos.engine.learner.serve import PullServer
 from epaxos.engine.output import Output
 from epaxos.engine.reconfiguration import Reconfiguration
-from epaxos.engine.snapshot.backups import Backups, BeginBackup, Pin, Unpin
+from epaxos.engine.snapshot.backups import Backups, BeginBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import Condition, Snapshots
 from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
@@ -291,6 +291,8 @@ class Engine:
             StaleRead: self._intake.request,
             Cancel: self._cancelled.append,
             BeginBackup: lambda begin: self._intake.request(self._backups.barrier(begin)),
+            BeginStaleBackup: self._backups.begin,
+            MeasureAge: lambda _: self.freshness.used(self._out.now),
             Pin: self._backups.pin,
             Unpin: self._backups.unpin,
             HurrySnapshot: self.checkpoints.pace.hurry,

@@ -8,7 +8,7 @@ from epaxos.accel import quick
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.fitness import PeerFitness
-from epaxos.engine.snapshot.backups import Pin, Unpin
+from epaxos.engine.snapshot.backups import BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
@@ -54,6 +54,8 @@ Input = (
     | PullFrom
     | SaveRecord
     | HurrySnapshot
+    | BeginStaleBackup
+    | MeasureAge
     | Pin
     | Unpin
 )

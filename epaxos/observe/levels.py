@@ -44,6 +44,9 @@ ERROR: Final = {
 }
 """An operator has to act."""
 
+ALWAYS: Final = {"reloaded", "restart_needed"}
+"""The answers to a request of the operator, which no log level leaves out."""
+
 
 def level_named(name: str) -> int:
     """Return the level that `observe.log_level` names."""

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, Literal, TextIO
 
 from epaxos.ids import InstanceId
-from epaxos.observe.levels import level_of
+from epaxos.observe.levels import ALWAYS, level_of
 from epaxos.observe.outlet import Outlet, unwaited
 from epaxos.protocols.interface import Note
 
@@ -72,12 +72,8 @@ class Log:
 
     def event(self, event: str, text: str = "", **fields: object) -> None:
         """Write one event: `text` is for people, `fields` are JSON-able values."""
-        if (level := level_of(event)) >= self.level:
+        if (level := level_of(event)) >= self.level or event in ALWAYS:
             self._write(level, event, text, fields)
-
-    def always(self, event: str, text: str = "", **fields: object) -> None:
-        """Write an event whatever its level: it answers a request of the operator."""
-        self._write(level_of(event), event, text, fields)
 
     def _write(self, level: int, event: str, text: str, fields: Mapping[str, object]) -> None:
         with suppress(OSError, ValueError):

@@ -185,6 +185,8 @@ def _replica_families(status: Mapping[str, Any]) -> Iterator[Family]:
         "the highest cluster version that this release knows",
         [({}, status["newest_version"])],
     )
+    about = "the time of the state in the newest complete backup from this replica since its start, or 0"
+    yield _family("epaxos_backup_timestamp_seconds", "gauge", about, [({}, status["backup_at_s"])])
     if tls := status.get("tls"):
         about = "when the certificate or a CA of its chain expires"
         yield _family("epaxos_tls_expiry_timestamp_seconds", "gauge", about, [({}, tls["expires_at_s"])])

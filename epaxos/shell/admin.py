@@ -113,7 +113,7 @@ def _status(request: Request) -> str:
 COMMANDS: Final = {
     each.name.encode(): each
     for each in (
-        AdminCommand("backup", -3, "BEGIN, READ or END the transfer of a backup.", _backup, True),
+        AdminCommand("backup", -3, "BEGIN, READ or END a backup, or report it DONE.", _backup, True),
         AdminCommand("finishupgrade", -2, "Enable this release, without the named members.", _finish_upgrade, True),
         AdminCommand("change", -3, "Check, start, follow or cancel a change of members or protocol.", _change, True),
         AdminCommand("members", 2, "The epoch, the protocol, the voters and the learners, as JSON.", _members),

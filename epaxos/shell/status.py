@@ -59,6 +59,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
             "advice": advice(driver.store.free_space) if driver.pressure else "",
         },
         "memory": driver.memory.status(),
+        "backup_at_s": driver.exports.done_at_s,
         "tls": driver.tls.status(),
         "log": {"dropped": driver.log.dropped},
         "compiled": accel.summary(),

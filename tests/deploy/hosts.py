@@ -22,6 +22,7 @@ from tests.conftest import WITHIN_S
 DEPLOY: Final = Path(__file__).resolve().parents[2] / "deploy"
 COMPOSE: Final = yaml.safe_load((DEPLOY / "compose" / "compose.yaml").read_text())["services"]
 KUBERNETES: Final = list(yaml.safe_load_all((DEPLOY / "kubernetes" / "epaxos.yaml").read_text()))
+BACKUP: Final = list(yaml.safe_load_all((DEPLOY / "kubernetes" / "backup.yaml").read_text()))
 (UNIT_COMMAND,) = (
     line.removeprefix("ExecStart=/opt/epaxos/bin/")
     for line in (DEPLOY / "epaxos@.service").read_text().splitlines()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import WITHIN_S
-from tests.deploy.hosts import DEPLOY, KUBERNETES, needs
+from tests.deploy.hosts import BACKUP, DEPLOY, KUBERNETES, needs
 from tests.support.status_page import PAGE, cells
 
 VALIDATORS = (
@@ -27,9 +27,11 @@ def test_a_validator_accepts_its_file(line: str) -> None:
 
 
 @needs("systemd-analyze")
-def test_the_unit(tmp_path: Path) -> None:
-    unit = tmp_path / "epaxos@CA.service"
-    unit.write_text((DEPLOY / "epaxos@.service").read_text().replace("/opt/epaxos", sys.prefix))
+@pytest.mark.parametrize("name", ["epaxos@.service", "epaxos-backup.service", "epaxos-backup.timer"])
+def test_a_unit(name: str, tmp_path: Path) -> None:
+    for each in DEPLOY.glob("epaxos*"):
+        (tmp_path / each.name.replace("@", "@CA")).write_text(each.read_text().replace("/opt/epaxos", sys.prefix))
+    unit = tmp_path / name.replace("@", "@CA")
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=WITHIN_S)
     assert done.returncode == 0 and unit.name not in done.stderr, done.stderr  # an unknown key is only a warning
 
@@ -37,10 +39,17 @@ def test_the_unit(tmp_path: Path) -> None:
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_manifests() -> None:
     validator = pytest.importorskip("kubernetes_validate.utils")
-    for manifest in KUBERNETES:
+    for manifest in (*KUBERNETES, *BACKUP):
         validator.validate(manifest, validator.latest_version(), strict=True)
     with pytest.raises(validator.ValidationError):
         validator.validate({**KUBERNETES[0], "spec": {"prots": []}}, validator.latest_version(), strict=True)
+
+
+@needs("promtool")
+def test_the_alert_for_an_old_backup() -> None:
+    subprocess.run(
+        ["promtool", "test", "rules", Path(__file__).with_name("backup_alert.yml")], check=True, timeout=WITHIN_S
+    )
 
 
 @pytest.mark.parametrize("name", ["alerts.yml", "grafana.json"])

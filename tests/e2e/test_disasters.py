@@ -99,7 +99,7 @@ async def token(client, name):
 
 async def test_a_backup_under_load_is_restored_and_tokens_rise(tmp_path):
     """M11: the lock `late` is first taken after the backup. M12: the client outlives the restore."""
-    take, restore, start = steps("back-up-and-restore.md")
+    take, pipes, stale, keys, restore, start = steps("back-up-and-restore.md")
     spec = ClusterSpec(
         names=NAMES[:3], directory=tmp_path, tls="all", limits={"checkpoint_bytes": 65536, "log_bytes": 0}
     )
@@ -115,6 +115,13 @@ async def test_a_backup_under_load_is_restored_and_tokens_rise(tmp_path):
                 await run(first)
                 nursery.cancel_scope.cancel()
             assert await run(rest) == "hello\n"
+            assert "standard input: a verified backup" in await run(pipes)
+            assert "it is stale" in await run(stale.replace("shop.backup", "stale.backup"))
+            assert "its reader has closed it" in await run("bash -o pipefail -c 'epaxos backup - | true'", 1)
+            assert "cut short" in await run("zcat shop.backup.gz | head -c 9000 | epaxos restore - --prefix g", 1)
+            await client.delete("greeting")
+            assert "1 restored" in await run(keys)
+            assert "1 exist and stay" in await run("zcat shop.backup.gz | epaxos restore - --prefix greeting")
             old = [await token(client, name) for name in ("early", "late")]
             await client.execute("FLUSHALL")
             await cluster.stop()
@@ -188,5 +195,5 @@ async def test_a_backup_needs_less_memory_than_its_size(tmp_path):
             assert await process.wait() == 130
         assert not any("interrupted" in name for name in os.listdir(tmp_path))
         await cluster.stop()
-        await run("epaxos restore file --data new >new.toml\nepaxos replica CA --config new.toml --data new &")
+        await run("cat file | epaxos restore - --data new >new.toml\nepaxos replica CA --config new.toml --data new &")
         assert await run(f"epaxos status --wait {WITHIN_S}\nepaxos do DBSIZE") == f"{2 * STATE_MB}\n"

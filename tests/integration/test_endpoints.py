@@ -11,7 +11,7 @@ import trio
 from epaxos import Client, ConfigError, Rejected, ResponseError
 from epaxos.config.endpoints import client_config, of_endpoints
 from epaxos.testing.operations.world import FILE, World
-from tests.integration.world import failure, in_a_world, result
+from tests.support.world import failure, in_a_world, result
 
 NOWHERE = "127.0.7.99:6379"
 

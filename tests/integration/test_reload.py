@@ -11,14 +11,7 @@ from epaxos import Client, Rejected
 from epaxos.client.link import encode
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.world import World
-from tests.integration.world import events, in_a_world, result
-
-
-def user(name: str, role: str = "write", password: str = '"one"', more: str = "") -> str:
-    return f'[[user]]\nname = "{name}"\nrole = "{role}"\npassword = {password}\n{more}\n'
-
-
-OPS = user("ops", "admin")
+from tests.support.world import OPS, events, in_a_world, result, user
 
 
 async def reload(world: World, tables: str, *hosts: Host, limits: str = "") -> list[str]:

@@ -2,67 +2,102 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
-from epaxos.cli.options import client_options, config_option, config_with, json_option, set_option
+from epaxos.cli.options import client_options, config_with, json_option, source_of
 from epaxos.config import Config
-from epaxos.terminal.console import Console
+from epaxos.terminal.console import EXIT_DONE, Console
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
+_FILE_OR_DASH = click.Path(dir_okay=False, allow_dash=True)
 
 
 @click.command()
-@click.argument("path", type=_FILE, metavar="FILE")
+@click.argument("path", type=_FILE_OR_DASH, metavar="FILE")
 @click.option("--at", metavar="NAME", help="Copy from this replica, best a near one. Default: the first that is ready.")
+@click.option("--stale", is_flag=True, help="Take the replica's state as it is, with its age. It needs no quorum.")
 @client_options
 @json_option
-def backup(path: Path, at: str | None, config_path: str, overrides: Sequence[str], as_json: bool) -> None:
+def backup(path: str, at: str | None, stale: bool, config_path: str, overrides: Sequence[str], as_json: bool) -> None:
     """Write a backup of a running cluster. It has every write that was acknowledged before the command began.
 
     The cluster serves meanwhile. FILE appears, or replaces an older backup, only when it is complete and verified.
+    The FILE `-` is standard output.
 
     Example: epaxos backup shop.backup --at CA
+
+    Example: epaxos backup - --stale | gzip >shop.backup.gz
     """
+    from epaxos.backup.file import Pipe
     from epaxos.cli import backup as module
 
-    module.take(config_with(at, config_path, overrides), path, at, Console(as_json))
+    if path == "-" and sys.stdout.isatty():
+        raise click.UsageError("standard output is a terminal: send the backup into a pipe or a file")
+    target = Pipe(sys.stdout.fileno()) if path == "-" else Path(path)
+    module.take(config_with(at, config_path, overrides), target, at, Console(as_json), stale=stale)
 
 
 @click.command()
-@click.argument("path", type=_FILE, metavar="FILE")
+@click.argument("path", type=_FILE_OR_DASH, metavar="FILE")
+@click.option("--data", type=click.Path(file_okay=False), metavar="DIR", help="A new or empty directory.")
 @click.option("--as", "name", metavar="NAME", help="The replica that will run here. Default: the first in the file.")
-@click.option(
-    "--data", required=True, type=click.Path(file_okay=False), metavar="DIR", help="A new or empty directory."
-)
 @click.option("--skip", multiple=True, metavar="ID", help="Omit the command that a state machine's error names.")
-@click.option("--force", is_flag=True, help="Skip a command although a replica has applied it.")
 @click.option(
     "--token-base",
     type=int,
     metavar="N",
     help="Fencing tokens continue above N, which must exceed all earlier ones. Default: the time in microseconds.",
 )
-@config_option
-@set_option
+@click.option(
+    "--prefix", multiple=True, help="Write the keys that begin with this into the running cluster; '' is all."
+)
+@click.option("--replace", is_flag=True, help="With --prefix: also overwrite the keys that exist.")
+@click.option("--dry-run", is_flag=True, help="With --prefix: count the keys, and change nothing.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Skip a command although a replica has applied it. With --prefix: take the keys of another cluster.",
+)
+@client_options
 @json_option
-def restore(path: Path, config_path: str, overrides: Sequence[str], as_json: bool, **chosen: Any) -> None:
-    """Begin a new cluster from a backup, and print its configuration file. Run it on one host only.
+def restore(
+    path: str, prefix: Sequence[str], config_path: str, overrides: Sequence[str], as_json: bool, **chosen: Any
+) -> int:
+    """Begin a new cluster from a backup, or bring keys back into a running one. The FILE `-` is standard input.
 
-    Switch off all old replicas first. Then start all replicas with the printed file: one on DIR, the others on empty
-    directories. They serve once all have joined. --config gives their names and addresses, and the old secret.
+    With --data it prints the configuration file of a new cluster. Run it on one host only, and switch off all old
+    replicas first. Then start all replicas with the printed file: one on DIR, the others on empty directories. They
+    serve once all have joined. --config gives their names and addresses, and the old secret.
+
+    With --prefix it writes keys with their types and expiry times, and keeps those that exist. After an interruption,
+    run it again.
 
     Example: epaxos restore shop.backup --as CA --data new-ca >restored.toml
+
+    Example: epaxos restore shop.backup --prefix cart: --dry-run
     """
     from epaxos.cli import backup as module
 
-    console = Console(as_json)
-    module.restore(path, config_path, Config.load(config_path, overrides), console, **chosen)
+    console, force = Console(as_json), chosen.pop("force")
+    of_keys = {name: chosen.pop(name) for name in ("replace", "dry_run")}
+    if prefix:
+        if any(value not in (None, ()) for value in chosen.values()):
+            raise click.UsageError("--data, --as, --skip and --token-base begin a new cluster: leave out --prefix")
+        config = config_with(None, config_path, overrides)
+        return module.restore_keys(source_of(path), config, console, prefix, force=force, **of_keys)
+    if chosen["data"] is None:
+        raise click.UsageError("give --data DIR to begin a new cluster, or --prefix to write keys into a running one")
+    if any(of_keys.values()) or click.get_current_context().meta["endpoints"]:
+        raise click.UsageError("--replace, --dry-run and --endpoint need --prefix")
+    module.restore(source_of(path), config_path, Config.load(config_path, overrides), console, force=force, **chosen)
     if lacking := {each.partition("=")[0].strip() for each in overrides} - {"cluster", "cluster_id", "protocol"}:
         console.warn(f"--set is not copied into the printed file: set {', '.join(sorted(lacking))} there")
+    return EXIT_DONE
 
 
 @click.command()

@@ -14,16 +14,16 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.store import Head
+from epaxos.engine.snapshot.store import Head, no_state
 from epaxos.engine.snapshot.verdicts import Comparison
-from epaxos.engine.submission import Submit
+from epaxos.engine.submission import Submit, Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import PeerId
 from epaxos.protocols.interface import NEVER
 
 
 class BackupRange(NamedTuple):
-    """The content of a backup. It has every write that was acknowledged before the backup began."""
+    """The content of a backup. Unless it is stale, it has every write that was acknowledged before the backup began."""
 
     configuration: Configuration
     cluster_version: int
@@ -37,6 +37,8 @@ class BackupRange(NamedTuple):
     """The cursor of that SCC. The log can be read once `Turn.delivered` has reached it."""
     size_bytes: int
     """An estimate of the size of the snapshot and the log together."""
+    newest_ms: int
+    """See `Applier.newest_ms`."""
 
     @property
     def checkpoint(self) -> int:
@@ -55,6 +57,21 @@ class BeginBackup(Submit):
 
 
 @dataclass(frozen=True, slots=True)
+class MeasureAge:
+    """An input: a stale backup will record the age of the state, so the probes of `engine/freshness.py` must run."""
+
+
+@dataclass(frozen=True, slots=True)
+class BeginStaleBackup:
+    """An input: pin the state as it is now, without a Barrier. The fields are those of `BeginBackup`."""
+
+    waiter: Waiter
+    """It only learns of a failure."""
+    holder: PeerId
+    pinned: Callable[[BackupRange], None]
+
+
+@dataclass(frozen=True, slots=True)
 class Pin:
     """An input: renew the pins of a backup, on the snapshot of this checkpoint and on the log after it."""
 
@@ -70,7 +87,7 @@ class Unpin:
 
 
 class Backups:
-    """Handles `BeginBackup`, `Pin` and `Unpin`. `now_us` returns the monotonic time of the present turn."""
+    """Handles the inputs that pin and unpin. `now_us` returns the monotonic time of the present turn."""
 
     def __init__(
         self, epoch_log: EpochLog, applier: Applier, checkpoints: Checkpoints, now_us: Callable[[], int]
@@ -84,6 +101,15 @@ class Backups:
         """Return the submission to queue for a backup."""
         return Submit(_Barrier(self, begin), begin.stream, begin.run, begin.count, begin.deadline_us)
 
+    def begin(self, item: BeginBackup | BeginStaleBackup) -> None:
+        """Choose the content of a backup and pin it, or fail the backup if this replica has no state."""
+        if not self._checkpoints.has_state:
+            item.waiter.fail(0, 1, no_state())
+            return
+        content = self._choose()
+        self.pin(Pin(item.holder, content.checkpoint))
+        item.pinned(content)
+
     def pin(self, item: Pin) -> None:
         """Begin or renew the pins of a backup."""
         self._checkpoints.snapshot_pins.hold(item.holder, item.checkpoint, self._now_us())
@@ -94,7 +120,7 @@ class Backups:
         self._checkpoints.snapshot_pins.release(item.holder, NEVER)
         self._checkpoints.log_pins.release(item.holder, NEVER)
 
-    def choose(self) -> BackupRange:
+    def _choose(self) -> BackupRange:
         """Return the content of a backup that ends with the SCC that has executed last."""
         applier, (head, is_disputed) = self._applier, self._snapshot()
         return BackupRange(
@@ -105,6 +131,7 @@ class Backups:
             last_scc=applier.sccs,
             cursor=applier.cursor,
             size_bytes=applier.logged_bytes + (head.size_bytes - head.positions[-1].logged_bytes if head else 0),
+            newest_ms=applier.newest_ms,
         )
 
     def _snapshot(self) -> tuple[Head | None, bool]:
@@ -127,9 +154,7 @@ class _Barrier:
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
-        content = self._backups.choose()
-        self._backups.pin(Pin(self._begin.holder, content.checkpoint))
-        self._begin.pinned(content)
+        self._backups.begin(self._begin)
         self._begin.waiter.reply(first, count, data)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:

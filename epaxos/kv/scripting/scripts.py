@@ -172,7 +172,7 @@ def key_places(name: bytes, args: int) -> Sequence[int] | None:
     spec = TABLE.get(name.lower())
     if spec is None or spec.shape is Shape.LOCAL:
         return ()
-    first_, last, step = spec.keys
+    first_, last, step = (2, 2, 1) if spec.name == "xgroup" else spec.keys  # the key follows every subcommand
     if spec.shape is Shape.WHOLE or not first_ or "movablekeys" in spec.flags or "pubsub" in spec.flags:
         return None
     return range(first_, last + 1 if last > 0 else args, step)

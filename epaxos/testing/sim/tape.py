@@ -12,7 +12,7 @@ from typing import assert_never
 
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.fitness import PeerFitness
-from epaxos.engine.snapshot.backups import Pin, Unpin
+from epaxos.engine.snapshot.backups import BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
@@ -127,7 +127,7 @@ class Tape:
                 pass  # a run on tape has one release and one epoch
             case Clock():
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
-            case MemoryFull() | HurrySnapshot() | Pin() | Unpin() | SaveRecord():
+            case MemoryFull() | HurrySnapshot() | BeginStaleBackup() | MeasureAge() | Pin() | Unpin() | SaveRecord():
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
             case _:
                 assert_never(item)

@@ -74,6 +74,7 @@ def status(**changes: Any) -> dict[str, Any]:
             "shortage": 2,
         },
         "memory": {"used_bytes": 70, "max_bytes": 100, "shortage": 0},
+        "backup_at_s": 0,
         "log": {"dropped": 3},
         **changes,
     }

@@ -86,11 +86,17 @@ def test_a_redis_url_in_the_wrong_place_is_repeated_without_its_password(
     tmp_path: Path, cluster_text: ClusterText, capsys: pytest.CaptureFixture[str], url: str
 ) -> None:
     (file := tmp_path / "cluster.toml").write_text(cluster_text())
-    for arguments in ([url], [Path(url)], [file, url]):
+    for arguments in ([Path(url)], [file, url]):
         with pytest.raises(ConfigError, match="…") as caught:
             Client(*arguments)
         assert "98765" not in repr(caught.value)
-    for line in (f"status --config {url}", f"status --wait {url}", f"certs new --host {url}", url):
+    for line in (
+        f"status --config {url}",
+        f"status --endpoint {url},",
+        f"status --wait {url}",
+        f"certs new --host {url}",
+        url,
+    ):
         assert run([*line.split(), "--json"]) == 2
         assert "98765" not in "".join(capsys.readouterr())
 

@@ -65,3 +65,11 @@ async def failure(world: World, code: int, *words: object) -> str:
 def events(host: Host, *names: str) -> list[dict[str, Any]]:
     """Return the events of these names in the log of a replica."""
     return [each for each in map(json.loads, host.replica.stderr.getvalue().splitlines()) if each["event"] in names]
+
+
+def user(name: str, role: str = "write", password: str = '"one"', more: str = "") -> str:
+    """Return a `[[user]]` table. `password` and `more` are TOML."""
+    return f'[[user]]\nname = "{name}"\nrole = "{role}"\npassword = {password}\n{more}\n'
+
+
+OPS = user("ops", "admin")

@@ -1,0 +1,169 @@
+"""`epaxos restore --prefix`, at replicas that serve."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import trio
+
+from epaxos import Client
+from epaxos.cli import restore_keys
+from epaxos.testing.operations.world import FILE, World
+from tests.support.world import OPS, events, failure, in_a_world, result, user
+
+VALUES = """
+SET a:empty ~; SET a:text v EX 5000; HSET a:hash z 1 a 2; SADD a:set z a 7; RPUSH a:list z a z; EXPIRE a:list 6000
+ZADD a:zset inf z -inf a 0.1 b 1e300 c; XGROUP CREATE a:no-entry g $ MKSTREAM
+XADD a:emptied 5-5 f v; XDEL a:emptied 5-5
+XADD a:stream 1 f 1; XADD a:stream 2 f 2; XADD a:stream 3 f 3 g ~; XADD a:stream 4 f 4; XADD a:stream 5 f 5
+XGROUP CREATE a:stream g 0; XGROUP CREATE a:stream late $; XGROUP CREATECONSUMER a:stream late idle
+XREADGROUP GROUP g ann COUNT 4 STREAMS a:stream >; XCLAIM a:stream g bob 0 3; XDEL a:stream 4; XTRIM a:stream MINID 2
+XADD a:trimmed 1 f 1; XADD a:trimmed 2 f 2; XGROUP CREATE a:trimmed g 0; XREADGROUP GROUP g ann STREAMS a:trimmed >
+XTRIM a:trimmed MAXLEN 1
+"""
+READS = {
+    b"string": "GET {}",
+    b"hash": "HGETALL {}",
+    b"set": "SMEMBERS {}",
+    b"list": "LRANGE {} 0 -1",
+    b"zset": "ZRANGE {} 0 -1 WITHSCORES",
+    b"stream": "XINFO STREAM {} FULL COUNT 0",
+}
+RESTORE = "restore", "b", "--prefix", "a:"
+
+
+async def contents(kv: Client) -> dict[str, object]:
+    """Return all that clients can read of the keys that begin with `a`, but when consumers were last seen."""
+
+    def unseen(reply: object) -> object:
+        if not isinstance(reply, list):
+            return reply
+        return [unseen(each) for before, each in zip([None, *reply], reply, strict=False) if before != b"seen-time"]
+
+    found = {}
+    for key in map(bytes.decode, await kv.execute("KEYS", "a*")):
+        value = await kv.execute(*READS[await kv.execute("TYPE", key)].format(key).split())
+        found[key] = unseen(value), await kv.execute("PEXPIRETIME", key)
+    return found
+
+
+def counts(report: dict[str, int]) -> dict[str, int]:
+    return {name: report[name] for name in restore_keys.OUTCOMES if report[name]}
+
+
+@in_a_world
+async def test_keys_of_all_types_come_back_as_they_were(world: World) -> None:
+    await world.found(3)
+    async with Client(FILE) as kv:
+        for line in VALUES.strip().replace("\n", ";").split(";"):
+            await kv.execute(*(word.strip("~") for word in line.split()))
+        await kv.execute("SETRANGE", "a:long", 1_000_000, "end")
+        await kv.execute("RPUSH", "a:long-list", *range(3_000))
+        await kv.execute("RPUSH", "a:long-list", bytes((896 << 10) - 4))
+        await kv.execute("EXPIRE", "a:long-list", 7_000)
+        await kv.execute("EVAL", "for i = 1, 150 do redis.call('XADD', KEYS[1], i, 'f', i) end", 1, "a:long-stream")
+        await kv.mset({"a:kept": "old", "other": "old", "gone": "old"})
+        await kv.execute("SET", "a:brief", "old", "EX", 3)
+        await result(world, "backup", "b")
+        await trio.sleep(5)
+        await kv.mset({"a:kept": "new", "other": "new", "a:later": "new", "a:brief": "new"})
+        before = await contents(kv)
+        lost = before.keys() - {"a:kept", "a:later", "a:brief"}
+        await kv.delete(*lost, "gone")
+        expected = {"restored": len(lost), "existing": 1, "expired": 1}
+        assert counts(await result(world, *RESTORE, "--dry-run")) == expected
+        assert len(await contents(kv)) == 3
+        assert counts(await result(world, *RESTORE)) == expected
+        assert await contents(kv) == before
+        assert counts(await result(world, *RESTORE)) == {"existing": len(lost) + 1, "expired": 1}
+
+        await kv.execute("RPUSH", "a:long-list", "new")
+        await kv.execute("SET", "a:hash", "another type", "EX", 100)
+        assert counts(await result(world, *RESTORE, "--replace")) == {"restored": len(lost) + 1, "expired": 1}
+        assert await contents(kv) == before | {"a:kept": (b"old", -1)}
+        assert await kv.mget("other", "gone") == [b"new", None]
+    assert not events(world.hosts[0], "script_touches_all")
+
+
+@pytest.mark.parametrize("accident", ["kill", "FLUSHALL", "SET"])
+@in_a_world
+async def test_a_large_key_is_never_half_written(world: World, accident: str) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv, trio.open_nursery() as nursery:
+        await kv.execute("RPUSH", "a:list", *range(20_000))
+        await result(world, "backup", "b")
+        await kv.delete("a:list")
+
+        async def strike(process) -> None:
+            while not (found := await kv.execute("KEYS", "a:*")) or await kv.ttl(found[0]) is None:
+                pass
+            await trio.sleep(0.1)
+            if accident == "kill":
+                process.kill()
+            else:
+                await kv.execute(accident, *["a:list", "new"] * (accident == "SET"))
+
+        process = await world.run(*RESTORE, on=lambda process: nursery.start_soon(strike, process))
+        if accident == "SET":
+            assert counts(process.result) == {"existing": 1} and await contents(kv) == {"a:list": (b"new", -1)}
+            return
+        assert not await kv.exists("a:list")
+        assert all(expiry > 0 for _, expiry in (await contents(kv)).values())
+        assert accident == "kill" or (process.code == 1 and "was deleted while" in process.last_words)
+        await result(world, *RESTORE)
+        assert await kv.execute("LRANGE", "a:list", 0, -1) == [b"%d" % each for each in range(20_000)]
+
+
+@in_a_world
+async def test_a_replica_may_die_meanwhile(world: World) -> None:
+    await world.found(3)
+    async with Client(FILE, "R2") as kv, trio.open_nursery() as nursery:
+        await kv.mset(wanted := {f"a:{number}": "v" for number in range(1_000)})
+        await result(world, "backup", "b")
+        await kv.delete(*wanted)
+
+        async def strike() -> None:
+            while not await kv.exists("a:0"):
+                pass
+            world.kill(world.hosts[0])
+
+        nursery.start_soon(strike)
+        assert counts(await result(world, *RESTORE)) == {"restored": 1_000}
+        assert await kv.exists(*wanted) == 1_000
+
+
+@in_a_world
+async def test_no_fencing_token_is_given_twice(world: World) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv:
+        async with kv.lock("a:lock", ttl=100):
+            await result(world, "backup", "b")
+        async with kv.lock("a:lock", holder="second") as held:
+            assert counts(await result(world, *RESTORE, "--replace")) == {"existing": 2}
+            assert (await kv.leader("a:lock"), int(await kv.get("a:lock:token"))) == (b"second", held.token)
+
+
+@in_a_world
+async def test_bad_input(world: World) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv:
+        await kv.mset({"a:1": "v", "a:" + "long" * 10: "v", "a:3": "v"})
+    await result(world, "backup", "b")
+    other = world.new_host()
+    text = world.config([other], "").replace('"shop"', '"other"').replace("[limits]", "[limits]\nkey_bytes = 40")
+    other.file.write_text(text + OPS + user("reader", "read") + user("shop", more='prefixes = ["b:"]'))
+    world.start(other)
+    await trio.sleep(3)
+    there = *RESTORE, "--config", other.file, "--user"
+    assert "cluster 'shop', not 'other'" in await failure(world, 2, *there, "ops")
+    for name in ("reader", "shop"):
+        assert "NOPERM" in await failure(world, 1, *there, name, "--force")
+    process = await world.run(*there, "ops", "--force")
+    assert (process.code, counts(process.result)) == (1, {"restored": 2, "too_large": 1})
+    assert "'a:longlong" in process.last_words and "40 are allowed" in process.last_words
+    assert "no pattern" in await failure(world, 1, "restore", "b", "--prefix", "a:*")
+    for wrong in (), ("--data", "new", "--dry-run"), ("--data", "new", "--prefix", "a:"):
+        assert "--prefix" in await failure(world, 2, "restore", "b", *wrong)
+    os.truncate("b", 1_000)
+    assert "cut short" in await failure(world, 1, *RESTORE)
