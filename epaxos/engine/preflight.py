@@ -137,6 +137,10 @@ class Preflight:
             links=frozenset(self._peers.linked),
         )
 
+    def _lag(self, peer: PeerId) -> Lag:
+        """Return the measurement of a replica's lag. Asking adds no entry: the shell does so between turns."""
+        return self._lags.get(peer) or Lag()
+
     def _report(self, peer: PeerId) -> Fitness:
         return self.fitness(self._out.now.mono_us) if peer == self._peers.me else self._reports.get(peer, _UNREPORTED)
 
@@ -150,7 +154,7 @@ class Preflight:
 
     def commands_behind(self, now_us: int) -> int:
         """Return by how many commands another voter is ahead, or 0 if this replica counts as caught up."""
-        is_close = self._lags[self._peers.me].is_small(now_us, max(self._peers.rtts_us.values(), default=0), None)
+        is_close = self._lag(self._peers.me).is_small(now_us, max(self._peers.rtts_us.values(), default=0), None)
         return 0 if is_close else self._most_executed() - self._applier.commands
 
     # -- the check
@@ -309,7 +313,7 @@ class Preflight:
         if report.executed is None:
             return peer not in self._checkpoints.left_behind()
         now_us = self._out.now.mono_us
-        return report.executed >= self._most_executed() or self._lags[peer].is_small(now_us, rtt_us, asked_us)
+        return report.executed >= self._most_executed() or self._lag(peer).is_small(now_us, rtt_us, asked_us)
 
     def _clock_obstacle(self, peer: PeerId, name: str) -> Obstacle | None:
         skew_us = self._clock.skew_us(None if peer == self._peers.me else peer, self._out.now, self._applier.newest_ms)

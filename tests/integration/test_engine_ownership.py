@@ -29,6 +29,7 @@ VIEWS: Final = {
     *("entries", "lag_us", "new_session", "reload_protocol", "state_age_ms", "status", "time_ms"),
     *("executor.executed", "protocol.obstacle", "protocol.status"),
     *("local_reads.counters", "local_reads.status"),
+    *("preflight.commands_behind", "preflight.disk_lag_us"),
     *("preflight.fitness", "preflight.obstacle", "preflight.own_obstacle", "preflight.present_obstacle"),
 }
 """The ways to read an engine. A new one must change nothing that a turn reads."""
