@@ -8,9 +8,8 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.observe.log import Log
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.support.cluster import KIB, History, set_world, small, write
+from tests.support.cluster import KIB, History, place, set_world, small, write
 
 pytestmark = pytest.mark.trio
 
@@ -23,11 +22,6 @@ class Counters(epaxos.Replicated):
     def incr(self, name, padding=b""):
         self.counts[name] = self.counts.get(name, 0) + 1
         return self.counts[name]
-
-
-def place(cluster, name, out=None):
-    network, log = cluster.network.at(cluster.config.id_of(name)), Log(name, out=out or io.StringIO())
-    return {"config": cluster.config, "name": name, "data": cluster.disks[name], "network": network, "log": log}
 
 
 def counters(cluster, name, out=None, **options):

@@ -12,8 +12,7 @@ import epaxos
 from epaxos.observe.health import defects
 from epaxos.runtime.clock import wall_us
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.integration.test_embedded_cluster import place
-from tests.integration.virtual import History, set_world
+from tests.support.cluster import History, place, set_world
 
 pytestmark = pytest.mark.trio
 NAMES = ("CA", "VA", "IR")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import io
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
@@ -13,6 +14,7 @@ import trio
 
 import epaxos
 from epaxos.config import Address, Config
+from epaxos.observe.log import Log
 from epaxos.replica import Replica
 from epaxos.shell.coalescer import CoalescedRequests, CoalescedTasks
 from epaxos.shell.proposals import Proposal
@@ -213,3 +215,8 @@ def refuse_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *calls: tupl
     monkeypatch.setattr(cluster.network, "dial", filtered)
     for pair in calls:
         cluster.network.reset(*pair)
+
+
+def place(cluster, name, out=None):
+    network, log = cluster.network.at(cluster.config.id_of(name)), Log(name, out=out or io.StringIO())
+    return {"config": cluster.config, "name": name, "data": cluster.disks[name], "network": network, "log": log}
