@@ -122,6 +122,6 @@ def _running(name: str, local: str) -> tuple[Decided, Header]:
     if running is None:
         raise RuntimeError(
             f"{called} outside of a call that a replica applies. Use it in a method with `@epaxos.writes` or "
-            f"`@epaxos.reads`, through the handle of `epaxos.replicate`; elsewhere use {local}"
+            f"`@epaxos.reads`, through a handle. In a test use `epaxos.testing.as_call`, and elsewhere {local}"
         )
     raise RuntimeError(f"{called} in a call from epaxos 0.2.0, which has no time and no seed: use it in a new method")

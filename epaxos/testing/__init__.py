@@ -23,7 +23,7 @@ from epaxos.imports import on_first_use
 if TYPE_CHECKING:
     from epaxos.testing.history import History, Load
     from epaxos.testing.machines import MachineFault, MachineReport, check_machine
-    from epaxos.testing.replicated import check_replicated
+    from epaxos.testing.replicated import as_call, check_replicated
     from epaxos.testing.simulation import Simulated, simulate
     from epaxos.testing.upgrade import check_upgrade
 
@@ -33,6 +33,7 @@ __all__ = [
     "MachineFault",
     "MachineReport",
     "Simulated",
+    "as_call",
     "check_machine",
     "check_replicated",
     "check_upgrade",
@@ -45,6 +46,7 @@ _HOMES: Final = {
     "MachineFault": "epaxos.testing.machines",
     "MachineReport": "epaxos.testing.machines",
     "Simulated": "epaxos.testing.simulation",
+    "as_call": "epaxos.testing.replicated",
     "check_machine": "epaxos.testing.machines",
     "check_replicated": "epaxos.testing.replicated",
     "check_upgrade": "epaxos.testing.upgrade",

@@ -5,11 +5,14 @@ from __future__ import annotations
 import ast
 import functools
 import re
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime
 from random import Random
 from typing import Final, TypeVar
 
+from epaxos.embedding.commands import SEED_BYTES, Header
+from epaxos.embedding.decided import RUNNING, Decided, KeyClock
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import schema_of
 from epaxos.testing.checkers.host_values import NOW, host_values
@@ -39,6 +42,21 @@ class _Checked(SortingMachine):
             return super().frozen_view()
         except TypeError as error:
             raise MachineFault("save", str(error)) from None
+
+
+@contextmanager
+def as_call(now: datetime, *, seed: int = 0) -> Iterator[None]:
+    """Let the methods of a plain instance use `epaxos.now`, `epaxos.random` and `epaxos.uuid` in a block.
+
+    The time is `now`, and the random values are a function of `now` and `seed`.
+    """
+    time_ms = round(now.timestamp() * 1000)
+    header = Header(time_ms, Random(f"{time_ms} {seed}").randbytes(SEED_BYTES), (), is_legacy=False)
+    token = RUNNING.set(Decided(header, KeyClock(), writes=False))
+    try:
+        yield
+    finally:
+        RUNNING.reset(token)
 
 
 def check_replicated(

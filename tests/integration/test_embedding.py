@@ -11,12 +11,16 @@ import threading
 import warnings
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
+from epaxos.embedding.deploys import capabilities_of
+from epaxos.embedding.schema import schema_of
 from epaxos.machines.opaque import _REFUSAL
+from epaxos.shell.dispatcher import Dispatcher
 from tests.conftest import WITHIN_S
 from tests.support.cluster import History
 
@@ -95,6 +99,43 @@ def test_calls_that_share_a_command_have_outcomes_of_their_own(site):
             assert len({call.id for call in logged}) == 1000
 
     asyncio.run(main())
+
+
+class App(epaxos.Replicated):
+    def __init__(self):
+        self.lists, self.visits = Lists(), epaxos.ReplicatedCounter()
+
+
+def test_nested_objects_stale_reads_and_consumers_work_under_threads_and_asyncio(site):
+    with epaxos.replicate(App, **site) as app:
+        calls = epaxos.follow(app)
+        assert [app.visits.add(), app.lists.push("a", 0), epaxos.stale(app).lists.get("a")] == [1, 1, [0]]
+        assert [next(calls).method, next(calls).method] == ["visits.add", "lists.push"]
+
+    async def main():
+        async with epaxos.replicate(App, **site) as app:
+            calls = epaxos.follow(app)
+            assert await asyncio.gather(*(app.visits.add() for _ in range(3))) == [2, 3, 4]
+            assert await epaxos.stale(app.visits).get() == 4
+            within_one_command = epaxos.follow(app, after=(await anext(calls)).cursor)
+            assert [(await anext(within_one_command)).result for _ in range(2)] == [3, 4]
+
+    asyncio.run(main())
+
+
+def test_a_call_that_a_voter_lacks_fails_no_other_of_its_command(site):
+    class Older(epaxos.Replicated):
+        def __init__(self):
+            self.visits = epaxos.ReplicatedCounter()
+
+    async def main():
+        async with epaxos.replicate(App, **site) as app:
+            with patch.object(Dispatcher, "differing_capabilities", {"VA": capabilities_of(schema_of(Older))}):
+                calls = [app.visits.add(), app.lists.exhaust()]
+                return await asyncio.gather(*calls, return_exceptions=True)
+
+    added, rejected = asyncio.run(main())
+    assert added == 1 and "VA lacks the method" in rejected.detail
 
 
 def test_the_block_raises_the_error_that_stopped_the_replica(site, tmp_path):

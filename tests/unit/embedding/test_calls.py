@@ -19,7 +19,7 @@ from epaxos.embedding.deploys import capabilities_of, obstacle
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.outcomes import result_of
 from epaxos.embedding.schema import schema_of
-from epaxos.testing import MachineFault, check_replicated
+from epaxos.testing import MachineFault, as_call, check_replicated
 
 
 class Site:
@@ -103,6 +103,14 @@ def test_time_and_chance_outside_of_a_call_name_the_place(function):
     Site(Stamps)("draw")
     with pytest.raises(RuntimeError, match=rf"Early.__init__ called epaxos.{function}\(\) outside of a call"):
         ObjectMachine(Early)
+
+
+def test_a_plain_instance_gets_time_and_chance_in_a_test():
+    with as_call(moment := datetime(2030, 1, 1, tzinfo=UTC)):
+        one, other, _, now = Stamps().draw()
+    assert one != other and now == moment
+    with pytest.raises(RuntimeError, match="as_call"):
+        Stamps().draw()
 
 
 def test_a_call_of_the_release_before_has_no_time():
@@ -307,6 +315,24 @@ def test_the_kit_names_the_true_cause(source, cause):
         with pytest.raises(MachineFault, match=cause) as raised:
             check_replicated(Last, lambda last, _: last.draw("a"), count=3)
         assert "order" not in raised.value.text
+
+
+def test_a_nested_object_keeps_its_calls_when_its_attribute_is_renamed():
+    class Old(epaxos.Replicated):
+        def __init__(self):
+            self.visits = epaxos.ReplicatedCounter()
+
+    class New(epaxos.Replicated, stored_as={"hits": "visits"}):
+        def __init__(self):
+            self.hits, self.misses = epaxos.ReplicatedCounter(), epaxos.ReplicatedCounter()
+
+    old, new = Site(Old), Site(New)
+    assert [new("hits.add", 2), new("misses.add")] == [2, 1]
+    old.machine = new.machine
+    assert old("visits.add") == 3
+    voters = {"VA": capabilities_of(old.schema)}
+    calls = [new.schema.methods[name].encode((), {})[0] for name in ("hits.add", "misses.add")]
+    assert [bool(obstacle(new.schema, call, voters)) for call in calls] == [False, True]
 
 
 def test_a_lock_expires_and_each_holder_has_a_higher_token():

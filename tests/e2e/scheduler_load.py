@@ -1,0 +1,72 @@
+"""One process of `examples/scheduler.py` under load: `python scheduler_load.py NAME`, beside a `scheduler.py`.
+
+It prints each thing that happens to it, and obeys the lines `stop`, `drain` and `sweep` on stdin.
+"""
+
+import importlib
+import itertools
+import select
+import sys
+
+import epaxos
+
+BACKLOG = 5
+"""The jobs that each start leaves waiting, so that some are in every snapshot."""
+
+
+def say(*words):
+    print(*words, flush=True)
+
+
+def work(scheduler, name):
+    if taken := scheduler.take(name, 3600):
+        say("took", taken[0])
+        scheduler.finish(taken[0], name)
+    return taken
+
+
+def use_what_is_new(module, scheduler):
+    """Make each call that the release before cannot run."""
+    try:
+        job_id = scheduler.submit("new", urgent=True) if hasattr(module.Scheduler, "hold") else scheduler.submit("old")
+        say("submitted", job_id)
+        if hasattr(module.State, "PAUSED"):
+            scheduler.hold(job_id, module.State.PAUSED)
+        if hasattr(module.Scheduler, "hold"):
+            scheduler.hold(job_id, module.State.WAITING)
+        say("used")
+    except epaxos.Rejected as error:
+        assert error.reason == "too_new", error
+        say("rejected", error)
+
+
+def main(name):
+    module = importlib.import_module("scheduler")
+    with epaxos.replicate(module.Scheduler, "../cluster.toml", name, data=f"../{name}", timeout_s=120) as scheduler:
+        replica = epaxos.replica_of(scheduler)
+        say("started", replica.status()["checkpoints"]["kept"])
+        for _ in range(BACKLOG):
+            say("submitted", scheduler.submit("backlog"))
+        use_what_is_new(module, scheduler)
+        for count in itertools.count():
+            if select.select([sys.stdin], [], [], 0.02)[0]:
+                break
+            say("submitted", scheduler.submit("load"))
+            work(scheduler, name)
+            if count % 10 == 0 and scheduler.locks.acquire("sweeper", name, 1):
+                scheduler.sweep()
+        if input() == "stop":
+            replica.snapshot(fresh=True)
+            say("submitted", scheduler.submit("after the snapshot"))
+        else:
+            while work(scheduler, name):
+                pass
+            say("drained")
+            input()
+            replica.snapshot(fresh=True)
+            say("swept", scheduler.sweep(), *replica.status()["checkpoints"]["differs_from"])
+            input()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
