@@ -87,7 +87,7 @@ class Shop(epaxos.Replicated):
         return {"orders": self.orders, "values": self.values, "attempts": self.attempts}
 
 
-def _calls(prefix: str) -> Iterator[Call]:
+def calls(prefix: str) -> Iterator[Call]:
     """Yield calls with every type of value."""
     values = [
         [None, True, -(1 << 70), 0.1, "é☀", b"\x00\xff", bytearray(b"a"), Decimal("1.50"), Fraction(1, 3), UUID(int=7)],
@@ -105,7 +105,7 @@ def _calls(prefix: str) -> Iterator[Call]:
 def expected() -> dict[str, Any]:
     """Return the state that the calls of `write` give an object that is not replicated."""
     shop = Shop()
-    for name, args, options in (*_calls("saved:"), *_calls("logged:")):
+    for name, args, options in (*calls("saved:"), *calls("logged:")):
         with suppress(UnknownOrder):
             getattr(shop, name)(*args, **options)
     return shop.everything()
@@ -139,6 +139,6 @@ async def write(folder: Path) -> None:
 
 
 async def _make(handles: list[Any], prefix: str) -> None:
-    for at, (name, args, options) in enumerate(_calls(prefix)):
+    for at, (name, args, options) in enumerate(calls(prefix)):
         with suppress(UnknownOrder):
             await getattr(handles[at % len(handles)], name)(*args, **options)
