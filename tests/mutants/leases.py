@@ -83,7 +83,9 @@ MUTANTS_BY_SCENARIO: Final = (
     ),
     _bug("two_reads_of_a_submission", "overtakes-in-its-slice", _READS, "min(verdicts[at], _HELD)", "verdicts[at]"),
     _bug("retried_behind_a_read", "a-retry-overtakes", _READS, "return not is_behind", "return True"),
-    _bug("retried_without_a_lease", "a-retry-needs-no-lease", _READS, " if self._may_read() else ():", ":"),
+    _bug(
+        "retried_without_a_lease", "a-retry-needs-no-lease", _READS, " if self._may_read(self._out.now) else ():", ":"
+    ),
     # LS2
     _bug("unseen_revocation", "revoked-at-once", _EPOCH, "holders, partial(self._revoke", "0, partial(self._revoke"),
     _bug(

@@ -71,8 +71,8 @@ def _seed_range(context: click.Context, option: click.Parameter, text: str | Non
 )
 @click.option(
     "--load",
-    type=click.Choice(["keys", "transactions", "lifetimes", "locks"]),
-    help="The workload. lifetimes: keys with TTLs.",
+    type=click.Choice(["keys", "transactions", "lifetimes", "locks", "leases"]),
+    help="The workload. lifetimes: keys with TTLs. leases: local reads, with drifting clocks.",
 )
 @click.option(
     "--jobs",

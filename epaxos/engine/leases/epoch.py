@@ -27,7 +27,7 @@ from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.submission import NO_CLIENT, GiveUpLeases, Submit, Waiter
 from epaxos.ids import InstanceId, Lane, Watermarks
 from epaxos.messages import Seen, Unseen, UnseenOK
-from epaxos.protocols.interface import NEVER, Decide, Note, Read, Serve
+from epaxos.protocols.interface import NEVER, Decide, Note, Now, Read, Serve
 
 IDLE_LEASES: Final = 60
 """A holder renews its lease for this many of its lengths after the last read of a held key."""
@@ -114,17 +114,19 @@ class EpochLeases:
 
     # -- the state of a holder
 
-    def may_read(self) -> bool:
-        """True if this replica may read its clean keys locally now (LH3). A Stop ends that as soon as it executes."""
+    def may_read(self, now: Now) -> bool:
+        """True if this replica may read its clean keys locally (LH3). A Stop ends that as soon as it executes."""
         is_serving = self._epoch_log.following is None and self._checkpoints.has_state
-        return is_serving and not self._given_up and self.lease.is_valid(self._out.now)
+        return is_serving and not self._given_up and self.lease.is_valid(now)
 
     @property
     def state(self) -> str:
         """The word for this replica in the status."""
         if not self.prefixes.held:
             return "not_holder"
-        return self._given_up or ("leased" if self.may_read() else "expired" if self._wants_lease else "idle")
+        if self.may_read(self._out.now):
+            return "leased"
+        return self._given_up or ("expired" if self._wants_lease else "idle")
 
     @property
     def _wants_lease(self) -> bool:

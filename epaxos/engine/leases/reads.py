@@ -23,6 +23,7 @@ from epaxos.engine.leases.dirty import DirtyKeys
 from epaxos.engine.leases.prefixes import EVERYTHING, Prefixes, keyed_entries
 from epaxos.engine.output import Output
 from epaxos.ids import BatchNumber
+from epaxos.protocols.interface import Now
 
 _OTHER, _HELD, _LOCAL = range(3)
 """The verdicts on a command: it is no read of held keys; it is one, and cannot be answered now; it can be."""
@@ -51,10 +52,10 @@ class LeasedReads:
         prefixes: Prefixes,
         dirty: DirtyKeys,
         counters: ReadCounters,
-        may_read: Callable[[], bool],
+        may_read: Callable[[Now], bool],
         time_ms: Callable[[], int],
     ) -> None:
-        """`may_read` says whether the lease allows local reads now. `time_ms` returns the cluster time, or 0."""
+        """`may_read` says whether the lease allows local reads. `time_ms` returns the cluster time, or 0."""
         self.used_us = 0
         """The monotonic time of the last read of a held key."""
         self.is_due = False
@@ -85,7 +86,7 @@ class LeasedReads:
         self.used_us = self._out.now.mono_us
         self._counters.held += held
         local = verdicts.count(_LOCAL)
-        if not local or not self._may_read() or self._in_flight.connections.has_earlier(slice_):
+        if not local or not self._may_read(self._out.now) or self._in_flight.connections.has_earlier(slice_):
             return slice_
         self._counters.local += local
         rest = None if local == slice_.count else slice_.select(verdicts.translate(_IS_NOT_LOCAL))
@@ -108,7 +109,7 @@ class LeasedReads:
             return
         in_flight = self._in_flight
         self._asking = [name for name in self._asking if name in in_flight.batches]
-        for name in self._asking if self._may_read() else ():
+        for name in self._asking if self._may_read(self._out.now) else ():
             proposed = in_flight.batches[name]
             others = [slice_ for slice_ in proposed.slices if not self._is_ready(slice_, proposed.batch.time_ms)]
             if len(others) < len(proposed.slices) and (ready := in_flight.take_reads(proposed, others)):

@@ -19,6 +19,7 @@ UNLINKED_LEASES: Final = 2
 """A holder is revoked once its link has been down for this many lengths of a lease. A mere reset takes less."""
 REPEAT_LEASES: Final = 2
 """A revocation that has not taken effect is proposed again after this many lengths of a lease."""
+_KEY: Final = b"\x00revoke"
 
 
 class Revocation(NamedTuple):
@@ -29,10 +30,10 @@ class Revocation(NamedTuple):
     """One of `lease_table.CAUSES`."""
 
     def packed(self, proposer: Lane) -> bytes:
-        """Return the command. Its key hash differs for each proposer and holder, so that revocations do not contend."""
-        payload = bytes((self.lane, CAUSES.index(self.cause)))
-        hash_ = 1 + proposer * MAX_REPLICAS + self.lane
-        return PACKED_HEADER.pack(1, len(payload)) + ENTRY.pack(hash_, 0, 0, REVOKE_OP, 0) + payload
+        """Return the command. Its key differs for each proposer and holder, so that revocations do not contend."""
+        key, hash_ = _KEY + bytes((proposer, self.lane)), 1 + proposer * MAX_REPLICAS + self.lane
+        body = key + bytes((CAUSES.index(self.cause),))
+        return PACKED_HEADER.pack(1, len(body)) + ENTRY.pack(hash_, 0, len(key), REVOKE_OP, 0) + body
 
     @classmethod
     def of(cls, batch: Batch) -> Revocation | None:

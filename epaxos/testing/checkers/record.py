@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol as Interface, cast
 
 from epaxos.command import BARRIER_OP, HEADER, READ, WHOLE, Batch, Command
+from epaxos.engine.core import Engine
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.ids import BatchNumber, ReplicaId
 from epaxos.packing import unpack_commands
-from epaxos.protocols.interface import LogView, Protocol
+from epaxos.protocols.interface import LogView, Now, Protocol
 from epaxos.protocols.leader.view import LeaderView
 from epaxos.protocols.registry import ProtocolSpec
 from epaxos.storage.identity import FIRST_VERSION
@@ -230,6 +231,8 @@ class Record:
     """The options of the protocol in the epoch."""
     disks: Callable[[], Sequence[LogView]] = tuple
     """Returns the whole disks of all replicas."""
+    engines: Callable[[], Sequence[tuple[Incarnation, Engine, Now]]] | None = None
+    """In a run with read leases: returns the running replicas, each with its engine and what its clocks show."""
     now_us: Callable[[], int] = int
     """Returns the present moment of simulated time."""
     newer: Mapping[int, int] = field(default_factory=dict)

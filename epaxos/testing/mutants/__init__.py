@@ -5,7 +5,7 @@ durability, liveness, a replica that stops), not by an invariant of the protocol
 the bug. A few show outside too rarely, and the registry names them.
 
 Each protocol has a module of its bugs. `recovery.py` holds those that die in the walks of the model, `scheduled.py`
-those of hot keys, `engine.py`, `reads.py` and `sessions.py` those in what all protocols run on.
+those of hot keys, `engine.py`, `reads.py`, `leases.py` and `sessions.py` those in what all protocols run on.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant
 from epaxos.testing.mutants.engine import ENGINE
 from epaxos.testing.mutants.epaxos import EPAXOS
+from epaxos.testing.mutants.leases import LEASES
 from epaxos.testing.mutants.mutation_run import (
     RUN_STRIDE,
     MutationRun,
@@ -51,6 +52,7 @@ MUTANTS: Final[tuple[Mutant, ...]] = (
     *SCHEDULED,
     *ENGINE,
     *READS,
+    *LEASES,
     *SESSIONS,
     *RAFT,
     *PAXOS,

@@ -29,6 +29,8 @@ class Mutant:
     """True if every change is checked with it."""
     changes: bool = False
     """True if its seeds may change voters and protocols."""
+    load: str = "keys"
+    """The load of its seeds, as in `epaxos sim --load`."""
     needs: tuple[str, ...] = ()
     """The kinds of faults without which it cannot show. Its hunt skips the seeds that lack one."""
 

@@ -68,6 +68,7 @@ def _task(mutant: Mutant) -> dict[str, object]:
         "edits": mutant.edits,
         "n": mutant.n,
         "changes": mutant.changes,
+        "load": mutant.load,
         "needs": mutant.needs,
         "where": mutant.where,
         "temper": mutant.profile,

@@ -89,9 +89,9 @@ Verdict = tuple[int | None, str | None]
 
 def _play(task: dict[str, Any]) -> Play:
     from epaxos.testing.invariants import ALL, OUTSIDE
-    from epaxos.testing.sim.world import KV
+    from epaxos.testing.sim.loads.registry import LOADS
 
-    return KV._replace(invariants=ALL if task["inside"] else OUTSIDE, changes=task["changes"])
+    return LOADS[task["load"]]()._replace(invariants=ALL if task["inside"] else OUTSIDE, changes=task["changes"])
 
 
 def _seeds(task: dict[str, Any], first: int, last: int) -> Verdict:

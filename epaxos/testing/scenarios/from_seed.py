@@ -35,6 +35,8 @@ def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], No
     invariant, _, what = result.violations[0].partition(": ")
     if invariant in _AT_REST:
         raise ScenarioError(f"{invariant} is broken by what never happened, and a scenario tells what does")
+    if play.leases:
+        raise ScenarioError("a scenario file has no lease table: write the case in tests/sim/test_lease_safety.py")
     script = tape(
         result.seed,
         protocol=result.protocol,

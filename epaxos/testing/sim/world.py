@@ -34,6 +34,7 @@ from epaxos.testing.sim.crashes import Aimed, Doom, said
 from epaxos.testing.sim.disks import HARMS, Directory, Harm
 from epaxos.testing.sim.faults import Betrayal, Strike
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
+from epaxos.testing.sim.loads.leases import LeaseUser, leased_swarm
 from epaxos.testing.sim.loads.reads import Poller, StaleReader
 from epaxos.testing.sim.loads.sessions import SessionClient
 from epaxos.testing.sim.loads.workload import Clients, Commands, Source
@@ -66,6 +67,8 @@ class Play(NamedTuple):
     """Its name for `epaxos sim --load`, if it has one."""
     changes: bool = True
     """False if voters and protocol stay as they are."""
+    leases: bool = False
+    """True if the cluster has read leases. The commands must be those of `Commands` then."""
 
 
 KV: Final = Play(Kv, Commands, KvModel(), name="keys")
@@ -100,7 +103,8 @@ class World(SimCluster):
         tape: Tape | None = None,
     ) -> None:
         forks = Forks(seed)
-        swarm = faults.draw(forks, n, without if spec and play.changes else without | faults.CHANGES)
+        draw = leased_swarm if play.leases else faults.draw
+        swarm = draw(forks, n, without if spec and play.changes else without | faults.CHANGES)
         changes = not faults.CHANGES.isdisjoint(swarm.kinds)
         view = None if spec is None else spec.view()
         super().__init__(
@@ -162,6 +166,9 @@ class World(SimCluster):
         self.watch = Watch(self.record, play.invariants)
         if isinstance(self.clients.commands, Commands) and chance(forks["workload.polls"], 0.3):
             self.watch.asked.append(Poller(self.clients, self.clients.commands).asked)
+        if play.leases and isinstance(self.clients.commands, Commands):
+            self.watch.answered.append(LeaseUser(self.clients, self.clients.commands).answered)
+            self.record.engines = lambda: [(n.incarnation, n.engine, n.clocks(self.now_us)) for n in self.nodes if n.up]
         self._operator = Operator(self, self.clients) if changes else None
 
     def run(self) -> None:

@@ -49,6 +49,8 @@ class FreshReads(Invariant):
         self._lower_bounds[call.number] = self._decided
 
     def replied(self, call: Call, executed: Frontier) -> None:
+        if self.record.engines is not None:
+            return  # a local read lacks the decided writes that have executed nowhere. `unlogged_reads` judges it
         lower_bound = self._lower_bounds.get(call.number, 0)  # it may be older than the epoch
         if lower_bound and sum(executed.watermark) < lower_bound:
             raise self.no(

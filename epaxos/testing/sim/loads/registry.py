@@ -15,7 +15,8 @@ LOADS: Final[dict[str, Callable[[], Play]]] = {
     "transactions": optimistic,
     "lifetimes": lifetimes,
     "locks": locks,
+    "leases": lambda: KV._replace(name="leases", leases=True),
 }
 """Name -> machine, commands and invariants of one run."""
-LOAD_MIX: Final = (*7 * ("keys",), "transactions", "lifetimes", "locks", "keys", "keys", "lifetimes")
+LOAD_MIX: Final = (*6 * ("keys",), "leases", "transactions", "lifetimes", "locks", "keys", "keys", "lifetimes")
 """The loads of seeds in a row. Their number is a prime, so each load meets every protocol and size."""

@@ -115,6 +115,10 @@ class Commands:
         """Return a read of this key alone."""
         return self._read("strlen" if key in self.fleeting else "get", (key,))
 
+    def get_lists(self) -> Form:
+        """Return a read of all lists."""
+        return self._read("mget", tuple(self.lists))
+
     def _tag(self) -> bytes:
         self._number += 1
         return b"%d" % self._number
