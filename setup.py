@@ -1,6 +1,6 @@
 """Builds the Cython extensions of `ext/` into `epaxos._ext`. Everything else is in `pyproject.toml`.
 
-Each extension is optional: where there is no Cython or no working C compiler, its pure Python twin serves. With
+Each extension is optional: where there is no Cython or no working C compiler, its pure-Python fallback serves. With
 `EPAXOS_PURE=1` in the environment none is built, and the wheel is good for every platform.
 """
 

@@ -38,7 +38,7 @@ CODEC: Final = (
     "count_touching",
     "conflicting",
 )
-TWINS: Final = {
+VERSIONS: Final = {
     "pure": (SimpleNamespace(**{name: getattr(packing, f"py_{name}") for name in CODEC}), PyConflictIndex),
     "compiled": (
         SimpleNamespace(**{name: choose("batch", name, None) for name in CODEC}),
@@ -128,7 +128,7 @@ def measure(live: int, rounds: int) -> list[Row]:
     """Measure every function at every size, in every available twin."""
     costs: dict[tuple[str, int], dict[str, float]] = {}
     loads = {size: Workload(size, live, max(4, 4096 // size)) for size in SIZES}
-    for twin, (codec, index_class) in TWINS.items():
+    for twin, (codec, index_class) in VERSIONS.items():
         if index_class is None or codec.check_batch is None:
             continue
         index, slot = filled(index_class, live), 2
@@ -143,7 +143,7 @@ def measure(live: int, rounds: int) -> list[Row]:
 def table(rows: Sequence[Row]) -> str:
     """Return a table with a row for each function and a column for each twin and size."""
     titles = [Column("ns a command", right=False)]
-    titles += [Column(f"{twin}\n{size}") for size in SIZES for twin in TWINS]
+    titles += [Column(f"{twin}\n{size}") for size in SIZES for twin in VERSIONS]
     found = {(row.what, row.commands): row for row in rows}
     cells = [
         (what, *(_cell(cost) for size in SIZES for cost in found[what, size][2:]))

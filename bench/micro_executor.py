@@ -29,7 +29,7 @@ COMMANDS: Final = 1 << 15
 """The least number of commands in a round."""
 INSTANCES: Final = 64
 """The least number of instances in a round."""
-TWINS: Final[dict[str, Any]] = {"pure": PyGraphExecutor, "compiled": choose("scc", "GraphExecutor", None)}
+VERSIONS: Final[dict[str, Any]] = {"pure": PyGraphExecutor, "compiled": choose("scc", "GraphExecutor", None)}
 
 Decision = tuple[InstanceId, Batch, Vector]
 Load = Callable[[Any, Sequence[Decision]], object]
@@ -159,7 +159,7 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=5, help="number of rounds, of which the best counts")
     options.add_argument("--json", action="store_true", help="one JSON array instead of a table")
     chosen = options.parse_args()
-    rows = [row for twin, executor in TWINS.items() if executor for row in measure(twin, executor, chosen.rounds)]
+    rows = [row for twin, executor in VERSIONS.items() if executor for row in measure(twin, executor, chosen.rounds)]
     print(json.dumps([row._asdict() for row in rows]) if chosen.json else table(rows))
 
 

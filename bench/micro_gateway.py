@@ -25,7 +25,7 @@ from epaxos.kv.parse.resp import PyParser
 COMMANDS: Final = 1024
 SECRET: Final = bytes(range(16))
 LIMITS: Final = ParseLimits.of(LimitsConfig())
-TWINS: Final[dict[str, tuple[Any, Any]]] = {
+VERSIONS: Final[dict[str, tuple[Any, Any]]] = {
     "pure": (PyParser, PyKv),
     "compiled": (choose("resp", "Parser", None), choose("kv", "Kv", None)),
 }
@@ -67,7 +67,7 @@ def _timed(call: Callable[[], object]) -> int:
 
 def measure(rounds: int) -> Iterator[Row]:
     """Measure every command in every available twin. Each twin has one machine, which keeps the keys."""
-    for twin, (parser, machine) in TWINS.items():
+    for twin, (parser, machine) in VERSIONS.items():
         if parser is None or machine is None:
             continue
         kv = machine()

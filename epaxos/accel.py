@@ -1,7 +1,7 @@
-"""The choice between a compiled module and its pure Python twin.
+"""The choice between a compiled module and its pure-Python fallback.
 
-Every Cython module has a pure twin that means the same and passes the same tests. The compiled one is used if it was
-built, unless `EPAXOS_PURE=1` is set. `epaxos --version` says which is in use.
+Every Cython module has a pure-Python fallback that means the same and passes the same tests. The compiled one is used
+if it was built, unless `EPAXOS_PURE=1` is set. `epaxos --version` says which is in use.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def summary() -> str:
 
 
 def py_quick(cls: type[T]) -> type[T]:
-    """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled twin makes it cheaper."""
+    """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled version makes it cheaper."""
     return cls
 
 

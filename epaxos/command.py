@@ -1,6 +1,6 @@
 """The replicated data: batches of packed commands, and the relation that says which of them conflict.
 
-**A run** is the packed form of some commands, the same bytes from the socket to the state machine::
+**A packed buffer** is the packed form of some commands, the same bytes from the socket to the state machine::
 
 u32 n
 u32 body_len
@@ -16,7 +16,7 @@ u8 flags
 the first carries `CONT`. Operations belong to the state machine, except those from `SESSION_OPEN_OP` on, which are the
 engine's own (`sessions/stamps.py`).
 
-**A batch** is a header and one run, and is the payload of one instance::
+**A batch** is a header and one packed buffer, and is the payload of one instance::
 
 u8 version = 1
 u8 flags = 0
@@ -42,7 +42,8 @@ replica decided the batch. Engine entries are those with the engine's own operat
 machine is given what the session table lets through, without them.
 
 The time is that of the replica which made the batch. A state machine sees no other clock, so the batch executes at one
-time everywhere. The two headers have one size, and compiled code finds the run behind both of them in the same place.
+time everywhere. The two headers have one size, and compiled code finds the packed buffer behind both of them in the
+same place.
 
 **Conflict** is symmetric and a function of the two payloads alone: two commands conflict when they share a key hash, or
 one of them touches `WHOLE` the state, unless both only read. A collision of hashes is a false conflict: slower, never
@@ -140,43 +141,44 @@ def whole(command: Command) -> Command:
 
 
 def count_entries(packed: bytes) -> int:
-    """Return the number of entries of a sound run."""
+    """Return the number of entries of a sound packed buffer."""
     entries: int = PACKED_HEADER.unpack_from(packed)[0]
     return entries
 
 
 def operations(packed: bytes) -> bytes:
-    """Return the operation of each entry of a sound run."""
+    """Return the operation of each entry of a sound packed buffer."""
     return packed[_FIRST_OP : _FIRST_OP + PACKED_HEADER.unpack_from(packed)[0] * _ENTRY_BYTES : _ENTRY_BYTES]
 
 
 def first_operation(packed: bytes) -> int:
-    """Return the operation of the first entry of a sound run."""
+    """Return the operation of the first entry of a sound packed buffer."""
     return packed[_FIRST_OP]
 
 
 def is_barrier(packed: bytes, at: int = 0) -> bool:
-    """True if the sound run at that offset is a Barrier. The byte before its only entry's flags is the operation."""
+    """True if the sound packed buffer at that offset is a Barrier. The byte before its only entry's flags is the
+    operation."""
     return packed[at + _FIRST_OP] == BARRIER_OP
 
 
 def is_revocation(packed: bytes, at: int = 0) -> bool:
-    """True if the sound run at that offset revokes a leaseholder."""
+    """True if the sound packed buffer at that offset revokes a leaseholder."""
     return packed[at + _FIRST_OP] == REVOKE_OP
 
 
 def stands_alone(packed: bytes) -> bool:
-    """True if the sound run needs a batch of its own: it is a Barrier or a revocation."""
+    """True if the sound packed buffer needs a batch of its own: it is a Barrier or a revocation."""
     return packed[_FIRST_OP] >= REVOKE_OP
 
 
 def has_one_key(packed: bytes) -> bool:
-    """True if the sound run has a single entry, which does not touch the whole state."""
+    """True if the sound packed buffer has a single entry, which does not touch the whole state."""
     return packed[0] == 1 and not packed[1] and not packed[_FIRST_OP + 1] & WHOLE
 
 
 def is_opening(packed: bytes) -> bool:
-    """True if the sound run begins with the opening of a session."""
+    """True if the sound packed buffer begins with the opening of a session."""
     return first_operation(packed) == SESSION_OPEN_OP
 
 
@@ -193,7 +195,7 @@ class Batch:
     """The time at which the batch executes everywhere, in milliseconds since 1970. 0: it has none."""
 
     def __init__(self, data: bytes) -> None:
-        """Parse the header of `data`. `packing.check_batch` checks the run behind it on receipt."""
+        """Parse the header of `data`. `packing.check_batch` checks the packed buffer behind it on receipt."""
         if len(data) < _HEADERS_BYTES:
             raise ProtocolError(f"batch of {len(data)} bytes is shorter than its header")
         if data[0] >= TIMED_VERSION:
@@ -280,7 +282,7 @@ Payload = Batch | Nop
 
 
 class Footprint(NamedTuple):
-    """The keys that a run touches, unpacked. The packed walks are tested against this definition."""
+    """The keys that a packed buffer touches, unpacked. The packed walks are tested against this definition."""
 
     reads: frozenset[int]
     writes: frozenset[int]

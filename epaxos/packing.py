@@ -1,12 +1,12 @@
-"""The codec of runs: packing, checking, cutting and merging commands, and finding conflicts.
+"""The codec of packed buffers: packing, checking, cutting and merging commands, and finding conflicts.
 
-`command.py` defines the format. Every function here takes a run as `bytes`, or the data of a whole batch with
-`at=HEADER.size`, so that nothing is copied to be read. `py_…` are the pure Python twins. The plain names are the twins
-in use (`ext/batch.pyx` if it was built).
+`command.py` defines the format. Every function here takes a packed buffer as `bytes`, or the data of a whole batch with
+`at=HEADER.size`, so that nothing is copied to be read. `py_…` are the pure-Python fallbacks. The plain names are the
+versions in use (`ext/batch.pyx` if it was built).
 
-Bytes from outside go through `check_packed` or `check_batch` once, on receipt. The other functions take sound runs.
-They check the frame (lengths and limits) again, because that costs nothing, and never read or write outside of a
-buffer.
+Bytes from outside go through `check_packed` or `check_batch` once, on receipt. The other functions take sound packed
+buffers. They check the frame (lengths and limits) again, because that costs nothing, and never read or write outside of
+a buffer.
 """
 
 from __future__ import annotations
@@ -87,18 +87,18 @@ def py_key_hash(secret: bytes, key: bytes) -> int:
 
 
 def _frame(packed: bytes, at: int) -> tuple[int, int]:
-    """Return (entries, body bytes) of the run from `at` to the end of `packed`. Raises ProtocolError if it does not
-    fill that."""
+    """Return (entries, body bytes) of the packed buffer from `at` to the end of `packed`. Raises ProtocolError if it
+    does not fill that."""
     if at < 0 or len(packed) - at < PACKED_HEADER.size:
         raise ProtocolError(f"{len(packed)} bytes hold no run at {at}")
     n, body_bytes = PACKED_HEADER.unpack_from(packed, at)
     if not 1 <= n <= MAX_ENTRIES:
-        raise ProtocolError(f"a run of {n} entries; 1 to {MAX_ENTRIES} are allowed")
+        raise ProtocolError(f"a packed buffer of {n} entries; 1 to {MAX_ENTRIES} are allowed")
     size = PACKED_HEADER.size + n * ENTRY.size + body_bytes
     if size > MAX_PACKED_BYTES:
-        raise ProtocolError(f"a run of {size} bytes; at most {MAX_PACKED_BYTES} are allowed")
+        raise ProtocolError(f"a packed buffer of {size} bytes; at most {MAX_PACKED_BYTES} are allowed")
     if size != len(packed) - at:
-        raise ProtocolError(f"a run of {size} bytes by its header has {len(packed) - at}")
+        raise ProtocolError(f"a packed buffer of {size} bytes by its header has {len(packed) - at}")
     return n, body_bytes
 
 
@@ -117,7 +117,9 @@ def py_check_packed(packed: bytes, at: int = 0) -> int:
     key_end = 0
     for i, (_, offset, key_bytes, op, flags) in enumerate(walk(packed, at)):
         if i == 0 and (offset or flags & CONT):
-            raise ProtocolError(f"the first entry has offset {offset}, flags {flags:#04x}: it does not begin the run")
+            raise ProtocolError(
+                f"the first entry has offset {offset}, flags {flags:#04x}: it does not begin the buffer"
+            )
         if offset < key_end:
             raise ProtocolError(f"entry {i} begins at {offset}, before the key in front of it ends at {key_end}")
         if flags & RESERVED:
@@ -138,7 +140,7 @@ def py_check_batch(data: bytes) -> Batch:
     batch = Batch(data)
     py_check_packed(data, HEADER.size)
     if batch.engine_entries != py_count_engine_entries(data, HEADER.size):
-        raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the run has others")
+        raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the batch has others")
     return batch
 
 
@@ -146,8 +148,8 @@ def py_check_batch(data: bytes) -> Batch:
 
 
 def entry_fault(entry: Entry, alone: bool) -> str:
-    """Return why this entry, `alone` in its run or not, is malformed, or an empty text. For `pack_commands` of
-    both twins."""
+    """Return why this entry, `alone` in its packed buffer or not, is malformed, or an empty text. For `pack_commands`
+    of both versions."""
     if not 0 <= entry.op <= 0xFF or not 0 <= entry.flags <= 0xFF:
         return f"operation {entry.op}, flags {entry.flags}: each is one byte"
     if entry.flags & (CONT | RESERVED):
@@ -167,7 +169,7 @@ def _flatten(commands: Iterable[Command]) -> list[tuple[Entry, int]]:
             raise Rejected("malformed", "a command without entries")
         flat += [(entry, CONT if i else 0) for i, entry in enumerate(command)]
     if not flat:
-        raise Rejected("malformed", "a run without commands")
+        raise Rejected("malformed", "a packed buffer without commands")
     if len(flat) > MAX_ENTRIES:
         raise Rejected("too_large", f"{len(flat)} entries; at most {MAX_ENTRIES} are allowed")
     return flat
@@ -192,7 +194,7 @@ def py_pack_commands(secret: bytes, commands: Iterable[Command]) -> bytes:
             PACKED_HEADER.size + len(flat) * ENTRY.size + offset + len(entry.key) + len(entry.payload)
             > MAX_PACKED_BYTES
         ):
-            raise Rejected("too_large", f"the run is longer than the {MAX_PACKED_BYTES} bytes allowed")
+            raise Rejected("too_large", f"the packed buffer is longer than the {MAX_PACKED_BYTES} bytes allowed")
         table.append(ENTRY.pack(hash_, offset, len(entry.key), entry.op, entry.flags | cont))
         body += (entry.key, entry.payload)
         offset += len(entry.key) + len(entry.payload)
@@ -200,7 +202,7 @@ def py_pack_commands(secret: bytes, commands: Iterable[Command]) -> bytes:
 
 
 def py_unpack_commands(packed: bytes, at: int = 0) -> list[Command]:
-    """Return the commands of a run. It is checked as by `check_packed`."""
+    """Return the commands of a packed buffer. It is checked as by `check_packed`."""
     py_check_packed(packed, at)
     n, _ = _frame(packed, at)
     body = at + PACKED_HEADER.size + n * ENTRY.size
@@ -218,17 +220,18 @@ def py_unpack_commands(packed: bytes, at: int = 0) -> list[Command]:
 
 
 def py_end_entries(packed: bytes, last: bool, at: int = 0) -> list[Entry]:
-    """Return the first entry of each command, or the `last`. The run is checked as by `check_packed`."""
+    """Return the first entry of each command, or the `last`. The packed buffer is checked as by `check_packed`."""
     return [command[-1 if last else 0] for command in py_unpack_commands(packed, at)]
 
 
 def py_payloads(packed: bytes, at: int = 0) -> list[bytes]:
-    """Return the first payload of each command. The run is checked as by `check_packed`."""
+    """Return the first payload of each command. The packed buffer is checked as by `check_packed`."""
     return [command[0].payload for command in py_unpack_commands(packed, at)]
 
 
 def pack_barrier(payload: bytes = b"") -> bytes:
-    """Return the run of a Barrier, which is ordered against everything. `payload` is for the session table."""
+    """Return the packed buffer of a Barrier, which is ordered against everything. `payload` is for the session
+    table."""
     return PACKED_HEADER.pack(1, len(payload)) + ENTRY.pack(0, 0, 0, BARRIER_OP, WHOLE) + payload
 
 
@@ -236,7 +239,7 @@ def pack_barrier(payload: bytes = b"") -> bytes:
 
 
 def py_merge_packed(packed_parts: Sequence[bytes]) -> bytes:
-    """Return the commands of all `packed_parts`, in order, as one run.
+    """Return the commands of all `packed_parts`, in order, as one packed buffer.
 
     Raises ValueError for no run, and for a Barrier among several. Raises Rejected("too_large") beyond the format's
     limits.
@@ -248,7 +251,7 @@ def py_merge_packed(packed_parts: Sequence[bytes]) -> bytes:
     frames = [_frame(packed, 0) for packed in packed_parts]
     n, body_bytes = sum(frame[0] for frame in frames), sum(frame[1] for frame in frames)
     if n > MAX_ENTRIES or PACKED_HEADER.size + n * ENTRY.size + body_bytes > MAX_PACKED_BYTES:
-        raise Rejected("too_large", f"{n} entries and a body of {body_bytes} bytes in one run")
+        raise Rejected("too_large", f"{n} entries and a body of {body_bytes} bytes in one packed buffer")
     table, bodies, base = [], [], 0
     for packed, (_, size) in zip(packed_parts, frames, strict=True):
         for hash_, offset, key_bytes, op, flags in walk(packed):
@@ -261,13 +264,13 @@ def py_merge_packed(packed_parts: Sequence[bytes]) -> bytes:
 
 
 def py_cut_packed(packed: bytes, first: int, count: int, at: int = 0) -> bytes:
-    """Return commands first … first+count-1 as a run of their own. Raises ValueError if some are missing or
+    """Return commands first … first+count-1 as a packed buffer of their own. Raises ValueError if some are missing or
     count is 0."""
     n, body_bytes = _frame(packed, at)
     entries = list(walk(packed, at))
     starts = [i for i, entry in enumerate(entries) if i == 0 or not entry[4] & CONT] + [n]
     if first < 0 or count < 1 or first + count >= len(starts):
-        raise ValueError(f"commands {first} to {first + count - 1} of a run of {len(starts) - 1}")
+        raise ValueError(f"commands {first} to {first + count - 1} of a packed buffer of {len(starts) - 1}")
     low, high = starts[first], starts[first + count]
     base, end = entries[low][1], entries[high][1] if high < n else body_bytes
     table = [ENTRY.pack(hash_, offset - base, *rest) for hash_, offset, *rest in entries[low:high]]
@@ -276,7 +279,7 @@ def py_cut_packed(packed: bytes, first: int, count: int, at: int = 0) -> bytes:
 
 
 def as_writing(packed: bytes) -> bytes:
-    """Return the run as `command.writing` returns each of its commands."""
+    """Return the packed buffer as `command.writing` returns each of its commands."""
     n, _ = _frame(packed, 0)
     found = bytearray(packed)
     for at in range(PACKED_HEADER.size + ENTRY.size - 1, PACKED_HEADER.size + n * ENTRY.size, ENTRY.size):
@@ -286,10 +289,11 @@ def as_writing(packed: bytes) -> bytes:
 
 
 def as_exclusive(packed: bytes) -> bytes:
-    """Return a run that conflicts with every command on the keys that `packed` reads or writes. It is only for
-    comparing.
+    """Return a packed buffer that conflicts with every command on the keys that `packed` reads or writes. It is only
+    for comparing.
 
-    A run without a pure read stays as it is: the commands of a session all read its key, and need no order for that.
+    A packed buffer without a pure read stays as it is: the commands of a session all read its key, and need no order
+    for that.
     """
     if 1 not in read_mask(packed):
         return packed
@@ -315,12 +319,13 @@ def may_overtake(packed: bytes, at: int = 0) -> bool:
 
 
 def firm_reads(packed: bytes, written: set[int]) -> bytes:
-    """Return the run with some reads as `as_writing` returns them: those that a later write would overtake.
+    """Return the packed buffer with some reads as `as_writing` returns them: those that a later write would overtake.
 
     A read that finds an ended key is proposed again, behind its batch. Ended keys that the batch writes are removed
     before it. So a write overtakes a read if that has another key as well, or if the write is one of the whole state.
     A read of the whole state, and a read that this turns into a write, count as writes for the reads before them.
-    `written` has the hashes of the keys that are written behind the run, and gets those that the run writes.
+    `written` has the hashes of the keys that are written behind the packed buffer, and gets those that the packed
+    buffer writes.
     """
     entries = list(walk(packed))
     found = bytearray(packed)
@@ -368,7 +373,7 @@ def _select(packed: bytes, keep: Sequence[int], at: int, last_op: int) -> bytes:
             parts.append(packed[body + offset : body + end])
             base += end - offset
     if command + 1 != len(keep) or not table:
-        raise ValueError(f"{sum(keep)} of {len(keep)} commands of a run of {command + 1}")
+        raise ValueError(f"{sum(keep)} of {len(keep)} commands of a packed buffer of {command + 1}")
     return b"".join((PACKED_HEADER.pack(len(table), base), *table, *parts))
 
 
@@ -376,7 +381,7 @@ def _select(packed: bytes, keep: Sequence[int], at: int, last_op: int) -> bytes:
 
 
 def py_count_commands(packed: bytes, at: int = 0) -> int:
-    """Return the number of commands of the run."""
+    """Return the number of commands of the packed buffer."""
     return sum(i == 0 or not entry[4] & CONT for i, entry in enumerate(walk(packed, at)))
 
 
@@ -421,7 +426,7 @@ def py_count_touching(packed: bytes, key_hash: int, at: int = 0) -> int:
 
 
 def footprint(packed: bytes, at: int = 0) -> Footprint:
-    """Return what the run touches, unpacked."""
+    """Return what the packed buffer touches, unpacked."""
     keys: tuple[set[int], set[int]] = (set(), set())
     whole = [False, False]
     for hash_, _, _, _, flags in walk(packed, at):

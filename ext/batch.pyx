@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/packing.py`; what each function means is said there."""
+"""The compiled version of `epaxos/packing.py`; what each function means is said there."""
 
 from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -76,7 +76,7 @@ def check_batch(bytes data not None):
     batch = Batch(data)
     checked(data, BATCH_HEADER)
     if batch.engine_entries != engine_entries(framed(data, BATCH_HEADER)):
-        raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the run has others")
+        raise ProtocolError(f"the header announces {batch.engine_entries} engine entries, and the batch has others")
     return batch
 
 
@@ -106,7 +106,7 @@ cdef list flatten(commands, bytearray conts):
         if len(command) > 1:
             conts.extend(bytes((CONT,)) * (len(command) - 1))
     if not flat:
-        raise Rejected("malformed", "a run without commands")
+        raise Rejected("malformed", "a packed buffer without commands")
     if len(flat) > MAX_ENTRIES:
         raise Rejected("too_large", f"{len(flat)} entries; at most {MAX_ENTRIES} are allowed")
     return flat
@@ -136,12 +136,12 @@ cdef int64_t admit(list flat) except -1:
             )
         size += PyBytes_GET_SIZE(key) + PyBytes_GET_SIZE(payload)
         if size > limit:
-            raise Rejected("too_large", f"the run is longer than the {MAX_PACKED_BYTES} bytes allowed")
+            raise Rejected("too_large", f"the packed buffer is longer than the {MAX_PACKED_BYTES} bytes allowed")
     return size
 
 
 cdef int refuse(entry, bint alone) except -1:
-    """Raise what the pure twin says against `entry`; it is silent about a Barrier that stands alone."""
+    """Raise what the pure-Python fallback says against `entry`; it is silent about a Barrier that stands alone."""
     from epaxos.packing import entry_fault
 
     fault = entry_fault(entry, alone)
@@ -219,7 +219,7 @@ def merge_packed(parts):
         n += entry_count(source)
         size += body_bytes(source)
     if n > MAX_ENTRIES or PACKED_HEADER + n * ENTRY + size > MAX_PACKED_BYTES:
-        raise Rejected("too_large", f"{n} entries and a body of {size} bytes in one run")
+        raise Rejected("too_large", f"{n} entries and a body of {size} bytes in one packed buffer")
     cdef bytes merged = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + n * ENTRY + size)
     cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(merged)
     cdef Entry *table = <Entry *>(start + PACKED_HEADER)
@@ -313,7 +313,7 @@ cdef bytes select(bytes packed, keep, Py_ssize_t at, uint8_t last_op):
             kept += 1
             size += entry_end(table, i, n, body_bytes(source)) - table[i].offset
     if command + 1 != len(wanted) or not kept:
-        raise ValueError(f"{sum(keep)} of {len(keep)} commands of a run of {command + 1}")
+        raise ValueError(f"{sum(keep)} of {len(keep)} commands of a packed buffer of {command + 1}")
     cdef bytes rest = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + <Py_ssize_t>kept * ENTRY + size)
     cdef unsigned char *start = <unsigned char *>PyBytes_AS_STRING(rest)
     cdef unsigned char *body = start + PACKED_HEADER + <Py_ssize_t>kept * ENTRY
@@ -342,7 +342,7 @@ def cut_packed(bytes packed not None, int64_t first, int64_t count, Py_ssize_t a
         if low < n:
             high = skip_commands(table, low, n, count)
     if high > n:
-        raise ValueError(f"commands {first} to {first + count - 1} of a run of {commands_in(source)}")
+        raise ValueError(f"commands {first} to {first + count - 1} of a packed buffer of {commands_in(source)}")
     cdef int64_t base = table[low].offset, end = entry_end(table, high - 1, n, body_bytes(source))
     if not base <= end <= body_bytes(source):
         explain(packed, at)
@@ -442,7 +442,7 @@ cdef struct Touch:
 
 
 cdef Touch touch(const unsigned char *packed) noexcept nogil:
-    """What a run touches beyond single keys."""
+    """What a packed buffer touches beyond single keys."""
     cdef uint32_t n = entry_count(packed), i
     cdef const Entry *table = entry_table(packed)
     cdef Touch found = Touch(False, False, False)

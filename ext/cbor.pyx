@@ -1,8 +1,8 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/cbor.py`, for integers, byte strings, booleans, None and arrays of them.
+"""The compiled version of `epaxos/cbor.py`, for integers, byte strings, booleans, None and arrays of them.
 
-Messages and records consist of these. Everything else, and everything unsound, goes to the pure twin, which also has
-the words for what is wrong. Text is written here too, for the calls of replicated objects.
+Messages and records consist of these. Everything else, and everything unsound, goes to the pure-Python fallback, which
+also has the words for what is wrong. Text is written here too, for the calls of replicated objects.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -28,13 +28,13 @@ cdef enum:
     TRUE = 0xF5
     NULL_ = 0xF6
 
-    ITEMS_MAX = 1 << 16  # of an array; longer ones are read by the pure twin
+    ITEMS_MAX = 1 << 16  # of an array; longer ones are read by the pure-Python fallback
 
 cdef int MAX_DEPTH = pure.MAX_DEPTH
 
 
 class _Other(Exception):
-    """The pure twin has to do it."""
+    """The pure-Python fallback has to do it."""
 
 
 # ------------------------------------------------------------------------------------------------------------ writing

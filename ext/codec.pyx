@@ -1,8 +1,8 @@
 # cython: boundscheck=False, wraparound=False
-"""The compiled twin of `py_encode` and `py_decode` in `epaxos/messages.py`.
+"""The compiled version of `py_encode` and `py_decode` in `epaxos/messages.py`.
 
-The frequent kinds of fields are checked here, and the others by their `Kind`. Every unsound message goes to the pure
-twin, which has the words for what is wrong.
+The frequent kinds of fields are checked here, and the others by their `Kind`. Every unsound message goes to the
+pure-Python fallback, which has the words for what is wrong.
 """
 
 from cpython.object cimport PyObject

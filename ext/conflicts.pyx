@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/protocols/epaxos/deps.py`; what each method means, and what may be dropped, is said
+"""The compiled version of `epaxos/protocols/epaxos/deps.py`; what each method means, and what may be dropped, is said
 there.
 
 A block is what is held of a key: its hash, then the highest write slot of each lane, then the highest read slot of
@@ -218,9 +218,10 @@ cdef class ConflictIndex:
         return tuple([self.deps[i] for i in range(self.n)])
 
     cdef int look(self, const unsigned char *packed, bint insert) except -1:
-        """Set `deps` to what the run conflicts with, and leave the block of each entry in `found`.
+        """Set `deps` to what the packed buffer conflicts with, and leave the block of each entry in `found`.
 
-        With `insert` every key of the run has a block afterwards; otherwise an entry of an unknown key has none.
+        With `insert` every key of the packed buffer has a block afterwards; otherwise an entry of an unknown key has
+        none.
         """
         cdef uint32_t n = entry_count(packed), i, count
         cdef const Entry *entries = entry_table(packed)
@@ -312,7 +313,7 @@ cdef class ConflictIndex:
             raise_to(self.deps, self.whole + n, n)
 
     cdef void add(self, const unsigned char *packed, int lane, uint64_t slot) noexcept nogil:
-        """Register a run whose blocks `look` has found."""
+        """Register a packed buffer whose blocks `look` has found."""
         cdef uint32_t n = entry_count(packed), i
         cdef const Entry *entries = entry_table(packed)
         cdef int column
@@ -325,7 +326,7 @@ cdef class ConflictIndex:
             put(self.all + column, slot)
 
     cdef void sweep(self, size_t count) noexcept nogil:
-        """Look at the next `count` blocks, and drop those that hold nothing above the floor."""
+        """Look at the next `count` blocks, and drop those that hold nothing above the low watermark."""
         cdef size_t part, i, _i
         while count and self.unswept:
             part = min(<size_t>CHUNK, count, self.unswept)

@@ -1,9 +1,9 @@
-# The ends of keys in a `Table`: the compiled twin of `epaxos/kv/keyspace/expires.py`. Text of `kv.pyx`, which includes
-# it.
+# The expiry times of keys in a `Table`: the compiled version of `epaxos/kv/keyspace/expires.py`. Text of `kv.pyx`,
+# which includes it.
 
 
 cdef class Expires:
-    """Key -> its end in milliseconds since 1970. Only keys of the table have one, and it goes with the key."""
+    """Key -> its expiry time in milliseconds since 1970. Only keys of the table have one, and it goes with the key."""
 
     cdef Table table
 
@@ -59,7 +59,7 @@ cdef class Expires:
         return found
 
     def freeze(self):
-        """Return nothing: a view of the table has the ends too."""
+        """Return nothing: a view of the table has the expiry times too."""
         return ()
 
     def due(self, int64_t now_ms, int64_t me, int64_t n, Py_ssize_t most, without=()):

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False
-"""The compiled twin of `epaxos/net/frames.py`, which has the format and the words for what is wrong."""
+"""The compiled version of `epaxos/net/frames.py`, which has the format and the words for what is wrong."""
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize

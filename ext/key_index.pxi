@@ -1,5 +1,5 @@
-# What is known and not executed, by the keys it touches: the compiled twin of `epaxos/execution/key_index.py`, where it
-# is explained. Text of `scc.pyx`, which includes it: one extension, so that its calls stay inline.
+# What is known and not executed, by the keys it touches: the compiled version of `epaxos/execution/key_index.py`, where
+# it is explained. Text of `scc.pyx`, which includes it: one extension, so that its calls stay inline.
 
 cdef enum:
     UNDECIDED = 0
@@ -8,10 +8,10 @@ cdef enum:
     EXECUTED = 3
 
     NOTHING = -1
-    KEPT_ROOM = 64  # items: what an empty strip may keep
+    KEPT_ROOM = 64  # items: what an empty slot list may keep
 
 
-# --------------------------------------------------------------------------------------------------------- strips, rows
+# ---------------------------------------------------------------------------------------------- slot lists, key indexes
 
 
 cdef struct Item:
@@ -76,7 +76,8 @@ cdef int put(SlotList *slot_list, int64_t slot, void *node) except -1:
     if at - slot_list.head < slot_list.end - at:
         slot_list.head -= 1
         at -= 1
-        memmove(slot_list.items + slot_list.head, slot_list.items + slot_list.head + 1, (at - slot_list.head) * sizeof(Item))
+        memmove(slot_list.items + slot_list.head, slot_list.items + slot_list.head + 1,
+                (at - slot_list.head) * sizeof(Item))
     else:
         memmove(slot_list.items + at + 1, slot_list.items + at, (slot_list.end - at) * sizeof(Item))
         slot_list.end += 1
@@ -92,7 +93,8 @@ cdef int take(SlotList *slot_list, int64_t slot) noexcept nogil:
         return 0
     at -= 1
     if at - slot_list.head < slot_list.end - at:
-        memmove(slot_list.items + slot_list.head + 1, slot_list.items + slot_list.head, (at - slot_list.head) * sizeof(Item))
+        memmove(slot_list.items + slot_list.head + 1, slot_list.items + slot_list.head,
+                (at - slot_list.head) * sizeof(Item))
         slot_list.head += 1
     else:
         memmove(slot_list.items + at, slot_list.items + at + 1, (slot_list.end - at - 1) * sizeof(Item))
@@ -196,7 +198,7 @@ cdef class Node:
 
 
 cdef class WaitList:
-    """See `rows.WaitList`."""
+    """See `key_index.WaitList`."""
 
     cdef Node owner
     cdef list members

@@ -1,9 +1,9 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/kv/machine.py`; what each operation means is said there.
+"""The compiled version of `epaxos/kv/machine.py`; what each operation means is said there.
 
 Frequent operations are compiled: commands are read in place, and the objects made are the keys and
-values of the state itself, and one buffer of replies a span. All others are run by the pure twin, on the same store. It
-also says what is wrong with a command that this release cannot run.
+values of the state itself, and one buffer of replies a span. All others are run by the pure-Python fallback, on the
+same store. It also says what is wrong with a command that this release cannot run.
 """
 
 cimport cython
@@ -112,7 +112,7 @@ cdef struct Part:
 
 
 cdef struct Walk:
-    # A sound run, and how far it has been walked.
+    # A sound packed buffer, and how far it has been walked.
     const Entry *table
     const char *body
     const uint64_t *hashes
@@ -158,7 +158,7 @@ include "transactions.pxi"
 
 
 cdef class Kv:
-    """The compiled twin of `epaxos.kv.machine.PyKv`."""
+    """The compiled version of `epaxos.kv.machine.PyKv`."""
 
     cdef object pure
     cdef Table values
@@ -294,7 +294,7 @@ cdef class Kv:
         return replies
 
     cdef const uint64_t *hash_keys(self, const Walk *walk) except NULL:
-        """The hashes of all keys of a run; their places in memory are asked for."""
+        """The hashes of all keys of a packed buffer; their places in memory are asked for."""
         cdef uint32_t i
         if walk.n > self.room:
             hashes = <uint64_t *>realloc(self.hashes, walk.n * sizeof(uint64_t))
@@ -326,7 +326,7 @@ cdef class Kv:
                 if self.has_ended(at):
                     count += self.drop(at)
         if count:
-            self.pure.store.ended += count
+            self.pure.store.expired += count
         return 0
 
     cdef bint reads_expired(self, const Walk *walk, uint32_t first, uint32_t end) except -1:

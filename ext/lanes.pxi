@@ -1,5 +1,5 @@
-# What has executed and what is known, by lane, and the checks of ids and vectors: the compiled twin of `Watermarks` in
-# `epaxos/ids.py`. Text of `scc.pyx`, which includes it.
+# What has executed and what is known, by lane, and the checks of ids and vectors: the compiled version of `Watermarks`
+# in `epaxos/ids.py`. Text of `scc.pyx`, which includes it.
 
 cdef int64_t MAX_SLOT = (<int64_t>1 << 62) - 1
 

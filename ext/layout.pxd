@@ -1,7 +1,8 @@
-"""The layout of runs and batches (epaxos/command.py) for compiled code: read in place, never unpacked.
+"""The layout of packed buffers and batches (epaxos/command.py) for compiled code: read in place, never unpacked.
 
-Everything here is inline. `framed` is the one gate: pointers into a run come from it, after it has found the lengths
-right. It says nothing about the entries: what has not been through `check_packed` needs its offsets bounded before use.
+Everything here is inline. `framed` is the one gate: pointers into a packed buffer come from it, after it has found the
+lengths right. It says nothing about the entries: what has not been through `check_packed` needs its offsets bounded
+before use.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
@@ -11,7 +12,7 @@ from libc.string cimport memcpy
 cdef extern from *:
     """
     #if defined(__BYTE_ORDER__) && __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-    #error "packed buffers are little-endian and are read in place: this machine uses the pure Python twins"
+    #error "packed buffers are little-endian and are read in place: this machine uses the pure-Python fallbacks"
     #endif
     #if defined(__GNUC__) || defined(__clang__)
     /* To GCC a prefetch has no effect, and it drops calls of functions that do nothing else. The empty asm has one. */
@@ -63,7 +64,7 @@ cdef inline void store_u32(unsigned char *p, uint32_t value) noexcept nogil:
 
 
 cdef inline uint32_t entry_count(const unsigned char *packed) noexcept nogil:
-    """How many entries the run has."""
+    """How many entries the packed buffer has."""
     return load_u32(packed)
 
 
@@ -88,7 +89,8 @@ cdef inline uint32_t entry_end(const Entry *table, uint32_t i, uint32_t n, uint3
 
 
 cdef inline bint frame(const unsigned char *packed, int64_t size) noexcept nogil:
-    """Do these `size` bytes have the lengths, within the limits, of one run? Says nothing about its entries."""
+    """Do these `size` bytes have the lengths, within the limits, of one packed buffer? Says nothing about its
+    entries."""
     if size < PACKED_HEADER or size > MAX_PACKED_BYTES:
         return False
     cdef int64_t n = load_u32(packed)
@@ -96,7 +98,7 @@ cdef inline bint frame(const unsigned char *packed, int64_t size) noexcept nogil
 
 
 cdef inline const unsigned char *framed(bytes packed, Py_ssize_t at) except NULL:
-    """Where the run begins that fills `packed` from `at` to its end; ProtocolError when it does not."""
+    """Where the packed buffer begins that fills `packed` from `at` to its end; ProtocolError when it does not."""
     if packed is None:
         raise TypeError("a run is bytes")
     cdef Py_ssize_t size = PyBytes_GET_SIZE(packed)
@@ -107,7 +109,8 @@ cdef inline const unsigned char *framed(bytes packed, Py_ssize_t at) except NULL
 
 
 cdef inline int explain(bytes packed, Py_ssize_t at) except -1:
-    """Raise the ProtocolError that names the fault: the pure twin has the words, the compiled one the speed."""
+    """Raise the ProtocolError that names the fault: the pure-Python fallback has the words, the compiled one the
+    speed."""
     from epaxos.errors import ProtocolError
     from epaxos.packing import py_check_packed
 

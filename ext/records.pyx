@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twins of `records.py_write_batch_bytes` and `wal.py_encode_write_batch` in `epaxos/storage/`."""
+"""The compiled versions of `records.py_write_batch_bytes` and `wal.py_encode_write_batch` in `epaxos/storage/`."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint16_t, uint32_t, uint64_t
@@ -17,7 +17,7 @@ cdef uint32_t DELETED = 0xFFFFFFFFU
 cdef packed struct Head:
     uint32_t crc
     uint32_t pages
-    uint64_t life
+    uint64_t incarnation_id
     uint64_t sequence
     uint64_t synced
 
@@ -59,7 +59,7 @@ cdef inline bint is_large(bytes value) noexcept:
     return len(value) >= LARGE_BYTES
 
 
-def encode_write_batch(batch, Py_ssize_t size, uint32_t pages, uint64_t life, uint64_t sequence, uint64_t synced):
+def encode_write_batch(batch, Py_ssize_t size, uint32_t pages, uint64_t incarnation_id, uint64_t sequence, uint64_t synced):
     """See `wal.py_encode_write_batch`."""
     cdef tuple puts = tuple(batch.puts), drops = tuple(batch.drops)
     cdef Py_ssize_t used = sizeof(Head) + sizeof(Entry) * (len(puts) + len(drops)) + records_size(puts, drops)
@@ -75,7 +75,7 @@ def encode_write_batch(batch, Py_ssize_t size, uint32_t pages, uint64_t life, ui
     cdef char *to = start + sizeof(Head)
     cdef uint32_t crc = 0
     cdef list large = []
-    (<Head *>start)[0] = Head(0, pages, life, sequence, synced)
+    (<Head *>start)[0] = Head(0, pages, incarnation_id, sequence, synced)
     for key, value in puts:
         (<Entry *>to)[0] = Entry(len(key), len(value))
         to = put(to + sizeof(Entry), key)

@@ -1,9 +1,9 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/kv/parse/resp.py`; what each refusal means is said there.
+"""The compiled version of `epaxos/kv/parse/resp.py`; what each refusal means is said there.
 
 Plain commands (by `Shape` in the table of commands) are packed from where they stand: in the bytes that came, or in
-those that are held. Everything else, and everything that is wrong, is handed to the Python functions that the pure twin
-uses.
+those that are held. Everything else, and everything that is wrong, is handed to the Python functions that the
+pure-Python fallback uses.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -144,7 +144,7 @@ cdef inline bint says(Arg arg, const char *name, Py_ssize_t size) noexcept nogil
 
 
 cdef struct Timed:
-    # A SET with an end, in place.
+    # A SET with an expiry time, in place.
     Arg key
     Arg value
     int64_t number
@@ -204,7 +204,7 @@ cdef enum:
 
 
 cdef class Parser:
-    """The compiled twin of `epaxos.kv.parse.resp.PyParser`."""
+    """The compiled version of `epaxos.kv.parse.resp.PyParser`."""
 
     cdef bytes secret_bytes
     cdef const unsigned char *secret
@@ -537,7 +537,8 @@ cdef class Parser:
         return True
 
     cdef bint pack_timed(self, const Timed *timed) except -1:
-        """Pack a SET with an end, as `encode._ending` does; False, and nothing done, when it exceeds a bound."""
+        """Pack a SET with an expiry time, as `encode._ending` does; False, and nothing done, when it exceeds a
+        bound."""
         cdef unsigned char form[FORM_BYTES]
         cdef Arg args[3]
         form[0], form[1] = timed.condition, timed.how
@@ -566,7 +567,7 @@ cdef class Parser:
     # ---------------------------------------------------------------------------------------------------------- runs
 
     cdef int room_for(self, int64_t entries, int64_t size) except -1:
-        """Close the run at hand if so many entries, of so many bytes with their bodies, would not fit it."""
+        """Close the packed buffer at hand if so many entries, of so many bytes with their bodies, would not fit it."""
         cdef int64_t held = <int64_t>(self.table.size + self.body.size)
         if PACKED_HEADER + held + size > self.packed_limit or <int64_t>self.table.size // ENTRY + entries > MAX_ENTRIES:
             return self.flush()
@@ -585,12 +586,12 @@ cdef class Parser:
         return 0
 
     cdef inline int count(self) except -1:
-        """One more command is in the run."""
+        """One more command is in the packed buffer."""
         self.commands += 1
         return self.flush() if self.commands == self.packed_commands else 0
 
     cdef int flush(self) except -1:
-        """Close the run at hand."""
+        """Close the packed buffer at hand."""
         if not self.commands:
             return 0
         cdef bytes packed = PyBytes_FromStringAndSize(NULL, PACKED_HEADER + self.table.size + self.body.size)

@@ -1,9 +1,10 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled twin of `epaxos/execution/graph.py`; what everything means, and why, is said there.
+"""The compiled version of `epaxos/execution/graph.py`; what everything means, and why, is said there.
 
-The table maps a key hash to the ids that touch the key: none (0), one node (its address, with WRITES), or a row (its
-address, with ROW). Addresses of nodes are borrowed: `nodes` owns them, and a node leaves the rows before it leaves
-`nodes`. Ids, lots and what is missing are Python objects: an instance has few of them, a key has none.
+The table maps a key hash to the ids that touch the key: none (0), one node (its address, with WRITES), or a key index
+(its address, with INDEXED). Addresses of nodes are borrowed: `nodes` owns them, and a node leaves the key indexes
+before it leaves `nodes`. Ids, wait lists and what is missing are Python objects: an instance has few of them, a key has
+none.
 """
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -380,7 +381,7 @@ cdef class GraphExecutor(Lanes):
         return False
 
     cdef inline KeyIndex *target(self, Node node, uint32_t at, bint *write) noexcept:
-        """The row to look into, if there is one."""
+        """The key index to look into, if there is one."""
         cdef uintptr_t who
         cdef const Entry *entry
         if at == 0:

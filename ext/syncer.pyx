@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False
-"""The compiled twin of `PureWorker` in `epaxos/storage/syncer.py`. It works without the interpreter lock."""
+"""The compiled version of `PureWorker` in `epaxos/storage/syncer.py`. It works without the interpreter lock."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_GET_SIZE
 from libc.errno cimport EINTR, EIO, errno

@@ -1,5 +1,5 @@
-# The keys of the key-value machine with their values: the compiled twin of `epaxos/kv/keyspace/table.py`. It is text of
-# `kv.pyx`, which includes it: one extension, so that its calls stay inline.
+# The keys of the key-value machine with their values: the compiled version of `epaxos/kv/keyspace/table.py`. It is text
+# of `kv.pyx`, which includes it: one extension, so that its calls stay inline.
 #
 # Large states do not fit the processor's caches, and a dictionary waits for memory four times a command. Here the
 # places of the coming commands are asked for while earlier ones run.
@@ -48,7 +48,7 @@ cdef struct Cell:
 
 
 cdef struct Expiry:
-    # When the key of a cell ends, and its neighbours in the ring of all cells whose keys end in the same second.
+    # When the key of a cell ends, and its neighbours in the ring of all cells whose keys expire in the same second.
     uint64_t inverse_ms  # the complement of that time: new memory says `NO_EXPIRY`
     uint32_t before
     uint32_t after
@@ -258,7 +258,7 @@ cdef class Table:
         return 0
 
     cdef int move(self, uint32_t i, uint32_t to, uint64_t hash) except -1:
-        """Move a cell, with the end of its key."""
+        """Move a cell, with the expiry time of its key."""
         cdef uint64_t *place = first_place(&self.index, hash)
         while place[0] != (hash >> 32 << 32 | i + 1):
             place = following(place)
@@ -269,7 +269,7 @@ cdef class Table:
         self.cells[i].key = self.cells[i].value = NULL
         return 0
 
-    # -- the ends of keys
+    # -- the expiry times of keys
 
     cdef inline uint64_t expiry_of(self, uint32_t i) noexcept:
         """When the key of a cell ends, or `NO_EXPIRY`."""
@@ -307,7 +307,7 @@ cdef class Table:
         return 0
 
     cdef int leave_ring(self, uint32_t i) except -1:
-        """Forget the end of a cell's key, if it has one."""
+        """Forget the expiry time of a cell's key, if it has one."""
         cdef Expiry *end = &self.expires[i]
         cdef uint64_t expires_at_ms = self.expiry_of(i)
         if expires_at_ms == NO_EXPIRY:
@@ -423,7 +423,7 @@ cdef class Table:
 cdef class View:
     """The content of a table at one moment. A cell that changes before the walk comes there is kept.
 
-    An item is a key with its value, or a key with its end. That one follows its value.
+    An item is a key with its value, or a key with its expiry time. That one follows its value.
     """
 
     cdef Table table

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False
-"""The compiled twin of `epaxos.accel.py_quick`: a constructor in C for dataclasses with slots and for named tuples.
+"""The compiled version of `epaxos.accel.py_quick`: a constructor in C for dataclasses with slots and for named tuples.
 
 The generated constructors are Python functions, and a call with keywords builds a dictionary for them. This one stores
 the arguments. It leaves every wrong call to the generated one, which has the words for the error.

@@ -1,1 +1,1 @@
-"""Compiled twins of pure modules; see `epaxos/accel.py`."""
+"""Compiled versions of pure modules; see `epaxos/accel.py`."""

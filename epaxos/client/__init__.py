@@ -48,7 +48,7 @@ _GOODBYE_S: Final = 1.0
 
 
 class _Session:
-    """A session of this client. At most `WINDOW` numbers above its floor are in use; further commands wait."""
+    """A session of this client. At most `WINDOW` numbers above its low watermark are in use; further commands wait."""
 
     def __init__(self, handle: bytes) -> None:
         self.handle = handle

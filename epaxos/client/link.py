@@ -83,7 +83,7 @@ class Link:
         """The commands that were sent in whole or in part, and have no reply."""
         self._work = trio.Event()
         self._retired = False
-        self._life = trio.CancelScope()
+        self._scope = trio.CancelScope()
 
     def retire(self) -> None:
         """Close the connection when all its commands have their replies. The caller sends no further ones."""
@@ -92,7 +92,7 @@ class Link:
 
     def end(self) -> None:
         """Close the connection now. The outcome of commands in flight is unknown."""
-        self._life.cancel()
+        self._scope.cancel()
 
     def abandon(self) -> None:
         """As `end`, because the replica is silent."""
@@ -146,7 +146,7 @@ class Link:
         """Send and receive until the connection is lost, then settle every command."""
         why: BaseException | None = None
         try:
-            with self._life:
+            with self._scope:
                 async with self._stream, trio.open_nursery() as nursery:
                     nursery.start_soon(self._send, nursery.cancel_scope)
                     why = await self._receive()

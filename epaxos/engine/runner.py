@@ -158,7 +158,7 @@ class ProtocolRunner:
                 self.on_link_event(PeerUp(peer=peer))
 
     def durable(self, batch_seq: int) -> None:
-        """Tell the protocol that the write batches up to number `group` are on disk, and release what waited."""
+        """Tell the protocol that the write batches up to number `batch_seq` are on disk, and release what waited."""
         write_seq = self._gate.durable(batch_seq)
         if write_seq is not None:
             self.step(Durable(mark=write_seq))

@@ -4,17 +4,18 @@
 with it. It waits for every id under D of which nothing is known, and skips those that do not conflict. A decided NOP
 has no edges and gives none: it executes at once.
 
-**Order.** Tarjan's algorithm runs on the decided ids. A component is a group, its ids in the order of `InstanceId`. An
+**Order.** Tarjan's algorithm runs on the decided ids. A component is an SCC, its ids in the order of `InstanceId`. An
 executed set is closed under dependencies, so a component never changes once it may execute. The order of conflicting
 ids depends on the decisions alone.
 
 **Waiting.** Nothing polls. A walk that meets a missing id is abandoned. All ids on Tarjan's stack reach it, so they are
-parked in one *lot* (`key_index.py`), which one event wakes. A walk that meets a parked id parks in the same lot. A
-parked instance never waits for another parked one, so waits cannot form a cycle.
+parked in one *wait list* (`key_index.py`), which one event wakes. A walk that meets a parked id parks in the same wait
+list. A parked instance never waits for another parked one, so waits cannot form a cycle.
 
-**Cost.** The edges of an id into one strip (`key_index.py`) are the front of that strip. A walk passes each part of a
-strip once, and keeps the lowest index up to each position, which is all that Tarjan needs. So a walk costs the ids it
-visits times their keys and lanes, however many edges there are. An id without conflicts costs one pass over its keys.
+**Cost.** The edges of an id into one slot list (`key_index.py`) are the front of that slot list. A walk passes each
+part of a slot list once, and keeps the lowest index up to each position, which is all that Tarjan needs. So a walk
+costs the ids it visits times their keys and lanes, however many edges there are. An id without conflicts costs one pass
+over its keys.
 """
 
 from __future__ import annotations
@@ -44,11 +45,11 @@ from epaxos.packing import walk
 from epaxos.protocols.interface import Order
 
 Sole = tuple[Node, bool]
-"""The only id that touches a key, and True if it writes it. Most keys need no row."""
+"""The only id that touches a key, and True if it writes it. Most keys need no key index."""
 
 
 class PyGraphExecutor:
-    """The executor of one epoch with `n` lanes; see `interface.Executor`. `GraphExecutor` is the twin in use.
+    """The executor of one epoch with `n` lanes; see `interface.Executor`. `GraphExecutor` is the version in use.
 
     Decisions are checked before any of them is taken. Raises ValueError for an id outside the lanes or the epoch, and
     for dependencies that are not a vector of `n` slots.
@@ -70,9 +71,9 @@ class PyGraphExecutor:
         self._begun = False
 
         self._ready: list[tuple[Node, WaitList | None]] = []
-        """Ids to walk next, each with the woken lot that it owns."""
+        """Ids to walk next, each with the woken wait list that it owns."""
         self._wait_lists: list[dict[int, list[WaitList]]] = [{} for _ in range(n)]
-        """Lane and slot -> the lots whose owners wait until everything up to that slot is known."""
+        """Lane and slot -> the wait lists whose owners wait until everything up to that slot is known."""
         self._awaited_slots: list[list[int]] = [[] for _ in range(n)]
         """The slots in `_wait_lists`, as heaps."""
 
@@ -91,7 +92,7 @@ class PyGraphExecutor:
         self._visited: list[Node] = []
         """The nodes of the current walk, by index."""
         self._closed: list[Node] = []
-        """Nodes that executed in the current walk. They stay in the rows until it ends."""
+        """Nodes that executed in the current walk. They stay in the key indexes until it ends."""
 
     # ---------------------------------------------------------------------------------------------------- the contract
 
@@ -230,7 +231,7 @@ class PyGraphExecutor:
         self._wake(node, node.wait_list)
 
     def _add(self, node: Node) -> None:
-        """Add a node to the rows of its keys."""
+        """Add a node to the key indexes of its keys."""
         lane, slot, touch = node.lane, node.slot, node.touch
         self._nodes[lane][slot] = node
         wanted = self._all.add(lane, slot, touch.writes)
@@ -251,7 +252,7 @@ class PyGraphExecutor:
         self._became_known(lane, slot)
 
     def _crowd(self, hash_: int, sole: Sole) -> KeyIndex:
-        """Return a new row for a key that a second id touches."""
+        """Return a new key index for a key that a second id touches."""
         node, write = sole
         key_index = self._keys[hash_] = KeyIndex(self._n)
         key_index.add(node.lane, node.slot, write)
@@ -260,7 +261,7 @@ class PyGraphExecutor:
         return key_index
 
     def _forget(self, node: Node) -> None:
-        """Remove a node from the rows: it has executed."""
+        """Remove a node from the key indexes: it has executed."""
         lane, slot, touch = node.lane, node.slot, node.touch
         del self._nodes[lane][slot]
         self._all.remove(lane, slot)
@@ -315,7 +316,8 @@ class PyGraphExecutor:
                 yield there, write
 
     def _meets(self, touch: Touch, me: Node | None) -> bool:
-        """True if a known, unexecuted id may conflict. Exact unless `me` is given, which is in the rows itself."""
+        """True if a known, unexecuted id may conflict. Exact unless `me` is given, which is in the key indexes
+        itself."""
         if (touch.whole_write or touch.whole_read) and (me is not None or self._all.has_conflict(touch.whole_write)):
             return True
         return self._whole.has_conflict(touch.writes) or any(
@@ -397,7 +399,7 @@ class PyGraphExecutor:
 
     @staticmethod
     def _barrier(node: Node) -> WaitList | None:
-        """Return the lot in which a walk that reaches `node` must park, or None if it can go on."""
+        """Return the wait list in which a walk that reaches `node` must park, or None if it can go on."""
         if node.state == UNDECIDED and node.wait_list is None:
             node.wait_list = WaitList(node)
         wait_list = None if node.wait_list is None else node.wait_list.top()
@@ -425,7 +427,7 @@ class PyGraphExecutor:
             trail.clear()
 
     def _enter(self, node: Node) -> WaitList | None:
-        """Visit `node`. Return the lot to park in if something under it is unknown."""
+        """Visit `node`. Return the wait list to park in if something under it is unknown."""
         node.state = READY
         node.wait_list = None
         node.stamp = self._stamp

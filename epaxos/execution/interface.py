@@ -1,7 +1,7 @@
-"""The interface of an executor, which turns decisions into one order of groups (SCCs) for the engine.
+"""The interface of an executor, which turns decisions into one order of SCCs for the engine.
 
 An executor is pure and never waits. It knows ids, the keys they touch and their order, not how they were decided. The
-order of conflicting commands depends on the decisions alone, never on their order of arrival. Ids of one group run in
+order of conflicting commands depends on the decisions alone, never on their order of arrival. Ids of one SCC run in
 the order of `InstanceId`.
 """
 
@@ -15,7 +15,7 @@ from epaxos.ids import Frontier, InstanceId
 from epaxos.protocols.interface import Order
 
 SccIds = list[InstanceId]
-"""The unit of execution, of apply marks and of restarts: a whole strongly connected component."""
+"""The unit of execution, of applied records and of restarts: a whole strongly connected component."""
 
 GAPS_MAX: Final = 1024
 """The most unknown ids of a lane, the lowest first, that an executor reports at a time. With a smaller number a replica
@@ -32,19 +32,20 @@ class Executor(Interface):
         """
 
     def decide(self, decisions: Sequence[tuple[InstanceId, Payload, Order]]) -> list[SccIds]:
-        """Take decisions. Return the groups that may execute now, in order; they count as executed.
+        """Take decisions. Return the SCCs that may execute now, in order; they count as executed.
 
         A repeated decision is ignored, also for an executed id. Raises ValueError for an order of the wrong shape.
         """
 
     def resume(self, frontier: Frontier) -> None:
-        """Mark everything in `frontier` as executed in an earlier life. Only before the first `restore` or `decide`.
+        """Mark everything in `frontier` as executed in an earlier incarnation. Only before the first `restore` or
+        `decide`.
 
         Afterwards all is as if each of its ids had been restored, but its watermark costs nothing, however high.
         """
 
     def restore(self, ids: Iterable[InstanceId]) -> None:
-        """Mark ids as executed in an earlier life. Only before the first `decide`."""
+        """Mark ids as executed in an earlier incarnation. Only before the first `decide`."""
 
     def executed(self) -> Frontier:
         """Return the ids that were returned as executed, or restored."""

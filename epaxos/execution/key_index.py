@@ -1,8 +1,8 @@
 """The known, unexecuted ids by the keys that they touch. The graph executor finds the edges of an id here.
 
-A **row** belongs to one key. It holds a **strip** for each lane and mode: the slots of the ids that touch the key in
-that mode, in order. A dependency vector means "up to here" in each lane, so the edges of an id are the front of each
-strip. Two rows are not for keys: one holds the ids that touch the whole state, one holds all ids.
+A **key index** belongs to one key. It holds a **slot list** for each lane and mode: the slots of the ids that touch the
+key in that mode, in order. A dependency vector means "up to here" in each lane, so the edges of an id are the front of
+each slot list. Two key indexes are not for keys: one holds the ids that touch the whole state, one holds all ids.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ UNDECIDED: Final = 0
 READY: Final = 1
 """Decided, and nothing is known that it waits for."""
 PARKED: Final = 2
-"""Decided, and in a lot. It waits for the event that wakes the lot, unless that has come."""
+"""Decided, and in a wait list. It waits for the event that wakes the wait list, unless that has come."""
 EXECUTED: Final = 3
 
 NOTHING: Final = -1
@@ -78,9 +78,10 @@ class Node:
         self.deps: Vector = ()
         self.state = UNDECIDED
         self.wait_list: WaitList | None = None
-        """The lot in which it was parked last. While it is undecided, the lot of the ids that wait for its decision."""
+        """The wait list in which it was parked last. While it is undecided, the wait list of the ids that wait for its
+        decision."""
         self.announced = False
-        """True if its rows know what it waits for (`KeyIndex.want`)."""
+        """True if its key indexes know what it waits for (`KeyIndex.want`)."""
         self.stamp = 0
         """The walk that visited it last. The next four fields belong to that walk."""
         self.index = 0
@@ -88,22 +89,22 @@ class Node:
         self.step = 0
         """The number of targets that the walk has finished."""
         self.part = 0
-        """The number of strips of the current target that it has finished."""
+        """The number of slot lists of the current target that it has finished."""
         self.hint = 0
         """The target to begin with: the one where it was blocked last."""
 
     @property
     def targets(self) -> int:
-        """The number of rows that may hold its edges: two for the whole state, and one for each key."""
+        """The number of key indexes that may hold its edges: two for the whole state, and one for each key."""
         return 2 + len(self.touch.keys)
 
 
 class WaitList:
     """Ids that reach one id, the owner, and wait as long as the owner waits.
 
-    The owner waits for one event: its own decision, or that a lane is known up to a slot. The event wakes the lot. If
-    the owner is then parked elsewhere, its lot becomes a part of the other one. So the ids behind a long chain are not
-    looked at again for each link of the chain.
+    The owner waits for one event: its own decision, or that a lane is known up to a slot. The event wakes the wait
+    list. If the owner is then parked elsewhere, its wait list becomes a part of the other one. So the ids behind a long
+    chain are not looked at again for each link of the chain.
     """
 
     __slots__ = ("into", "members", "owner", "parts", "woken")
@@ -111,14 +112,14 @@ class WaitList:
     def __init__(self, owner: Node) -> None:
         self.owner = owner
         self.members: list[Node] = []
-        """Some of them may have moved to another lot since."""
+        """Some of them may have moved to another wait list since."""
         self.parts: list[WaitList] = []
-        """Lots that are parts of this one."""
+        """Wait lists that are parts of this one."""
         self.into: WaitList | None = None
         self.woken = False
 
     def top(self) -> WaitList:
-        """Return the lot that this one is a part of in the end, or itself."""
+        """Return the wait list that this one is a part of in the end, or itself."""
         wait_list = self
         while wait_list.into is not None:
             if wait_list.into.into is not None:
@@ -132,7 +133,7 @@ class WaitList:
         other.parts.append(self)
 
     def all_members(self) -> list[Node]:
-        """Return the members of this lot and of all its parts."""
+        """Return the members of this wait list and of all its parts."""
         wait_lists, found = [self], list[Node]()
         while wait_lists:
             wait_list = wait_lists.pop()
@@ -142,7 +143,7 @@ class WaitList:
 
 
 class SlotList:
-    """The ids of one row, lane and mode, in the order of their slots."""
+    """The ids of one key index, lane and mode, in the order of their slots."""
 
     __slots__ = ("head", "lane", "lows", "slots", "stamp", "want")
 
@@ -215,7 +216,7 @@ class KeyIndex:
         self.readers = 0
 
     def conflicting(self, write: bool) -> list[SlotList]:
-        """Return the strips that conflict with a writer, or with a reader."""
+        """Return the slot lists that conflict with a writer, or with a reader."""
         return self.slot_lists if write else self.slot_lists[: len(self.slot_lists) // 2]
 
     def has_conflict(self, write: bool) -> bool:

@@ -1,6 +1,6 @@
 """The order of a protocol with one log: by index, 1, 2, 3, ….
 
-Everything is ordered already, so keys do not matter here, and there is no compiled twin.
+Everything is ordered already, so keys do not matter here, and there is no compiled version.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from epaxos.protocols.interface import Order
 class TotalExecutor:
     """The executor of one epoch with `n` lanes, for decisions whose order is a log index; see `interface.Executor`.
 
-    Each group is one id. Restored ids stand for the first indices.
+    Each SCC is one id. Restored ids stand for the first indices.
     """
 
     def __init__(self, n: int) -> None:

@@ -31,7 +31,7 @@ _AMPLIFYING: Final = _COPYING.union(_PADDING)
 
 
 def growth(store: Store, packed: bytes) -> int:
-    """Estimate the bytes that a run adds to the present state, beyond its own size."""
+    """Estimate the bytes that a packed buffer adds to the present state, beyond its own size."""
     if _AMPLIFYING.isdisjoint(operations(packed)):
         return 0
     return sum(

@@ -37,7 +37,7 @@ from epaxos.storage.identity import FIRST_VERSION
 __all__ = ["OPERATIONS", "Kv", "PyKv"]
 
 SWEPT_KEYS: Final = 300
-"""The most keys of a command that removes ended ones. Other commands wait for about a millisecond meanwhile."""
+"""The most keys of a command that removes expired ones. Other commands wait for about a millisecond meanwhile."""
 
 _DECLARING: Final = (legacy, scripts, transactions, within)
 """Importing these modules declares the operations that the table of commands does not."""
@@ -48,7 +48,7 @@ class PyKv(BatchMachine):
 
     def __init__(self, values: PyKeys[Value] | None = None, expires: Expires | None = None) -> None:
         self.store = Store(values, expires)
-        """The store, which the compiled twin shares. That twin has tables of its own."""
+        """The store, which the compiled version shares. That twin has tables of its own."""
         self.unanswered: list[Unanswered] = []
         self._header = b""
 
@@ -56,7 +56,8 @@ class PyKv(BatchMachine):
         return len(self.store.values)
 
     def count_ends(self) -> tuple[int, int]:
-        """Return the number of keys that have an end, and of those that were removed at theirs in this life."""
+        """Return the number of keys that have an expiry time, and of those that were removed at theirs in this
+        incarnation."""
         return len(self.store.expires), self.store.expired
 
     @property
@@ -110,7 +111,7 @@ class PyKv(BatchMachine):
         return reply
 
     def _expire_written(self, commands: Iterable[Command]) -> None:
-        """Remove the keys that have ended and that one of the commands writes."""
+        """Remove the keys that have expired and that one of the commands writes."""
         self.store.event = events.ENDED
         for command in commands:
             for _, flags, key, _ in command:
@@ -119,7 +120,7 @@ class PyKv(BatchMachine):
                     self.store.expired += 1
 
     def _apply_span(self, number: int, commands: Iterator[tuple[int, Command]], span: int) -> bytes:
-        """Run the next `span` commands and return their replies. Reads that find an ended key are `unanswered`."""
+        """Run the next `span` commands and return their replies. Reads that find an expired key are `unanswered`."""
         found = bytearray()
         for at, (position, command) in enumerate(islice(commands, span)):
             if self.store.expires and self._reads_expired(command):
@@ -134,9 +135,9 @@ class PyKv(BatchMachine):
         return any(not entry.flags & WHOLE and self.store.has_ended(entry.key) for entry in command)
 
     def read_unexpired(self, batch: Batch) -> bytes:
-        """Run the read on another machine, which shares the scripts and those of its values that have not ended.
+        """Run the read on another machine, which shares the scripts and those of its values that have not expired.
 
-        A transaction may also have reads of the whole state. They run here, where they skip ended keys as always.
+        A transaction may also have reads of the whole state. They run here, where they skip expired keys as always.
         """
         (command,) = unpack_commands(batch.data, HEADER.size)
         other = PyKv()

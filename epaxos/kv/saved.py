@@ -55,7 +55,7 @@ _MORE: Final = 0x80
 """Added to the kind if the next record continues the value. That one has an empty key."""
 
 Record = tuple[bytes, int, bytes]
-"""(key, kind, content). The content is the string itself, the end of the key as a number, or packed words."""
+"""(key, kind, content). The content is the string itself, the expiry time of the key as a number, or packed words."""
 
 Part = Value | Mark | int
 """The part of a key that one record holds: its value, marks or expiry time. A script has a key of its own kind."""
@@ -153,7 +153,8 @@ class FrozenStore:
 def py_pack_small(
     items: Iterator[tuple[bytes, Part]], upto_bytes: int, most_bytes: int
 ) -> tuple[bytes, int, tuple[bytes, Value | Mark] | None]:
-    """Take items until there are `upto_bytes` of records, or one comes that is neither an end nor a short string.
+    """Take items until there are `upto_bytes` of records, or one comes that is neither an expiry time nor a short
+    string.
 
     Return the records, the sum of their hashes, and that item. A short string has at most `most_bytes`.
     """
@@ -200,7 +201,7 @@ def _parts(value: Value | Mark) -> Iterator[bytes | memoryview]:
 def load_records(
     chunks: Iterable[bytes],
 ) -> tuple[dict[bytes, Value], dict[bytes, Mark], dict[bytes, int], dict[bytes, Script]]:
-    """Return the saved values, marks, ends and scripts from chunks that may be cut anywhere.
+    """Return the saved values, marks, expiry times and scripts from chunks that may be cut anywhere.
 
     Raises StorageError if they are not complete."""
     reader = _Reader(chunks)

@@ -31,7 +31,7 @@ class MachineDatabase(Database):
     """The database of a machine that runs on one data directory."""
 
     def __init__(self, machine: DurableStateMachine, disk_history: DiskHistory, reached: Callable[[], int]) -> None:
-        """`disk_history` is that of the directory, this life included. `reached` counts the commits that it has
+        """`disk_history` is that of the directory, this incarnation included. `reached` counts the commits that it has
         synced."""
         self._machine = machine
         self._disk_history = disk_history

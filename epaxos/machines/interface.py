@@ -110,13 +110,13 @@ class DescribedMachine(StateMachine):
 
 
 class Database(Interface):
-    """Where a machine keeps its state, as the engine sees it. Its position is a number of executed groups."""
+    """Where a machine keeps its state, as the engine sees it. Its position is a number of executed SCCs."""
 
     def committed(self) -> int:
-        """Return how many groups the database has. Called once, before the machine runs anything."""
+        """Return how many SCCs the database has. Called once, before the machine runs anything."""
 
     def commit(self, sccs: int) -> None:
-        """Keep what the machine has run, which is this many groups of the log."""
+        """Keep what the machine has run, which is this many SCCs of the log."""
 
 
 class Frozen(Interface):
@@ -157,7 +157,8 @@ class FrozenChunks:
 
 
 class Unanswered(NamedTuple):
-    """A read without a reply, because the end of one of its keys has passed and no write has removed the key yet.
+    """A read without a reply, because the expiry time of one of its keys has passed and no write has removed the key
+    yet.
 
     It has to be proposed again, as a write of its keys. Two reads have no order, so a later one could still find what
     this one has not.
@@ -190,7 +191,8 @@ class BatchMachine(abc.ABC):
         """
 
     def read_unexpired(self, batch: Batch) -> bytes:
-        """Return the reply to the one read of `batch`, as if its ended keys were removed. The state does not change."""
+        """Return the reply to the one read of `batch`, as if its expired keys were removed. The state does not
+        change."""
         return self.apply_batch(batch, (1,))[0]
 
     def since(self) -> Mapping[int, int]:
@@ -210,7 +212,7 @@ class BatchMachine(abc.ABC):
         return False
 
     def growth(self, packed: bytes) -> int:
-        """Estimate the bytes that a run adds to the state, beyond its own size."""
+        """Estimate the bytes that a packed buffer adds to the state, beyond its own size."""
         return 0
 
     def publishing_ops(self) -> Collection[int]:
@@ -218,11 +220,11 @@ class BatchMachine(abc.ABC):
         return ()
 
     def has_expires(self) -> bool:
-        """True if some key has an end."""
+        """True if some key has an expiry time."""
         return False
 
     def removal(self, time_ms: int, me: int, n: int, most_bytes: int, under_way: Container[bytes]) -> Command | None:
-        """Return the command by which replica `me` of `n` removes ended keys at this time, or None if there are none
+        """Return the command by which replica `me` of `n` removes expired keys at this time, or None if there are none
         for it. It has none of `under_way`. Its keys have `most_bytes` together, or it has one key."""
         return None
 

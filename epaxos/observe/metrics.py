@@ -42,7 +42,7 @@ class Metrics:
         self.execute_us = Histogram()
         """From submission to reply, of own commands."""
         self.sccs = Histogram()
-        """The number of batches in each group that executed here, of all replicas."""
+        """The number of batches in each SCC that executed here, of all replicas."""
         self.pause_us_max = 0
         """The longest turn in which the state was copied for a snapshot."""
         self.resets = 0

@@ -6,15 +6,15 @@ A protocol is a pure function of (state, event, now): it receives `Event`s throu
 same for every protocol: batching, the durability gate, execution, the state machine, replies, timers.
 
 A protocol object serves one epoch in one *incarnation*: one run of a replica, from start to exit. It knows the voters
-by their lanes, 0 … n-1. A *mark* is the sequence number that the protocol gives to a `Save`.
+by their lanes, 0 … n-1. A `write_seq` is the sequence number that the protocol gives to a `Save`.
 
 **Duties of the engine** (what a protocol may rely on)
 
 1. Effects are carried out in the order of the list; `Save`s reach the disk in that order, as one prefix.
 2. A `Send` or `Decide` leaves only when every *urgent* `Save` emitted before it is durable, unless its `after` names an
-   earlier mark. So the safe thing is the default, and any exception is visible in the protocol's source.
-3. `Durable(mark)` arrives once everything saved up to `mark` is durable. The local disk is one more peer: a protocol
-   counts its own vote when `Durable` says so, not when it emits the `Save`.
+   earlier `write_seq`. So the safe thing is the default, and any exception is visible in the protocol's source.
+3. `Durable(mark)` arrives once everything saved up to the `write_seq` in `mark` is durable. The local disk is one more
+   peer: a protocol counts its own vote when `Durable` says so, not when it emits the `Save`.
 4. Messages may be lost, duplicated, delayed and reordered; `PeerUp`/`PeerDown` are hints, never facts. A message that
    some member may not know yet (`Message.since`) is lost.
 5. `Executed` lists ids in the order they ran here, each exactly once over all incarnations of the data directory.
@@ -193,7 +193,7 @@ class Checkpoint:
     """A checkpoint has executed here: a command that conflicts with every other one.
 
     `low_watermark` is its low watermark. Every id up to it is decided, and has executed at every replica that has
-    executed the checkpoint. The checkpoint itself stands above its floor, and floors never fall.
+    executed the checkpoint. The checkpoint itself stands above its low watermark, and low watermarks never fall.
     """
 
     low_watermark: Order
@@ -203,9 +203,9 @@ class Checkpoint:
 class GarbageCollect:
     """The protocol may garbage-collect the instances up to `low_watermark`, that is, drop them from memory.
 
-    A majority, this replica among them, has executed a checkpoint with this floor and holds its snapshot on disk. The
-    records of the instances stay: other replicas may ask for the decisions, and consumers of the log read them by
-    `recall`.
+    A majority, this replica among them, has executed a checkpoint with this low watermark and holds its snapshot on
+    disk. The records of the instances stay: other replicas may ask for the decisions, and consumers of the log read
+    them by `recall`.
     """
 
     low_watermark: Order
@@ -236,9 +236,9 @@ class Fetches:
 class Install:
     """This replica was away for too long, and has fetched a snapshot.
 
-    `low_watermark` is the floor of the snapshot's checkpoint, and `memory` the result of `Protocol.memory` at the
-    sender. The protocol saves, urgently, the records that its next incarnation needs. That incarnation begins once they
-    are durable, so this is the last event of the present one.
+    `low_watermark` is the low watermark of the snapshot's checkpoint, and `memory` the result of `Protocol.memory` at
+    the sender. The protocol saves, urgently, the records that its next incarnation needs. That incarnation begins once
+    they are durable, so this is the last event of the present one.
     """
 
     low_watermark: Order
@@ -281,7 +281,8 @@ Event = (
 
 @value
 class Save:
-    """Put and delete durable records, atomically. `Durable(mark)` confirms it. The protocol numbers its saves upwards.
+    """Put and delete durable records, atomically. `Durable` confirms it. The protocol numbers its saves
+    upwards.
 
     A save that is not `urgent` is written with the next sync, which the engine schedules, and nothing waits for it. It
     is for records whose loss is harmless, such as a follower's commit.
@@ -297,8 +298,8 @@ class Save:
 class Send:
     """Send `message` to each of `peers` (never to oneself).
 
-    The message waits until the saves that `after` names are durable: `NEWEST`, `NOTHING`, or those up to a mark. A
-    `piggybacked` message then leaves with the next message of this replica, or after `limits.patience_us`. That suits
+    The message waits until the saves that `after` names are durable: `NEWEST`, `NOTHING`, or those up to a `write_seq`.
+    A `piggybacked` message then leaves with the next message of this replica, or after `limits.patience_us`. That suits
     messages which peers seldom wait for.
     """
 
@@ -491,7 +492,8 @@ class Protocol(abc.ABC):
     def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
         """Return the protocol's part of a snapshot, which the receiver gets as `Install.memory`.
 
-        The bytes let another replica begin after the checkpoint with that floor, with a state that has `executed`.
+        The bytes let another replica begin after the checkpoint with that low watermark, with a state that has
+        `executed`.
         """
 
     @abc.abstractmethod

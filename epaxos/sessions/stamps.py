@@ -1,8 +1,8 @@
 """Exactly-once sessions in the log: names, stamps, and the commands that open and end them.
 
 A client that lost its connection does not know whether its command was applied. In a session it sends the command
-again, to any replica. Every command carries a *stamp* (session, number, floor), and of all copies of one number one
-takes effect (`table.py`). The stamp is one more entry behind those of the command, on the session's own key. So the
+again, to any replica. Every command carries a *stamp* (session, number, low watermark), and of all copies of one number
+one takes effect (`table.py`). The stamp is one more entry behind those of the command, on the session's own key. So the
 footprints that every protocol knows give the order that the rules need:
 
 - a command of a session reads that key, and the command that opens the session writes it, so they are ordered;
@@ -29,12 +29,12 @@ from epaxos.errors import ProtocolError, Rejected
 from epaxos.packing import end_entries, pack_barrier, pack_commands
 
 WINDOW: Final = 1024
-"""The most that a number may be above the floor of its command. It bounds what is kept of a session."""
+"""The most that a number may be above the low watermark of its command. It bounds what is kept of a session."""
 
 RESULT_BYTES: Final = 64 * 1024
 """A longer result is not kept for copies of its command. Not a setting: every replica must keep the same results."""
 NOT_KEPT: Final = "applied earlier; its result is not kept"
-"""The outcome of copies whose result is not kept, and of commands whose number is not above the floor."""
+"""The outcome of copies whose result is not kept, and of commands whose number is not above the low watermark."""
 END_ALL: Final = cbor.dumps({})
 """The payload of the Barrier that ends every session. Only a restore writes it."""
 
@@ -128,12 +128,12 @@ def stamped(command: Command, stamp: Stamp) -> Command:
 
 
 def pack_open(secret: bytes, session: SessionId, *, fifo: bool = False) -> bytes:
-    """Return the run of the command that opens a session."""
+    """Return the packed buffer of the command that opens a session."""
     return pack_commands(secret, ((Entry(SESSION_OPEN_OP, 0, session.key, _FIFO if fifo else b""),),))
 
 
 def pack_end(ended: Iterable[Ended]) -> bytes:
-    """Return the run of the Barrier that ends these sessions."""
+    """Return the packed buffer of the Barrier that ends these sessions."""
     return pack_barrier(cbor.dumps([[*one.session, one.unless_after] for one in ended]))
 
 

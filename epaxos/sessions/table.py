@@ -75,10 +75,10 @@ class Session:
     fifo: bool
     executed: NumberSet = field(default_factory=NumberSet)
     low_watermark: int = 0
-    """The largest floor that any of its commands carried."""
+    """The largest low watermark that any of its commands carried."""
     results: dict[int, bytes] = field(default_factory=dict)
-    """The short results of executed numbers above the floor. The local order of execution does not matter for this
-    rule."""
+    """The short results of executed numbers above the low watermark. The local order of execution does not matter for
+    this rule."""
 
     def raise_low_watermark(self, low_watermark: int) -> None:
         """Drop the results up to `low_watermark`: the client has them. This does not mark any number as executed."""

@@ -1,10 +1,11 @@
 """Coalesces single commands of many clients into one submission, which costs the engine as much as one command.
 
-A *pool* holds such commands from their arrival until the next turn. `Replica` adds commands to the driver's
-`Coalescer`, and the driver takes all pools at the start of a turn.
+A *coalesced submission* holds such commands from their arrival until the next turn. `Replica` adds commands to the
+driver's `Coalescer`, and the driver takes all submissions at the start of a turn.
 
-The commands of a pool share one connection id (`connection_id`), and the engine keeps the order within a connection. So
-either all commands of a pool write one key each, or all read one. Then none waits for a command on another key.
+The commands of a submission share one `connection_id`, and the engine keeps the order within a
+connection. So either all commands of a submission write one key each, or all read one. Then none waits for a command on
+another key.
 """
 
 from __future__ import annotations
@@ -26,18 +27,19 @@ from epaxos.runtime.clock import now_us
 from epaxos.sessions.table import Outcome
 
 COALESCED_BYTES_MAX: Final = 1024
-"""The size of the largest command that may join a pool, including its key."""
+"""The size of the largest command that may join a submission, including its key."""
 
 Canceller = Callable[[Waiter, int | None], None]
 """A function that withdraws commands. It takes the fields of `submission.Cancel`."""
 
 
 class CoalescedTasks:
-    """A pool of commands from trio tasks in this process. As their `Waiter`, it wakes each task with its outcome."""
+    """A coalesced submission of commands from trio tasks in this process. As their `Waiter`, it wakes each task with
+    its outcome."""
 
     def __init__(self, connection_id: int, cancel: Canceller) -> None:
         self.connection_id = connection_id
-        """The connection id under which the pool is submitted."""
+        """The connection id of the submission."""
         self.commands: dict[trio.lowlevel.Task, Command] = {}
         """The command of each task that still waits for its outcome."""
         self._cancel = cancel
@@ -45,14 +47,14 @@ class CoalescedTasks:
         """The tasks in the order of their submitted commands. Empty until `close`."""
 
     def leave(self, task: trio.lowlevel.Task, raise_cancel: object) -> trio.lowlevel.Abort:
-        """Remove a cancelled task from the pool, and withdraw its command."""
+        """Remove a cancelled task from the submission, and withdraw its command."""
         del self.commands[task]
         if self._tasks:
             self._cancel(self, self._tasks.index(task) if self.commands else None)
         return trio.lowlevel.Abort.SUCCEEDED
 
     def close(self, secret: bytes) -> tuple[bytes, int]:
-        """Return the packed commands and their number. The pool must not be empty."""
+        """Return the packed commands and their number. The submission must not be empty."""
         self._tasks = list(self.commands)
         return pack_commands(secret, self.commands.values()), len(self._tasks)
 
@@ -69,7 +71,8 @@ class CoalescedTasks:
 
 
 class CoalescedRequests:
-    """A pool of packed commands from client connections. As their `Waiter`, it passes each outcome to its client.
+    """A coalesced submission of packed commands from client connections. As their `Waiter`, it passes each outcome to
+    its client.
 
     A client that disconnects does not cancel its command.
     """
@@ -98,21 +101,21 @@ _Coalesced = TypeVar("_Coalesced", CoalescedTasks, CoalescedRequests)
 
 
 class Coalescer:
-    """Collects single commands into pools until the next turn takes them."""
+    """Collects single commands into submissions until the next turn takes them."""
 
     def __init__(self, config: Config, cancel: Canceller, wake: Callable[[], None]) -> None:
         limits = config.limits
         self.waiting: list[tuple[CoalescedTasks | CoalescedRequests, int]] = []
-        """The pools for the next turn, each with the monotonic time of its first command, in microseconds."""
+        """The submissions for the next turn, each with the monotonic time of its first command, in microseconds."""
         self.awaited_commands = 0
         """The number of packed commands that may still join before a turn is needed. See `Turn.awaited_commands`."""
         self._of_tasks: dict[int, CoalescedTasks] = {}
-        """The task pools that take new commands, by the flags of their commands."""
+        """The task submissions that take new commands, by the flags of their commands."""
         self._of_requests: dict[int, CoalescedRequests] = {}
-        """The pools that take new packed commands, by the result of `keys_read`."""
+        """The submissions that take new packed commands, by the result of `keys_read`."""
         self._secret, self._timeout_us = config.secret, limits.request_timeout_ms * 1_000
         self._cancel, self._wake = cancel, wake
-        # A pool is rejected as a whole, so it is small beside the queue.
+        # A submission is rejected as a whole, so it is small beside the queue.
         commands_max = min(limits.batch_commands, limits.pending_commands // 64)
         self._size = min(commands_max, limits.batch_bytes // (2 * COALESCED_BYTES_MAX))
 
@@ -133,7 +136,7 @@ class Coalescer:
         return MethodType(coalesced.leave, task)
 
     def add(self, waiter: Waiter, packed: bytes, connection_ids: Iterator[int]) -> int:
-        """Add one packed command to a pool, and return the pool's connection id.
+        """Add one packed command to a submission, and return the submission's connection id.
 
         Return 0 if the command is too large or does not name exactly one key. The caller then submits it alone.
         """
@@ -156,9 +159,10 @@ class Coalescer:
         return coalesced
 
     def take(self, turn_us: int) -> list[SubmitSingly]:
-        """Close all pools, and return their submissions for the turn that begins at `turn_us`."""
+        """Close all submissions, and return them as inputs for the turn that begins at `turn_us`."""
         waiting, self.waiting, self._of_tasks, self._of_requests = self.waiting, [], {}, {}
-        deadline_us = turn_us + self._timeout_us  # not from a pool's first command: the process may have been frozen
+        # The deadline does not count from a submission's first command: the process may have been frozen.
+        deadline_us = turn_us + self._timeout_us
         return [
             SubmitSingly(
                 coalesced,

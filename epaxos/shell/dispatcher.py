@@ -52,7 +52,7 @@ class Dispatcher:
         return None if self.attached is None or self.attached.is_closed else self.attached
 
     def new_connection_id(self) -> int:
-        """Return a number for a connection: conflicting commands of one stream take effect in order."""
+        """Return a number for a connection: conflicting commands of one connection take effect in order."""
         return next(self._connection_ids)
 
     def new_session(self) -> SessionId:
@@ -82,7 +82,8 @@ class Dispatcher:
         self.driver.put(Submit(waiter, connection_id, packed, count, deadline_us))
 
     def pool(self, waiter: Waiter, packed: bytes) -> int:
-        """Submit one command together with those of other clients. Return their stream, or 0 if it must go alone."""
+        """Submit one command together with those of other clients. Return their connection id, or 0 if it must go
+        alone."""
         driver = self.driver
         return driver.coalescer.add(waiter, packed, self._connection_ids) if driver.is_busy else 0
 
@@ -143,7 +144,7 @@ class Dispatcher:
         raise outcome
 
     async def ask_many(self, commands: list[Command]) -> list[Outcome]:
-        """Submit opaque commands in one stream, and return the outcome of each."""
+        """Submit opaque commands in one connection, and return the outcome of each."""
         await trio.lowlevel.checkpoint_if_cancelled()
         connection_id, deadline_us, waiters = self.new_connection_id(), self._deadline_us(), []
         for packed, count in pack_proposals(self.secret, commands, self._config.limits):

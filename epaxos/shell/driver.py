@@ -167,7 +167,7 @@ class Driver:
         self._rests_until_us = 0
         """The monotonic time before which `_turn` skips the engine unless there is input (`REST_US`)."""
         self._durable = 0
-        """The sequence number (`WriteBatch.mark`) of the last write batch that the engine was told is durable."""
+        """The sequence number (`WriteBatch.write_seq`) of the last write batch that the engine was told is durable."""
         self._delivered = 0
         """The highest durable cursor of the applied log."""
 
@@ -303,7 +303,7 @@ class Driver:
             and (not self.coalescer.waiting or self.coalescer.awaited_commands > 0)
         ):
             return self._wake_us
-        if self.coalescer.waiting:  # pooled commands come first: their clients may have sent later ones
+        if self.coalescer.waiting:  # coalesced commands come first: their clients may have sent later ones
             inputs[:0] = self.coalescer.take(began_us)
         if (
             self.store.free_space != self._free_space

@@ -1,6 +1,6 @@
 """Packs the commands that a task of the replica's own process proposes, and lets the task wait for their outcomes.
 
-`Replica` uses this module for commands that do not go through a pool (`coalescer.py`).
+`Replica` uses this module for commands that do not go through a coalesced submission (`coalescer.py`).
 """
 
 from __future__ import annotations

@@ -41,7 +41,8 @@ class MemoryDisk(Store):
         """The keys of the table, in order."""
         self._log = bytearray(LOG_BYTES)
         self._incarnation_id = 0
-        """The WAL's id for this incarnation (`Wal.life`). Here it is a counter rather than a random number."""
+        """The WAL's id for this incarnation (`Wal.incarnation_id`). Here it is a counter rather than a random
+        number."""
         self._failure: StorageError | None = None
         self._closed = False
         self._begin(0)
@@ -148,7 +149,7 @@ class MemoryDisk(Store):
         are fewer than `keep` unsynced batches.
         """
         if not 0 <= keep <= len(self._unsynced):
-            raise ValueError(f"cannot keep {keep} of {len(self._unsynced)} unsynced groups")
+            raise ValueError(f"cannot keep {keep} of {len(self._unsynced)} unsynced write batches")
         if keep:
             self._failure = None
             self.sync(self._unsynced[keep - 1])

@@ -39,7 +39,7 @@ def check_write_batch(batch: WriteBatch, newest_seq: int) -> int:
     the error, rather than a background thread that could only stop the replica.
     """
     if batch.write_seq <= newest_seq:
-        raise ValueError(f"mark {batch.write_seq} after mark {newest_seq}: marks grow from group to group")
+        raise ValueError(f"write_seq {batch.write_seq} after {newest_seq}: it must grow from batch to batch")
     return write_batch_bytes(batch)
 
 

@@ -90,7 +90,8 @@ class Stages:
         """Begin with an empty WAL, and a table that has all write batches up to the sequence number `applied`."""
         self.log = log
         self.newest = applied
-        """The sequence number of the newest write batch. Unlike `WriteBatch.mark`, it continues across incarnations."""
+        """The sequence number of the newest write batch. Unlike `WriteBatch.write_seq`, it continues across
+        incarnations."""
         self.durable = applied
         """The sequence number of the newest durable write batch."""
         self._applied = applied

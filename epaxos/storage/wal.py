@@ -1,12 +1,12 @@
 """The format of the write-ahead log (WAL), a ring of pages, and the rules for reading it after a crash.
 
 `stages.py` places write batches with `Wal`. `recovery.py` and the simulator's disk read them back with `unapplied`.
-This module does no I/O. Its identifiers and error messages call a write batch a *group*.
+This module does no I/O.
 
 Every batch begins on a page of its own, so a write never touches a page of another batch that is still needed. A batch
 is::
 
-    u32 crc | u32 pages | u64 life | u64 sequence | u64 synced
+    u32 crc | u32 pages | u64 incarnation id | u64 sequence | u64 synced
     u16 key bytes | u32 value bytes, or DELETED | key | value             for each record, in order
     zeros up to the next page
 
@@ -233,8 +233,8 @@ def unapplied(
         records.update(found[newest].records)
     if newest < max(batch.synced for batch in found.values()):
         raise StorageError(
-            f"{path}: group {newest + 1} was on this disk and is damaged, or gone. Acknowledged writes may be lost "
-            f"with it, so {LOST}. Do not copy another replica's directory over it"
+            f"{path}: write batch {newest + 1} was on this disk and is damaged, or gone. Acknowledged writes may be "
+            f"lost with it, so {LOST}. Do not copy another replica's directory over it"
         )
     return records, newest
 

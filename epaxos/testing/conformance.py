@@ -10,8 +10,8 @@ or make each check a test:
     def test_my_store(check, tmp_path):
         check(MyBench(tmp_path))
 
-No suite inside a process can see whether a synced group survives a power cut. `StoreBench.cut_power` comes as close to
-one as the bench can.
+No suite inside a process can see whether a synced write batch survives a power cut. `StoreBench.cut_power` comes as
+close to one as the bench can.
 """
 
 from __future__ import annotations
@@ -63,12 +63,12 @@ def check_store(make: Callable[[], StoreBench]) -> None:
         check(make())
 
 
-# ----------------------------------------------------------------------------------------- promise 1: groups, in order
+# ---------------------------------------------------------------------------------- promise 1: write batches, in order
 
 
-def a_group_becomes_durable(bench: StoreBench) -> None:
+def a_batch_becomes_durable(bench: StoreBench) -> None:
     store = bench.open()
-    _equal(store.durable, 0, "durable before the first group")
+    _equal(store.durable, 0, "durable before the first write batch")
     _equal(store.get(b"k"), None, "a key never written")
     store.write(write_batch(7, [(b"k", b"v"), (b"empty", b"")]))
     bench.settle(store)
@@ -78,7 +78,7 @@ def a_group_becomes_durable(bench: StoreBench) -> None:
     store.close()
 
 
-def a_group_without_records_carries_its_mark(bench: StoreBench) -> None:
+def an_empty_batch_carries_its_write_seq(bench: StoreBench) -> None:
     store = bench.open()
     store.write(write_batch(3))
     bench.settle(store)
@@ -92,13 +92,13 @@ def the_last_word_on_a_key_holds(bench: StoreBench) -> None:
         store.write(write_batch(write_seq, [(b"same", b"%d" % write_seq), (b"own/%03d" % write_seq, b"x")]))
     store.write(write_batch(101, [(b"twice", b"1"), (b"twice", b"2")]))
     bench.settle(store)
-    _equal(store.get(b"same"), b"100", "the key written by every group")
-    _equal(store.get(b"twice"), b"2", "the key written twice in one group")
-    _equal(len(list(store.scan(b"own/", b"own0"))), 100, "how many groups left their own key")
+    _equal(store.get(b"same"), b"100", "the key written by every write batch")
+    _equal(store.get(b"twice"), b"2", "the key written twice in one write batch")
+    _equal(len(list(store.scan(b"own/", b"own0"))), 100, "how many write batches left their own key")
     store.close()
 
 
-def deletions_come_after_puts_in_a_group_and_in_order_between_groups(bench: StoreBench) -> None:
+def deletions_come_after_puts_in_a_batch_and_in_order_between_batches(bench: StoreBench) -> None:
     store = bench.open()
     store.write(write_batch(1, [(b"a", b"1"), (b"b", b"1")], drops=[b"a", b"never there"]))
     store.write(write_batch(2, drops=[b"b"]))
@@ -112,7 +112,7 @@ def deletions_come_after_puts_in_a_group_and_in_order_between_groups(bench: Stor
     store.close()
 
 
-def a_power_cut_leaves_whole_groups_of_a_prefix(bench: StoreBench) -> None:
+def a_power_cut_leaves_whole_batches_of_a_prefix(bench: StoreBench) -> None:
     store = bench.open()
     write_batches = 12
     for write_seq in range(1, write_batches + 1):
@@ -126,34 +126,37 @@ def a_power_cut_leaves_whole_groups_of_a_prefix(bench: StoreBench) -> None:
     store = bench.open()
     found = dict(_everything(store))
     survived = max((write_seq for write_seq in range(write_batches + 1) if b"m/%d" % write_seq in found), default=0)
-    _true(acknowledged <= survived, f"group {acknowledged} was reported durable, and group {survived} is the last one")
+    _true(
+        acknowledged <= survived,
+        f"write batch {acknowledged} was reported durable, and write batch {survived} is the last one",
+    )
     expected = {b"%s/%d" % (side, write_seq) for side in (b"m", b"z") for write_seq in range(1, survived + 1)}
     expected |= {b"a/%d" % write_seq for write_seq in range(max(1, survived - 2), survived + 1)}
-    _equal(set(found), expected, f"the records after exactly {survived} groups")
+    _equal(set(found), expected, f"the records after exactly {survived} write batches")
     store.close()
 
 
-def what_no_group_may_be_is_refused_at_once(bench: StoreBench) -> None:
+def what_no_batch_may_be_is_refused_at_once(bench: StoreBench) -> None:
     store = bench.open()
-    _raises(ValueError, "mark 0, which stands for nothing", store.write, write_batch(0))
+    _raises(ValueError, "write_seq 0, which stands for nothing", store.write, write_batch(0))
     store.write(write_batch(5, [(b"k", b"5")]))
     for write_seq in (5, 4):
-        _raises(ValueError, f"mark {write_seq} after mark 5", store.write, write_batch(write_seq, [(b"k", b"?")]))
+        _raises(ValueError, f"write_seq {write_seq} after 5", store.write, write_batch(write_seq, [(b"k", b"?")]))
     for key in (b"", b"k" * (KEY_BYTES_MAX + 1)):
         _raises(ValueError, f"a put under {len(key)} bytes of key", store.write, write_batch(6, [(key, b"?")]))
         _raises(ValueError, f"a drop of {len(key)} bytes of key", store.write, write_batch(6, drops=[key]))
         _raises(ValueError, f"a get of {len(key)} bytes of key", store.get, key)
     store.write(write_batch(6, [(b"l", b"6")]))
     bench.settle(store)
-    _equal(store.durable, 6, "durable: a refused group leaves the store as it was")
+    _equal(store.durable, 6, "durable: a refused write batch leaves the store as it was")
     _equal(_everything(store), [(b"k", b"5"), (b"l", b"6")], "the records")
     store.close()
 
 
-# ---------------------------------------------------------------------------------------------- promise 2: the mark
+# --------------------------------------------------------------------------------------- promise 2: the `write_seq`
 
 
-def durable_only_grows_and_begins_at_zero_in_every_life(bench: StoreBench) -> None:
+def durable_only_grows_and_begins_at_zero_in_every_incarnation(bench: StoreBench) -> None:
     store = bench.open()
     seen = [store.durable]
     for write_seq in (1, 2, 1000, 10**15):
@@ -169,7 +172,7 @@ def durable_only_grows_and_begins_at_zero_in_every_life(bench: StoreBench) -> No
     _equal(store.durable, 0, "durable after opening again")
     store.write(write_batch(1, [(b"mark", b"again")]))
     bench.settle(store)
-    _equal(store.durable, 1, "durable: marks begin again")
+    _equal(store.durable, 1, "durable: sequence numbers begin again")
     _equal(store.get(b"mark"), b"again", "the record")
     store.close()
 
@@ -203,7 +206,7 @@ def a_long_scan_misses_nothing_and_may_be_left(bench: StoreBench) -> None:
     _equal(next(half_read), records[0], "the first record of a scan")
     store.write(write_batch(2, [(b"later", b"changed")], drops=[key for key, _ in records[2000:5000]]))
     bench.settle(store)
-    _equal(next(half_read), records[1], "the second record, after a group was written")
+    _equal(next(half_read), records[1], "the second record, after a write batch was written")
     _equal(store.get(b"later"), b"changed", "a get while a scan is half read")
     store.close()
 
@@ -218,7 +221,7 @@ def records_survive_opening_again(bench: StoreBench) -> None:
     store.close()
     for _ in range(2):
         store = bench.open()
-        _equal(_everything(store), records, "the records of an earlier life")
+        _equal(_everything(store), records, "the records of an earlier incarnation")
         store.close()
 
 
@@ -284,19 +287,19 @@ def a_failed_store_stands_still_for_good(bench: StoreBench) -> None:
     _true(store.failure is not None, "closing took the failure back")
 
     store = bench.open()
-    _equal(store.failure, None, "failure of the next life")
-    _equal(_everything(store), [(b"k", b"acknowledged")], "the records of the next life")
+    _equal(store.failure, None, "failure of the next incarnation")
+    _equal(_everything(store), [(b"k", b"acknowledged")], "the records of the next incarnation")
     store.close()
 
 
 STORE_CHECKS: Final[tuple[Check, ...]] = (
-    a_group_becomes_durable,
-    a_group_without_records_carries_its_mark,
+    a_batch_becomes_durable,
+    an_empty_batch_carries_its_write_seq,
     the_last_word_on_a_key_holds,
-    deletions_come_after_puts_in_a_group_and_in_order_between_groups,
-    a_power_cut_leaves_whole_groups_of_a_prefix,
-    what_no_group_may_be_is_refused_at_once,
-    durable_only_grows_and_begins_at_zero_in_every_life,
+    deletions_come_after_puts_in_a_batch_and_in_order_between_batches,
+    a_power_cut_leaves_whole_batches_of_a_prefix,
+    what_no_batch_may_be_is_refused_at_once,
+    durable_only_grows_and_begins_at_zero_in_every_incarnation,
     a_scan_is_in_key_order_and_half_open,
     a_long_scan_misses_nothing_and_may_be_left,
     records_survive_opening_again,

@@ -100,7 +100,7 @@ class Crash(NamedTuple):
 
 
 class Restart(NamedTuple):
-    """`site` starts a new life. Its links come up unless it starts `alone`."""
+    """`site` starts a new incarnation. Its links come up unless it starts `alone`."""
 
     site: ReplicaId
     alone: bool = False

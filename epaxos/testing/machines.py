@@ -275,7 +275,7 @@ def _check_saves(make: Make, drawn: Sequence[Proposal], expected: tuple[list[byt
     clone = None
     every = max(1, len(drawn) // _ROUND_TRIPS)
     count = 0
-    with new(make) as machine, ExitStack() as twins:
+    with new(make) as machine, ExitStack() as clones:
         for at, proposal in enumerate(drawn):
             if at % every == 0:
                 chunks = save(machine)
@@ -283,7 +283,7 @@ def _check_saves(make: Make, drawn: Sequence[Proposal], expected: tuple[list[byt
                     text = "a loaded machine, given the same commands, comes to another state"
                     raise MachineFault("save and load", f"{text}\n{_states(chunks, save(clone))}\n{_after(drawn[:at])}")
                 _check_round_trip(make, chunks, save(machine), expected[1], drawn[:at])
-                clone = twins.enter_context(_loaded(make, chunks))
+                clone = clones.enter_context(_loaded(make, chunks))
                 count += 1
             assert clone is not None
             reply, other = apply(machine, proposal.command), apply(clone, proposal.command)

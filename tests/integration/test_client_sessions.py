@@ -15,7 +15,7 @@ from tests.support.played_replica import CLOSED, HANDLE, NOT_KEPT, OPENED, Playe
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("scripted")]
 
 
-async def test_writes_are_numbered_and_the_floor_follows(make_config: MakeConfig) -> None:
+async def test_writes_are_numbered_and_the_low_watermark_follows(make_config: MakeConfig) -> None:
     async with trio.open_nursery() as nursery:
         played = Played(make_config, nursery, scripted(b":1\r\n", b"$1\r\n1\r\n", b":2\r\n"))
         async with played.client() as kv:

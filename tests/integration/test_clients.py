@@ -317,14 +317,16 @@ async def test_single_commands_of_one_turn_share_a_submission(autojump_clock, si
     assert len(crowd.streams) == 2
 
 
-async def test_reads_have_a_pool_of_their_own_and_other_commands_none(autojump_clock, site, monkeypatch):
+async def test_reads_have_a_coalesced_submission_of_their_own_and_other_commands_none(
+    autojump_clock, site, monkeypatch
+):
     crowd = Crowd(site, monkeypatch, 7)
     crowd.send("SET a 1", "SET b 1", "GET x", "GET y", "MSET c 1 d 1", "FLUSHALL", "SET e " + "v" * 2_000)
     assert await crowd.replies() == [b"+OK\r\n"] * 2 + [b"$-1\r\n"] * 2 + [b"+OK\r\n"] * 3
     assert len(set(crowd.streams)) == 6
 
 
-async def test_a_command_behind_a_pooled_one_keeps_its_order(autojump_clock, site, monkeypatch):
+async def test_a_command_behind_a_coalesced_one_keeps_its_order(autojump_clock, site, monkeypatch):
     crowd = Crowd(site, monkeypatch, 2)
     crowd.send("SET a 1", "APPEND k x")
     crowd.send("", "APPEND k yz")
@@ -335,7 +337,7 @@ async def test_a_command_behind_a_pooled_one_keeps_its_order(autojump_clock, sit
     assert pooled == behind != later
 
 
-async def test_local_replies_wait_for_a_pooled_command_which_keeps_its_dialect(autojump_clock, site, monkeypatch):
+async def test_local_replies_wait_for_a_coalesced_command_which_keeps_its_dialect(autojump_clock, site, monkeypatch):
     crowd = Crowd(site, monkeypatch, 3)
     crowd.send("", "", "HELLO 3")
     await crowd.replies()
@@ -347,7 +349,7 @@ async def test_local_replies_wait_for_a_pooled_command_which_keeps_its_dialect(a
     assert len(crowd.streams) == 2
 
 
-async def test_a_pooled_command_holds_back_no_earlier_reply(autojump_clock, site, monkeypatch):
+async def test_a_coalesced_command_holds_back_no_earlier_reply(autojump_clock, site, monkeypatch):
     crowd = Crowd(site, monkeypatch, 2)
     crowd.send("SET a 1", "INCR k")
     await trio.sleep(20)
@@ -356,7 +358,7 @@ async def test_a_pooled_command_holds_back_no_earlier_reply(autojump_clock, site
 
 
 @pytest.mark.parametrize("ends_by", ["QUIT", "the end of input"])
-async def test_a_connection_ends_only_behind_its_pooled_command(autojump_clock, site, monkeypatch, ends_by):
+async def test_a_connection_ends_only_behind_its_coalesced_command(autojump_clock, site, monkeypatch, ends_by):
     crowd = Crowd(site, monkeypatch, 2)
     connection = crowd.connections[1]
     connection.carrier = Mock()
@@ -398,7 +400,9 @@ async def test_a_command_after_an_unknown_outcome_stays_in_its_stream(autojump_c
     assert crowd.streams[2:] == crowd.streams[1::-1]
 
 
-async def test_the_clients_of_a_pool_that_is_rejected_in_part_hear_the_truth(autojump_clock, site, monkeypatch):
+async def test_the_clients_of_a_coalesced_submission_that_is_rejected_in_part_hear_the_truth(
+    autojump_clock, site, monkeypatch
+):
     crowd, driver = Crowd(site, monkeypatch, 4), site.gateways["CA"].replica._driver
     crowd.send("SET a 1", "SET b 1", "SET c 1", "SET d 1")
     await crowd.replies()

@@ -21,7 +21,7 @@ CLIENTS = 4
 
 @pytest.mark.parametrize("are_tasks", [False, True], ids=["connections", "tasks"])
 @pytest.mark.parametrize("error", [Rejected("no_memory", "full"), Unknown("late")], ids=["rejected", "unknown"])
-async def test_a_failure_of_a_part_of_a_pool_reaches_only_its_clients(
+async def test_a_failure_of_a_part_of_a_coalesced_submission_reaches_only_its_clients(
     autojump_clock: MockClock, make_config: MakeConfig, error: Rejected | Unknown, are_tasks: bool
 ) -> None:
     """At the memory limit, for example, the engine applies the deletions of a pool and rejects its other writes."""

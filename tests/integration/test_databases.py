@@ -98,7 +98,7 @@ async def test_a_start_applies_what_the_database_lacks_and_nothing_else(alone: C
             assert [(await anext(entries)).payload for _ in range(5)] == [b"5", b"5", b"5", b"6", b"1"]
 
 
-async def test_a_session_gets_the_results_of_earlier_lives(alone: Config, tmp_path: Path) -> None:
+async def test_a_session_gets_the_results_of_earlier_incarnations(alone: Config, tmp_path: Path) -> None:
     async with started(alone, tmp_path) as (replica, machine), replica.session(close=False) as session:
         assert [await session.propose(b"5", number=number) for number in (1, 2)] == [b"5", b"10"]
         await machine.settled()

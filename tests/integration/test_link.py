@@ -502,7 +502,9 @@ async def test_a_ghost_of_an_earlier_incarnation_is_refused(autojump_clock: Mock
     assert await va.messages(1) == [nack(1)]
 
 
-async def test_whom_a_replica_met_is_known_to_its_next_life(autojump_clock: MockClock, network: LinkNetwork) -> None:
+async def test_whom_a_replica_met_is_known_to_its_next_incarnation(
+    autojump_clock: MockClock, network: LinkNetwork
+) -> None:
     disk = VirtualDisk()
     Node(network, VA, disk=disk)
     await call(network, CA, VA, incarnation=5)

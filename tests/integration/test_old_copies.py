@@ -71,7 +71,7 @@ async def test_an_image_that_is_put_back_loses_no_acknowledged_write(
     assert cluster.machines["IR"].commands == [b"deposit", b"withdraw"]
 
 
-async def test_a_peer_that_missed_the_last_life_hears_nothing_of_the_copy(
+async def test_a_peer_that_missed_the_last_incarnation_hears_nothing_of_the_copy(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     """Otherwise it would refuse the right disk later."""

@@ -254,7 +254,7 @@ async def test_a_callers_deadline_does_not_become_that_of_its_batch(autojump_clo
     assert left_us == [replica.config.limits.request_timeout_ms * 1_000] * 3
 
 
-async def test_the_time_of_a_pool_begins_with_its_turn(autojump_clock, cluster):
+async def test_the_time_of_a_coalesced_submission_begins_with_its_turn(autojump_clock, cluster):
     """Commands join it until then, also after the process was frozen."""
     config = cluster.replicas["CA"].config
     pools = Coalescer(config, lambda waiter, number: None, lambda: None)

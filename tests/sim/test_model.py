@@ -80,7 +80,7 @@ def test_a_process_can_report_a_violation_to_another_one() -> None:
     assert (type(told), told.invariant, str(told)) == (Broken, "I7", "I7: two decisions")
 
 
-def test_walks_may_have_one_temper() -> None:
+def test_walks_may_have_one_profile() -> None:
     assert Walker(5, seed=1, profile="rivals").run(0, 40).restarts == 0, "nobody crashes in it"
     assert Walker(5, seed=1, profile="relapse").run(0, 40).restarts > 20, "most come to say what they die behind"
 

@@ -46,14 +46,14 @@ def test_a_tuple_with_names_is_an_array(dumps, loads):
 
 @pytest.mark.skipif(FORCED_PURE, reason="there is one twin")
 @given(VALUES)
-def test_the_twins_write_the_same(value):
+def test_the_versions_write_the_same(value):
     assert compiled.dumps(value) == cbor.py_dumps(value)
     assert outcome(compiled.loads, cbor.py_dumps(value)) == outcome(cbor.py_loads, cbor.py_dumps(value))
 
 
 @pytest.mark.skipif(FORCED_PURE, reason="there is one twin")
 @given(VALUES, st.integers(0, 400), st.binary(max_size=2), st.integers(0, 2))
-def test_the_twins_read_the_same(value, at, other, cut):
+def test_the_versions_read_the_same(value, at, other, cut):
     data = cbor.py_dumps(value)
     damaged = data[:at] + other + data[at + cut :]
     assert outcome(compiled.loads, damaged) == outcome(cbor.py_loads, damaged)

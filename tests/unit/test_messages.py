@@ -341,7 +341,7 @@ def decoded(twin, header, raw):
 
 
 @given(data=st.data())
-def test_both_twins_encode_alike_and_decode_any_field_alike(data: st.DataObject) -> None:
+def test_both_versions_encode_alike_and_decode_any_field_alike(data: st.DataObject) -> None:
     message = data.draw(st.sampled_from(CLASSES).flatmap(any_of))
     header, raw = encode(message)
     assert (header, raw) == messages.py_encode(message)

@@ -175,14 +175,14 @@ def test_a_barrier_is_sound_alone_and_conflicts_with_everything(twin: Any) -> No
 UNSOUND = [
     (b"", "0 bytes hold no run"),
     (b"1234567", "7 bytes hold no run"),
-    (packed(), "a run of 0 entries"),
-    (packed((0, 0, 1, 0), n=MAX_ENTRIES + 1), f"a run of {MAX_ENTRIES + 1} entries"),
+    (packed(), "a packed buffer of 0 entries"),
+    (packed((0, 0, 1, 0), n=MAX_ENTRIES + 1), f"a packed buffer of {MAX_ENTRIES + 1} entries"),
     (PACKED_HEADER.pack(1, MAX_PACKED_BYTES) + bytes(16), f"at most {MAX_PACKED_BYTES}"),
     (PACKED_HEADER.pack(1, 0xFFFFFFFF) + bytes(16), f"at most {MAX_PACKED_BYTES}"),
-    (packed((0, 0, 1, 0), more=b"!"), "a run of 24 bytes by its header has 25"),
-    (packed((0, 0, 1, 0), n=2), "a run of 40 bytes by its header has 24"),
+    (packed((0, 0, 1, 0), more=b"!"), "a packed buffer of 24 bytes by its header has 25"),
+    (packed((0, 0, 1, 0), n=2), "a packed buffer of 40 bytes by its header has 24"),
     (packed((1, 1, 1, 0), body=b"xy"), "first entry has offset 1"),
-    (packed((0, 1, 1, CONT), body=b"x"), "does not begin the run"),
+    (packed((0, 1, 1, CONT), body=b"x"), "does not begin the buffer"),
     (packed((0, 2, 1, 0), (1, 1, 1, 0), body=b"xyz"), "entry 1 begins at 1, before the key in front of it ends at 2"),
     (packed((0, 1, 1, 0), (3, 0, 1, 0), (2, 1, 1, 0), body=b"xyz"), "entry 2 begins at 2"),
     (packed((0, 4, 1, 0), body=b"xyz"), "last key ends at 4 in a body of 3"),
@@ -274,7 +274,7 @@ def test_looking_at_bytes_of_any_origin_does_no_harm(twin: Any, run: bytes, othe
 
 
 MALFORMED: list[tuple[list[Command], str]] = [
-    ([], "a run without commands"),
+    ([], "a packed buffer without commands"),
     ([()], "a command without entries"),
     ([(Entry(256, 0, b"", b""),)], "one byte"),
     ([(Entry(1, -1, b"", b""),)], "one byte"),
@@ -353,7 +353,7 @@ def test_cutting_takes_whole_commands(twin: Any, commands: list[Command], data: 
 @pytest.mark.parametrize("span", [(-1, 1), (0, 0), (0, -1), (0, 3), (1, 2), (2, 1), (1 << 40, 1), (0, 1 << 40)])
 def test_commands_that_are_not_there_cannot_be_cut(twin: Any, span: tuple[int, int]) -> None:
     run = PURE.pack_commands(SECRET, [(Entry(1, 0, b"a", b""), Entry(1, 0, b"b", b"")), (Entry(1, 0, b"c", b""),)])
-    with pytest.raises(ValueError, match="of a run of 2"):
+    with pytest.raises(ValueError, match="of a packed buffer of 2"):
         twin.cut_packed(run, *span)
 
 

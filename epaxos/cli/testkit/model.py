@@ -70,8 +70,8 @@ def _tell(found: Found, path: Path, console: Console) -> None:
 
 
 def walk(*, n: int, count: int, first: int, seed: int, jobs: int, out: Path, console: Console) -> int:
-    """Take random walks until one breaks a law. Its steps are written as a scenario file. An interrupt ends with a
-    summary."""
+    """Take random walks until one breaks an invariant. Its steps are written as a scenario file. An interrupt ends with
+    a summary."""
     begun, total = time.perf_counter(), Summary(n)
     with console.until_interrupted():
         for summary in walk_many(n, seed, first, count, jobs):

@@ -30,11 +30,11 @@ def chosen(names: Sequence[str], *, quick: bool, protocol: str | None = None) ->
 
 
 def tell(mutants: tuple[Mutant, ...], *, seeds_max: int, console: Console) -> int:
-    """Hunt one mutant, and show in as few steps as possible what killed it. Raises ConfigError for several mutants."""
+    """Run one mutant, and show in as few steps as possible what killed it. Raises ConfigError for several mutants."""
     if len(mutants) != 1:
         raise ConfigError(f"--tell is about one mutant, not {len(mutants)}: give its name")
     (mutant,) = mutants
-    console.progress(f"hunting {mutant.name}")
+    console.progress(f"running {mutant.name}")
     found = run_mutant(mutant, first=0, seeds_max=seeds_max)
     value = {"mutant": mutant.name, "story": mutant.story, "seeds": found.seeds, "killed_by": found.killed_by}
     if found.killed_by is None:
@@ -56,7 +56,7 @@ def _as_scenario(found: MutationRun) -> tuple[str | None, str]:
 
 
 def show(mutants: tuple[Mutant, ...], *, times: int, seeds_max: int, jobs: int, console: Console) -> int:
-    """Hunt each mutant. The exit code says whether all died. After an interrupt, those that were hunted are shown."""
+    """Run each mutant. The exit code says whether all died. After an interrupt, those that were run are shown."""
     found: list[tuple[Mutant, list[MutationRun]]] = []
     with console.until_interrupted():
         for mutant, of_it in run_mutants(mutants, times=times, seeds_max=seeds_max, jobs=jobs):

@@ -68,7 +68,7 @@ class StaleReads:
             else:
                 self._connections.leave(proposed)
                 self._answer(read, proposed)
-                self._queue.wake_us = self._out.now.mono_us  # later commands of the stream may go now
+                self._queue.wake_us = self._out.now.mono_us  # later commands of the connection may go now
         self.deferred = deferred
 
     def shut(self) -> None:

@@ -2,7 +2,4 @@
 
 A submission waits in `queue.py` as one or more slices (`slices.py`). `admission.py` forms batches of them, and
 `in_flight.py` tracks each batch until it is answered.
-
-In the identifiers of this folder, `piece` is a slice, `stream` is the id of a connection or session, `run` is packed
-commands, and `entangled` means contended.
 """

@@ -196,7 +196,7 @@ class Admission:
             if slice_.waiter is None:
                 self.queue.leave(slice_)
             elif closing.full or not (reads or self.in_flight.credit > 0):
-                closing.placed[STAYS].append(slice_)  # so does the rest of its stream
+                closing.placed[STAYS].append(slice_)  # so does the rest of its connection
             else:
                 for part, kind in self._parts(slice_, reads):
                     if not kind and part.connection_id in closing.ahead and closing.contends(part):

@@ -75,7 +75,7 @@ class Queue:
         if submit.count > limits.batch_commands or len(submit.run) > limits.batch_bytes:
             size = f"{submit.count} commands, {len(submit.run)} bytes"
             allowed = f"{limits.batch_commands} commands, {limits.batch_bytes} bytes"
-            slice_.fail(Rejected("too_large", f"{size} in one run; a batch holds {allowed}"))
+            slice_.fail(Rejected("too_large", f"{size} in one submission; a batch holds {allowed}"))
             return
         if self.read_locally is not None:
             if (rest := self.read_locally(slice_)) is None:

@@ -138,7 +138,8 @@ class ProposedBatch:
     busy: Keys
     """The keys in whose windows the batch counts."""
     submitted: dict[int, int]
-    """The number of commands for each time of submission. Commands of one turn or one pool share a time."""
+    """The number of commands for each time of submission. Commands of one turn or one coalesced submission share a
+    time."""
     decided: bool = False
     is_scheduled: bool = False
 

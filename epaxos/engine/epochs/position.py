@@ -1,7 +1,7 @@
 """The command that is a checkpoint, and the position of an executed checkpoint in the order.
 
-`snapshot/checkpoints.py` records a position for each checkpoint. Its *floor* is its low watermark: all instances up to
-the floor have executed at every replica that has executed the checkpoint.
+`snapshot/checkpoints.py` records a position for each checkpoint. All instances up to its *low watermark* have executed
+at every replica that has executed the checkpoint.
 """
 
 from __future__ import annotations
@@ -42,14 +42,16 @@ class CheckpointPosition(NamedTuple):
 
 
 def low_watermark_of(order: Order, before: Order | None) -> Order:
-    """Return the floor of a checkpoint at `order`, behind one with the floor `before`. A floor never falls (D7)."""
+    """Return the low watermark of a checkpoint at `order`, behind one with the low watermark `before`. A low watermark
+    never falls (D7)."""
     if isinstance(order, int):
         return order - 1
     return join(order, before) if isinstance(before, tuple) else order
 
 
 def executed_at(low_watermark: Order, scc: list[InstanceId], n: int) -> Frontier:
-    """Return the ids that have executed at every replica after a checkpoint: those up to its floor, and its SCC.
+    """Return the ids that have executed at every replica after a checkpoint: those up to its low watermark, and its
+    SCC.
 
     Any other id that a replica has executed by then is a NOP.
     """

@@ -33,7 +33,7 @@ class Base(NamedTuple):
     """The result of `Protocol.memory` for `low_watermark` and `executed`."""
 
     def encode(self) -> bytes:
-        """Return CBOR [floor, watermark, [id, …], memory]."""
+        """Return CBOR [low watermark, watermark, [id, …], memory]."""
         return cbor.dumps([self.low_watermark, self.executed.watermark, sorted(self.executed.beyond), self.memory])
 
     @classmethod
@@ -76,7 +76,7 @@ class LogSegment(NamedTuple):
     @classmethod
     def decode(cls, data: bytes) -> LogSegment:
         """Return the segment that `encode` wrote. Raises ProtocolError."""
-        with decoding("stretch of the log"):
+        with decoding("segment of the log"):
             epoch, rows = cbor2.loads(data)
             return cls(epoch, [_scc(*row) for row in rows])
 

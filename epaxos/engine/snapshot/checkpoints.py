@@ -265,7 +265,7 @@ class Checkpoints:
 
     def _recall_low_watermark(self) -> Order:
         id_, scc = self._applier.checkpoint, self._applier.sccs
-        assert id_ is not None, "no checkpoint in that group"
+        assert id_ is not None, "no checkpoint in that SCC"
         if (base := self._epoch_log.pulled_base(scc)) is not None:
             return base.low_watermark
         epoch = self._epoch_log.at(scc)

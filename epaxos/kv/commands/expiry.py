@@ -1,9 +1,9 @@
-"""Operations on the ends of keys.
+"""Operations on the expiry times of keys.
 
-A key ends at a place in the order of commands, never by a clock of one replica. Every batch has a time. Before a batch
-executes, the keys that it writes and whose end has passed are removed, at all replicas alike. A read removes nothing:
-one that finds such a key has no reply and is proposed again as a write. So a key that a client has seen gone stays
-gone, however wrong the clocks are.
+A key expires at a place in the order of commands, never by a clock of one replica. Every batch has a time. Before a
+batch executes, the keys that it writes and whose end has passed are removed, at all replicas alike. A read removes
+nothing: one that finds such a key has no reply and is proposed again as a write. So a key that a client has seen gone
+stays gone, however wrong the clocks are.
 
 Numbers that Redis refuses are refused with its words. A time that has passed removes the key at once.
 """
@@ -38,16 +38,16 @@ CLOCKS: Final = {
     b"exat": Clock(1000, from_now=False),
     b"pxat": Clock(1, from_now=False),
 }
-"""The options of SET and GETEX that say when the key ends."""
+"""The options of SET and GETEX that say when the key expires."""
 
 
 def invalid(name: bytes) -> Refusal:
-    """Return the refusal for a number that is no end of a key."""
+    """Return the refusal for a number that is no expiry time of a key."""
     return refuse(b"invalid expire time in '%b' command" % name)
 
 
 def expiry_of(name: bytes, clock: Clock, number: int, now_ms: int) -> int:
-    """Return the end that `number` means. Raises Refusal beyond 64 bits."""
+    """Return the expiry time that `number` means. Raises Refusal beyond 64 bits."""
     count_ms = number * clock.unit_ms
     expires_at_ms = count_ms + now_ms if clock.from_now else count_ms
     if count_ms < I64_MIN or expires_at_ms > I64_MAX:
@@ -93,7 +93,7 @@ def _expire(call: Call, name: bytes, clock: Clock) -> bytes:
 
 
 def _set_expiry(call: Call, expires_at_ms: int) -> None:
-    """Let the key end. As in Redis, it goes at once if that is now. One that is set goes a millisecond later."""
+    """Let the key expire. As in Redis, it goes at once if that is now. One that is set goes a millisecond later."""
     if expires_at_ms <= call.store.now_ms:
         call.store.drop(call.key)
     else:
@@ -115,7 +115,8 @@ def _conditions(args: list[bytes]) -> set[bytes]:
 
 
 def _allows(conditions: set[bytes], before_ms: int | None, expires_at_ms: int) -> bool:
-    """True if a key with this end may get the new one. A key without an end counts as one that ends last."""
+    """True if a key with this expiry time may get the new one. A key without an expiry time counts as one that expires
+    last."""
     if before_ms is None:
         return not conditions & {b"xx", b"gt"}
     return not (
@@ -159,7 +160,7 @@ def pexpiretime(call: Call) -> bytes:
 
 
 def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
-    """Return the time from `since_ms` to the end of the key, to the nearest unit."""
+    """Return the time from `since_ms` to the expiry time of the key, to the nearest unit."""
     if call.key not in call.store.values:
         return replies.integer(_NO_KEY)
     expires_at_ms = call.store.expires.get(call.key)
@@ -168,7 +169,7 @@ def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
     return replies.integer((max(expires_at_ms - since_ms, 0) + unit_ms // 2) // unit_ms)
 
 
-# ------------------------------------------------------------------------------------------------- strings with an end
+# ----------------------------------------------------------------------------------------- strings with an expiry time
 
 
 @operation(0x69, -2, since=2, timed=True, event=b"expire")
@@ -201,7 +202,7 @@ SET_FORM: Final = struct.Struct("<BBq")
 """The second word of `setex`: its options, the place of its name in `SET_NAMES`, and the number of milliseconds."""
 SET_NAMES: Final = (b"set", b"setex", b"psetex")
 KEEP: Final = len(SET_NAMES)
-"""Instead of the place: the key ends when it did."""
+"""Instead of the place: the key expires when it did."""
 AT: Final = KEEP + 1
 """Instead of the place: the number counts from 1970."""
 
@@ -231,5 +232,5 @@ def setex(call: Call) -> bytes:
 
 @operation(Op.SWEEP, keys=ANY, since=2)
 def sweep(call: Call) -> bytes:
-    """Do nothing. Like every write, the command has removed those of its keys that have ended."""
+    """Do nothing. Like every write, the command has removed those of its keys that have expired."""
     return replies.OK

@@ -4,7 +4,7 @@ EXEC is one command with many entries, so it has one footprint and one place in 
 says how the others belong together. One entry for every watched key follows, then the entries of every queued command.
 The first entry has the key of the second, so it adds nothing to what the command touches.
 
-A transaction that writes a key writes all of its keys. It removes those that have ended, which a read must not do.
+A transaction that writes a key writes all of its keys. It removes those that have expired, which a read must not do.
 
 A connection that watches a key leaves a mark on it under a name of its own (16 random bytes). Every change of the key
 removes all its marks. EXEC runs its commands if it finds its marks on every key that it watches, and removes them in

@@ -1,7 +1,7 @@
 """Unions, intersections and differences of sets. All replicas list the members in one order.
 
 A command that stores its result writes all of its keys, also those that it only reads: it could not be taken back if it
-found that one of them has ended.
+found that one of them has expired.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The ends of keys, with a calendar of what has ended and no command has touched since.
+"""The expiry times of keys, with a calendar of what has expired and no command has touched since.
 
-The calendar is no part of the replicated state. It tells a replica which keys to propose for removal. This is the pure
-twin of `ext/expires.pxi`.
+The calendar is no part of the replicated state. It tells a replica which keys to propose for removal. This is the
+pure-Python fallback of `ext/expires.pxi`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ GRACE_MS: Final = 2_000
 
 
 class Expires(PyTable[int]):
-    """key -> its end in milliseconds since 1970."""
+    """key -> its expiry time in milliseconds since 1970."""
 
     __slots__ = ("_keys_of", "_seconds")
 
     def __init__(self) -> None:
         super().__init__()
         self._keys_of: dict[int, dict[bytes, None]] = {}
-        """second since 1970 -> the keys that end in it."""
+        """second since 1970 -> the keys that expire in it."""
         self._seconds: list[int] = []
         """The seconds in `_keys_of`, in order."""
 
@@ -70,7 +70,7 @@ class Expires(PyTable[int]):
             del self._seconds[bisect_left(self._seconds, second)]
 
     def due(self, now_ms: int, me: int, n: int, most: int, without: Container[bytes] = ()) -> list[bytes]:
-        """Return at most `most` ended keys that replica `me` of `n` should remove by now, and none of `without`.
+        """Return at most `most` expired keys that replica `me` of `n` should remove by now, and none of `without`.
 
         The keys of each second have a first replica to remove them. The others follow one by one if it does not.
         """

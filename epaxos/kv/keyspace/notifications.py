@@ -1,4 +1,4 @@
-"""News of the state for clients that wait at this replica.
+"""Notifications about the state for clients that wait at this replica.
 
 Other replicas do not know who waits here, so no reply and no state may depend on it.
 """

@@ -1,5 +1,5 @@
-"""The keyspace of the key-value machine: typed values under keys, the ends of keys, the marks of watching connections,
-an order for SCAN.
+"""The keyspace of the key-value machine: typed values under keys, the expiry times of keys, the marks of watching
+connections, an order for SCAN.
 
 A string is `bytes`. Sorted sets and streams have an order of their own. The other types keep their content in the order
 of its arrival, which conflicting commands agree on. No result depends on Python's hashes. An empty hash, set,
@@ -85,7 +85,7 @@ WRONG_TYPE: Final = replies.error(b"WRONGTYPE Operation against a key holding th
 
 
 class Moment:
-    """The keys, marks, ends and scripts of one moment, each to be walked once while commands go on."""
+    """The keys, marks, expiry times and scripts of one moment, each to be walked once while commands go on."""
 
     def __init__(
         self,
@@ -112,11 +112,11 @@ class Store:
         self.marks = PyTable[Mark]()
         """The watching connections of each key. A change of the key removes them."""
         self.expires = Expires() if expires is None else expires
-        """The end of each key that has one, in milliseconds since 1970."""
+        """The expiry time of each key that has one, in milliseconds since 1970."""
         self.expired = 0
-        """The number of ended keys that were removed in this life."""
+        """The number of expired keys that were removed in this incarnation."""
         self.now_ms = 0
-        """The time of the batch that is executed. Nothing has ended at 0, the time of a batch that has none."""
+        """The time of the batch that is executed. Nothing has expired at 0, the time of a batch that has none."""
         self.version = LAST_VERSION
         """The version of that batch. It selects the results that differ between releases."""
         self.prefixes: tuple[bytes, ...] = ()
@@ -171,12 +171,12 @@ class Store:
         return value
 
     def put(self, key: bytes, value: Value) -> None:
-        """Set the value of `key`, whatever it was. The key ends when it did."""
+        """Set the value of `key`, whatever it was. The key expires when it did."""
         self.values[key] = value
         self.touch(key)
 
     def put_new(self, key: bytes, value: Value) -> None:
-        """Set the value of `key`, which has no end then."""
+        """Set the value of `key`, which has no expiry time then."""
         if self.expires:
             self.expires.pop(key, None)
         self.put(key, value)
@@ -221,7 +221,7 @@ class Store:
         expires: dict[bytes, int],
         scripts: dict[bytes, Script],
     ) -> None:
-        """Replace all values, marks, ends and scripts."""
+        """Replace all values, marks, expiry times and scripts."""
         self.values.clear()
         self.values.update(values)
         self.marks.clear()
@@ -246,7 +246,7 @@ class Store:
         if marks is not None:
             self.marks[key] = marks
 
-    # -- the ends of keys
+    # -- the expiry times of keys
 
     def end_at(self, key: bytes, expires_at_ms: int) -> None:
         """Let `key`, which exists, end at this time. It is removed if that has passed."""
@@ -270,7 +270,7 @@ class Store:
         return [key for key in keys if not self.has_ended(key)]
 
     def has_ended(self, key: bytes) -> bool:
-        """True if the end of `key` has passed, and no write has removed it yet."""
+        """True if the expiry time of `key` has passed, and no write has removed it yet."""
         return self.expires.get(key, self.now_ms) < self.now_ms
 
     # -- watching

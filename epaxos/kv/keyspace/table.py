@@ -1,6 +1,6 @@
 """The table of the key-value machine: a dictionary that can be frozen at once, however large it is.
 
-This is the pure twin of `ext/table.pxi`.
+This is the pure-Python fallback of `ext/table.pxi`.
 """
 
 from __future__ import annotations

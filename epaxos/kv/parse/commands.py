@@ -146,7 +146,7 @@ def encode(spec: Spec, args: Sequence[bytes], dialect: int) -> Command | Blockin
 
 
 def packed_bytes(command: Command) -> int:
-    """Return the number of bytes that the command adds to a run."""
+    """Return the number of bytes that the command adds to a packed buffer."""
     size = ENTRY.size * len(command)
     for entry in command:
         size += len(entry.key) + len(entry.payload)

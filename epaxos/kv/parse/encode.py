@@ -67,7 +67,7 @@ def getex(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
 
 class _EndOptions(NamedTuple):
     clock: bytes | None
-    """The option that says when the key ends, in lower case."""
+    """The option that says when the key expires, in lower case."""
     number: bytes
     others: set[bytes]
 
@@ -93,7 +93,7 @@ def _end_options(args: Sequence[bytes], alone: bytes, others: Container[bytes]) 
 
 
 def _set_until(name: bytes, key: bytes, value: bytes, clock: bytes, number: bytes, options: int) -> Command | Refused:
-    """Return the command `name`, which gives a key its value and its end."""
+    """Return the command `name`, which gives a key its value and its expiry time."""
     count = parse_i64(number)
     if count is None:
         return Refused(NOT_AN_INTEGER)

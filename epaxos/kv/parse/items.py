@@ -94,7 +94,7 @@ class ParseLimits(NamedTuple):
     value_bytes: int
     """The longest value. A command with a longer one is refused. At least 8, the size of an increment."""
     packed_commands: int
-    """The most commands in a run."""
+    """The most commands in a packed buffer."""
     packed_bytes: int
     """The packed size of the largest run, and so of the largest command."""
     dialect: int = 2

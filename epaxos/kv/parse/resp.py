@@ -1,6 +1,6 @@
-"""The parser of the Redis protocol: bytes in, packed runs and other items out.
+"""The parser of the Redis protocol: bytes in, packed commands and other items out.
 
-`Parser` is the compiled twin (`ext/resp.pyx`) if it was built. That one packs plain commands without a Python object
+`Parser` is the compiled version (`ext/resp.pyx`) if it was built. That one packs plain commands without a Python object
 for any of them.
 
 A parser keeps an incomplete command and continues where it stopped, so it looks at no byte twice. Of a command over a
@@ -37,7 +37,8 @@ STRANGER_BULK_BYTES: Final = 16 * 1024
 
 
 def command_bytes(limits: ParseLimits) -> int:
-    """Return the largest size of a command on the wire. A command that fits a run is smaller, however it is framed."""
+    """Return the largest size of a command on the wire. A command that fits a packed buffer is smaller, however it is
+    framed."""
     return 2 * limits.packed_bytes
 
 
@@ -71,7 +72,7 @@ _HALTING: Final = frozenset({b"auth", b"hello", b"reset"}) | {
 
 
 class _Packer:
-    """Gathers consecutive replicated commands into runs, between the other items."""
+    """Gathers consecutive replicated commands into packed buffers, between the other items."""
 
     def __init__(self, secret: bytes, limits: ParseLimits) -> None:
         self.items: list[Item] = []

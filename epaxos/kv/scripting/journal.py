@@ -106,7 +106,7 @@ class Journal:
         self._whole: set[bytes] = set()
         """The keys with a `_Whole`. Later changes of them need no step."""
         self._rest: dict[bytes, tuple[int | None, Mark | None]] = {}
-        """The end and the marks of each key before its first change."""
+        """The expiry time and the marks of each key before its first change."""
 
     def keep(self, run: Run, key: bytes, op: int, payload: bytes) -> int:
         """Take note that a command is about to change `key`. Return how many elements were copied."""

@@ -318,7 +318,7 @@ class BlockedClients:
         self._answer(first, reply)
 
     def _rest(self, waiting: Waiting) -> None:
-        """Let a client wait for news, if it needs no further attempt."""
+        """Let a client wait for a notification, if it needs no further attempt."""
         if not waiting.was_empty:
             self._again.append(waiting)
             self._signal.set()

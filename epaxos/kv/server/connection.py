@@ -133,7 +133,8 @@ class Connection(Endpoint):
         self._dispatcher = gateway.replica.dispatcher
         self._client = client
         self._connection_id = self._own_connection_id = self._dispatcher.new_connection_id()
-        """A pool's stream replaces its own from a pooled command until nothing is in flight, which keeps the order."""
+        """A coalesced submission's connection id replaces its own from a coalesced command until nothing is in flight,
+        which keeps the order."""
         self._has_strays = False
         """True if a command may be in flight without a place in `_queue`. The stream never changes again."""
         self._parser = Parser(self._dispatcher.secret)
@@ -145,12 +146,12 @@ class Connection(Endpoint):
             self, client, gateway.channels, self._dispatcher.secret, gateway.parse_limits(client)
         )
         self._pushed: list[bytes] = []
-        """The bytes to send before further replies: messages, or the reply to a pooled command."""
+        """The bytes to send before further replies: messages, or the reply to a coalesced command."""
         self._items: deque[Item] = deque()
         """Parsed commands that wait until the client may have more in flight."""
         self._queue: deque[Pending] = deque()
         self._coalesced_dialect = 0
-        """The dialect of a pooled command in flight, or 0.
+        """The dialect of a coalesced command in flight, or 0.
 
         That command comes before `_queue`, and this connection is its waiter.
         """
@@ -341,7 +342,7 @@ class Connection(Endpoint):
                 submit(pending, self._connection_id, packed, commands, self._deadline_us(now_us))
 
     def _order(self, packer: Iterable[tuple[bytes, Pending]], now_us: int) -> None:
-        """Submit these runs, each with its waiter."""
+        """Submit these packed buffers, each with its waiter."""
         for packed, pending in packer:
             self._submit(packed, pending.commands, self._pend(now_us, pending), now_us)
 
@@ -366,7 +367,7 @@ class Connection(Endpoint):
     # -------------------------------------------------------------------------------------------------------- writing
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """Take the reply to the pooled command. See `submission.Waiter`."""
+        """Take the reply to the coalesced command. See `submission.Waiter`."""
         if self._coalesced_dialect == 3:
             data = replies.to_resp3(data)
         self._coalesced_dialect = 0

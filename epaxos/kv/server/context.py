@@ -41,7 +41,7 @@ class Client:
     user: UserConfig | None = None
     """None until it has logged in."""
     is_free: bool = False
-    """True if its runs need no check."""
+    """True if its packed buffers need no check."""
     subscriptions: int = 0
     """The number of channels and patterns that it has subscribed to."""
     watched: Collection[bytes] = ()
@@ -109,7 +109,7 @@ class Server:
     max_clients: int
     count_keys: Callable[[], int]
     count_ends: Callable[[], tuple[int, int]]
-    """Returns the number of keys that have an end, and of those that were removed at theirs."""
+    """Returns the number of keys that have an expiry time, and of those that were removed at theirs."""
     port: int
     """The TCP port for clients, or 0 if there is none."""
     traffic: Traffic

@@ -27,7 +27,7 @@ class Canceller(Interface):
 
 
 class Pending:
-    """The `Waiter` of a run: it gathers the replies to consecutive commands of a connection."""
+    """The `Waiter` of a packed buffer: it gathers the replies to consecutive commands of a connection."""
 
     __slots__ = ("_connection", "_dialect", "_parts", "_taken", "commands", "pushed", "unanswered")
 

@@ -1,7 +1,7 @@
 """Roles and key prefixes: a step between the parser of a connection and its transactions.
 
 A replicated command is judged by its footprint, so a new one needs no rule here. A new local command is for admins
-until it is listed. The runs of a user that may write every key do not pass this step.
+until it is listed. The packed buffers of a user that may write every key do not pass this step.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def ask(
     size = 0
     for item in items:
         found = _call(item.args, limits, scripts, user)
-        its_bytes = bytes_max if isinstance(found, Refused) else packed_bytes(found)  # a refusal ends the run
+        its_bytes = bytes_max if isinstance(found, Refused) else packed_bytes(found)  # a refusal ends the packed buffer
         if commands and size + its_bytes > bytes_max:
             yield Asked(pack_commands(dispatcher.secret, commands), len(commands))
             commands, size = [], 0
@@ -161,7 +161,7 @@ def _call(args: Sequence[bytes], limits: ParseLimits, scripts: Scripts, user: Us
     if isinstance(planned := permissions.permit(user, planned, limits), Refused):
         return planned
     try:
-        # A read that finds an ended key is proposed again. A numbered command cannot be, so it writes what it reads.
+        # A read that finds an expired key is proposed again. A numbered command cannot be, so it writes what it reads.
         command = stamped(writing(planned), Stamp(found[0], number, low_watermark, fifo=found[1]))
     except Rejected as error:
         return Refused(replies.failure(error))

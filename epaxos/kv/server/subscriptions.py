@@ -165,7 +165,7 @@ class Subscriptions:
         """For each kind, the names and what listens to them, or will when its SUBSCRIBE has executed."""
 
     def take(self, item: Local) -> Local | Refused | Ordered:
-        """Return the runs to submit for an item, its known reply, or the item itself."""
+        """Return the packed buffers to submit for an item, its known reply, or the item itself."""
         name = item.args[0].lower()
         if name == b"reset":
             self.end()
@@ -193,7 +193,7 @@ class Subscriptions:
                 self.channels.listen(_KEYS[kind] + name, subscription)
 
     def waiters(self, item: Packed) -> Iterator[tuple[bytes, Pending]]:
-        """Yield a run in parts: PUBLISH commands have waiters of their own."""
+        """Yield a packed buffer in parts: PUBLISH commands have waiters of their own."""
         dialect, publish = self.client.dialect, Op.PUBLISH
         tokens_fit = len(item.packed) + 2 * _TOKEN_BYTES * item.commands <= self._limits.packed_bytes
         for publishes, group in groupby(unpack_commands(item.packed), lambda command: command[0].op == publish):

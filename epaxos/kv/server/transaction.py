@@ -25,7 +25,7 @@ from epaxos.packing import pack_commands, unpack_commands
 MAX_WATCHED: Final = 1024
 """The most keys that one connection can watch."""
 MAX_QUEUED: Final = MAX_ENTRIES - MAX_WATCHED - 1
-"""The most keys in one transaction. Together with the watched keys they fit a run."""
+"""The most keys in one transaction. Together with the watched keys they fit a packed buffer."""
 
 _QUEUED: Final = Refused(replies.status(b"QUEUED"))
 _OK: Final = Refused(replies.OK)
@@ -114,7 +114,7 @@ class Transactions:
         return (self._keep(item),)
 
     def take_whole(self, item: Item, following: deque[Item]) -> tuple[bytes, int, Sequence[Step]] | None:
-        """Take MULTI, one run and EXEC at once, as clients send them, if `item` is that MULTI.
+        """Take MULTI, one packed buffer and EXEC at once, as clients send them, if `item` is that MULTI.
 
         Return the replies before that of EXEC, their number, and the steps of EXEC.
         """

@@ -7,8 +7,8 @@ newest conflicting instance alone is not enough (D5).
 
 **An instance stays in the index after it executes or becomes a NOP** (D3). Recovery concludes from "the coordinator of
 y answered without naming y" that y had not been submitted yet. An index that dropped such an id by itself would make
-two replicas decide differently. Only `garbage_collect` removes ids: those up to a floor, which the caller names in
-their place. The memory is 2n words for every key named since.
+two replicas decide differently. Only `garbage_collect` removes ids: those up to a low watermark, which the caller names
+in their place. The memory is 2n words for every key named since.
 
 `PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
 """
@@ -95,7 +95,8 @@ class PyConflictIndex:
         return tuple(deps)
 
     def garbage_collect(self, low_watermark: Vector) -> None:
-        """Answer from now on as if no id up to `low_watermark` were registered, now or later. A floor never falls.
+        """Answer from now on as if no id up to `low_watermark` were registered, now or later. A low watermark never
+        falls.
 
         This takes no time. Keys without other ids leave memory later, a few with each registration. Raises ValueError
         for a vector of another shape.
@@ -106,7 +107,7 @@ class PyConflictIndex:
             self._unswept, self._keys = self._keys, {}
 
     def tidy(self, count: int) -> None:
-        """Look at `count` more keys, and drop those without an id above the floor.
+        """Look at `count` more keys, and drop those without an id above the low watermark.
 
         Registrations do so by themselves. Call it for an index that gets no more of them.
         """

@@ -1,16 +1,17 @@
 """Garbage collection and log compaction: EPaxos drops the instances that a majority holds in snapshots.
 
-`protocol` calls this module for the events `Forget`, `Delete` and `Install` of `protocols/interface.py`.
+`protocol` calls this module for the events `GarbageCollect`, `Compact` and `Install` of `protocols/interface.py`.
 
 Recovery concludes from "the coordinator of y answered without naming y" that y had not been submitted yet. So no id may
-ever leave the answers of a replica (D3). The *floor*, the low watermark of a checkpoint, keeps an id in the answers
+ever leave the answers of a replica (D3). The *low watermark* of a checkpoint keeps an id in the answers
 after the index has dropped it:
 
-- From its execution of a checkpoint on, a replica names the checkpoint's floor in every `initDep` and every answer to
-  PreAccept (D6). Answers to Validate name no floor: it covers commands that do not conflict as well, and they would
-  turn a fast decision into a NOP.
-- Once a majority holds the snapshot, the ids up to the floor leave the index. The checkpoint itself stands above its
-  floor. It conflicts with every command, so it is the edge between the garbage-collected ids and all later ones.
+- From its execution of a checkpoint on, a replica names the checkpoint's low watermark in every `initDep` and every
+  answer to PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
+  and they would turn a fast decision into a NOP.
+- Once a majority holds the snapshot, the ids up to the low watermark leave the index. The checkpoint itself stands
+  above its low watermark. It conflicts with every command, so it is the edge between the garbage-collected ids and all
+  later ones.
 - Later the records are deleted. Messages about a deleted id are not answered. A replica that still needs the id was
   away for too long, and gets a snapshot.
 """
@@ -121,7 +122,7 @@ class GarbageCollector:
         return cbor.dumps(rows)
 
     def install(self, low_watermark: Vector, memory: bytes) -> None:
-        """Save the records with which the next incarnation begins after the checkpoint with this floor.
+        """Save the records with which the next incarnation begins after the checkpoint with this low watermark.
 
         `memory` is the result of the method `memory` at the sender of the snapshot.
         """

@@ -1,9 +1,9 @@
 """Linearizable reads of one key, without an instance: nothing is saved, and no write depends on them.
 
 `protocol` passes the `Read` events of clients here. The reader asks for the dependencies that its batch would get, and
-joins the answers of a slow quorum. A decided write is registered at a slow quorum, or lies under the floor there. Two
-such quorums share a replica. So the result covers every conflicting write that was decided anywhere before the read,
-and so every write that an earlier read has seen. The engine answers once those have executed here.
+joins the answers of a slow quorum. A decided write is registered at a slow quorum, or lies under the low watermark
+there. Two such quorums share a replica. So the result covers every conflicting write that was decided anywhere before
+the read, and so every write that an earlier read has seen. The engine answers once those have executed here.
 
 The writes of one key execute in one order everywhere, so the value is that of a moment during the read. Two keys have
 no such order: two readers could see independent writes in opposite orders (S26). Such reads stay in the log.

@@ -92,7 +92,7 @@ class BallotElection(Election):
     def __init__(self, state: BallotMember) -> None:
         super().__init__(state)
         self._winning_seq = 0
-        """The mark of the save after which this replica leads, once it is durable. 0 for none."""
+        """The `write_seq` of the save after which this replica leads, once it is durable. 0 for none."""
 
     @abc.abstractmethod
     def refuse(self, peer: ReplicaId) -> None:

@@ -1,6 +1,6 @@
 """The base of the log: the last compacted entry, which Raft calls the snapshot index.
 
-Once a majority holds the snapshot of a checkpoint, the engine stops reading the entries before it (`Delete` in
+Once a majority holds the snapshot of a checkpoint, the engine stops reading the entries before it (`Compact` in
 `protocols/interface.py`). The last of them becomes the *base*, and the log begins after it. The term of the base is
 still needed, to compare logs. So is the state of `Dedup`, which cannot be rebuilt without the entries. One record has
 all three, and `member` saves it with the first deletion. A member that still lacks such entries gets a snapshot, and

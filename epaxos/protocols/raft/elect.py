@@ -24,7 +24,8 @@ class Elect(Election):
         self._votes: set[ReplicaId] = set()
         """The replicas that granted a vote in the current campaign. A set, since links duplicate."""
         self._vote_seq = 0
-        """The mark of the save with this replica's vote for itself, which counts once that mark is durable."""
+        """The `write_seq` of the save with this replica's vote for itself, which counts once that `write_seq` is
+        durable."""
         self._asked_us = 0
         """The monotonic time at which the current campaign asked for votes."""
         self._request: RequestVote | None = None

@@ -38,7 +38,7 @@ class State(Member):
         self.term, self.vote = load_term(log)
 
     def save_term(self) -> int:
-        """Log the current term and vote, and return the mark."""
+        """Log the current term and vote, and return the `write_seq`."""
         vote = -1 if self.vote is None else self.vote
         record = TERM_RECORD.pack(RECORD_VERSION, self.term, vote)
         return self._save(((TERM_KEY, record),), ())

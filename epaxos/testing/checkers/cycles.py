@@ -68,7 +68,7 @@ def find_anomaly(history: Sequence[Transaction]) -> Anomaly | None:
     for first, second in _real_time(history, edges):
         graph.setdefault(first, []).append(second)
         graph.setdefault(second, [])
-    component = _entangled(len(history), graph)
+    component = _in_cycles(len(history), graph)
     return _explain(history, edges, graph, component) if component else None
 
 
@@ -255,7 +255,7 @@ _Graph = dict[int, list[int]]
 """The successors of commands and of moments, which are numbered from the number of commands on."""
 
 
-def _entangled(count: int, graph: _Graph) -> list[int]:
+def _in_cycles(count: int, graph: _Graph) -> list[int]:
     """Return the smallest strongly connected component with several commands, or nothing if there is no cycle.
 
     Tarjan's search, with a stack of its own. Moments alone are in no cycle.

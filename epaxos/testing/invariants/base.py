@@ -57,16 +57,17 @@ class Invariant:
         return Violation(self.name, what)
 
     def began(self, incarnation: Incarnation) -> None:
-        """A life begins. The disk of its replica holds what earlier lives left."""
+        """An incarnation begins. The disk of its replica holds what earlier incarnations left."""
 
     def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
-        """The executor of this life was told of a decision."""
+        """The executor of this incarnation was told of a decision."""
 
     def executed(self, incarnation: Incarnation, scc: SccIds) -> None:
-        """The executor of this life has executed a group, or was told that an earlier life had."""
+        """The executor of this incarnation has executed an SCC, or was told that an earlier incarnation had."""
 
     def resumed(self, incarnation: Incarnation, executed: Frontier) -> None:
-        """This life begins with a snapshot of a state that has executed these ids, perhaps that of another replica."""
+        """This incarnation begins with a snapshot of a state that has executed these ids, perhaps that of another
+        replica."""
 
     def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         """A message of one of the types in `messages` left this replica for each of `peers`."""
@@ -78,25 +79,25 @@ class Invariant:
         """A message left this replica that acknowledges entries to a leader."""
 
     def applied(self, incarnation: Incarnation, applied: Applied) -> None:
-        """The machine of this life is about to run this batch, for the first time or again after a restart."""
+        """The machine of this incarnation is about to run this batch, for the first time or again after a restart."""
 
     def requested(self, incarnation: Incarnation, following: Configuration, voters: set[ReplicaId]) -> None:
-        """An operator asks this life for a change to these voters, which faces the preflight check."""
+        """An operator asks this incarnation for a change to these voters, which faces the preflight check."""
 
     def reported(self, incarnation: Incarnation, peer: ReplicaId, engine: Engine) -> None:
-        """This life is about to be told the fitness of a peer, which has that engine."""
+        """This incarnation is about to be told the fitness of a peer, which has that engine."""
 
     def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
-        """This life has entered an epoch by a Stop, after that many batches of its log."""
+        """This incarnation has entered an epoch by a Stop, after that many batches of its log."""
 
     def shared(self, incarnation: Incarnation, message: Kept | Part) -> None:
-        """This life announces a snapshot, or sends a part of one."""
+        """This incarnation announces a snapshot, or sends a part of one."""
 
     def committed(self, incarnation: Incarnation, sccs: int) -> None:
-        """The database of this life's machine is about to commit that many groups of the log."""
+        """The database of this incarnation's machine is about to commit that many SCCs of the log."""
 
     def replaced(self, incarnation: Incarnation) -> None:
-        """The machine of this life is about to load another state, as if it had run nothing so far."""
+        """The machine of this incarnation is about to load another state, as if it had run nothing so far."""
 
     def answered(self, call: Call) -> None:
         """A client got the result of its command."""

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class WatchedExecutor:
-    """An executor that reports decisions and groups.
+    """An executor that reports decisions and SCCs.
 
-    `decided` is called before the executor hears of a decision. `executed` gets the groups that may run now, and those
-    that ran in an earlier life.
+    `decided` is called before the executor hears of a decision. `executed` gets the SCCs that may run now, and those
+    that ran in an earlier incarnation.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class WatchedMachine(BatchMachine):
         return self._inner.apply_batch(batch, spans)
 
     def resume(self, state: Iterable[bytes], log: Iterable[Applied]) -> None:
-        """Load what an earlier life has kept. What it had run counts as run in this life."""
+        """Load what an earlier incarnation has kept. What it had run counts as run in this incarnation."""
         self._inner.load(state)
         for applied in log:
             self._note(applied)
@@ -121,12 +121,12 @@ class WatchedMachine(BatchMachine):
         return self._inner.save()
 
     def freeze(self) -> Frozen:
-        """As `BatchMachine.freeze`. The first chunk says what this life has run by now."""
+        """As `BatchMachine.freeze`. The first chunk says what this incarnation has run by now."""
         self._record.frozen.append(tuple(self.log))
         return _Labelled((b"%d" % (len(self._record.frozen) - 1), *self._record.padding), self._inner.freeze())
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Load what `freeze` gave. It counts as run in this life, and nothing else does."""
+        """Load what `freeze` gave. It counts as run in this incarnation, and nothing else does."""
         label, *rest = chunks
         padding = self._record.padding
         assert tuple(rest[: len(padding)]) == padding, (

@@ -8,7 +8,7 @@ timing would begin it. The disk may take any time, and a replica may lose its po
 - `site`: one replica with its disk, without a clock. It calls `EPaxos.step` and carries out the effects.
 - `executing`: the same with execution, for the random walks.
 - `table`: every local step is made once, however often it recurs.
-- `laws`: what must hold, of each step and of everything that was sent so far.
+- `invariants`: what must hold, of each step and of everything that was sent so far.
 - `explore`: every state of a scope, breadth first.
 - `walks` and `rates`: random walks through larger scopes, biased towards recoveries.
 - `counterexample`: the steps to a violation, as a scenario file.

@@ -5,8 +5,8 @@ local state, the set of everything it has sent, and how often it has submitted, 
 no network: what was sent is in flight. So the set of visited worlds is exact, and holds one integer for each.
 
 **Cost.** What a message of the history h' may do to the history h is looked up once for each pair (h, what h' sent). A
-step that leaves the history as it was (such as a duplicate) is no transition. Laws of steps are checked when the step
-is made, laws of worlds once for each combination of sent sets.
+step that leaves the history as it was (such as a duplicate) is no transition. Invariants of steps are checked when the
+step is made, invariants of worlds once for each combination of sent sets.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class _Replica:
         """Each sent set as bits, one for each message."""
         self.set_numbers: dict[int, int] = {}
         self.facts_of: list[int] = []
-        """Sent set -> the number of its facts for the laws."""
+        """Sent set -> the number of its facts for the invariants."""
         self.facts: list[Facts] = []
         self.facts_numbers: dict[frozenset[object], int] = {}
 
@@ -106,7 +106,7 @@ class _Full(Exception):
 
 
 class _Broke(Exception):
-    """A law does not hold after this world, and after this move unless it is None."""
+    """An invariant does not hold after this world, and after this move unless it is None."""
 
     def __init__(self, world: World, move: Move | None, broken: Broken) -> None:
         super().__init__(str(broken))

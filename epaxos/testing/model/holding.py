@@ -56,7 +56,7 @@ class HoldingSite(Site):
         )
 
     def _on_held(self, replica: ReplicaId) -> list[Said]:
-        """Take note that a replica keeps the state, and forget what is up to the floor once a majority does."""
+        """Take note that a replica keeps the state, and forget what is up to the low watermark once a majority does."""
         if self.protocol.state.collected == self.low_watermark:
             return []
         self.holders |= {replica}
@@ -68,7 +68,7 @@ class HoldingSite(Site):
 
 @cache
 def _executed(n: int, decided: frozenset[tuple[InstanceId, Payload, Vector]]) -> Vector | None:
-    """Return the floor of the checkpoint if it executes with these decisions."""
+    """Return the low watermark of the checkpoint if it executes with these decisions."""
     sccs = GraphExecutor(n).decide(sorted(decided))
     ran = {id_ for scc in sccs for id_ in scc}
     for id_, payload, dep in decided:

@@ -1,4 +1,4 @@
-"""The laws of the model (docs/reference/rules.md): for every step, and for everything that was ever sent.
+"""The invariants of the model (docs/reference/rules.md): for every step, and for everything that was ever sent.
 
 `check_step` compares a replica before and after one event. `check_restart` compares a restarted replica with what it
 had sent. `Judge` looks at what all replicas together have sent: decisions, proposals, registrations, votes.
@@ -36,7 +36,7 @@ ARRIVALS_MAX: Final = 4
 
 
 class Broken(AssertionError):
-    """A law that does not hold."""
+    """An invariant that does not hold."""
 
     def __init__(self, invariant: str, what: str) -> None:
         super().__init__(invariant, what)  # as they are: it crosses processes
@@ -233,7 +233,7 @@ def _unanimous_values(replicas: list[Facts]) -> Iterator[tuple[InstanceId, bytes
 
 
 class Judge:
-    """The laws about what all replicas have sent together."""
+    """The invariants about what all replicas have sent together."""
 
     def __init__(self, scope: Scope, *, inside: bool = True) -> None:
         """Without `inside`, only what a user could notice is judged: agreement, visibility, the order of execution."""
@@ -242,7 +242,7 @@ class Judge:
         self._executed: set[frozenset[tuple[InstanceId, tuple[bytes | None, Vector]]]] = set()
 
     def judge(self, replicas: list[Facts]) -> Decisions:
-        """Return the decisions if all laws hold. Raises Broken."""
+        """Return the decisions if all invariants hold. Raises Broken."""
         decided = self._agreement(replicas)
         self._visibility(decided)
         if self.inside:

@@ -1,4 +1,4 @@
-"""Bugs in what every protocol runs on: the gate, the apply marks, admission and replies."""
+"""Bugs in what every protocol runs on: the gate, the applied records, admission and replies."""
 
 from __future__ import annotations
 

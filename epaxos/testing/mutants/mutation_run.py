@@ -1,4 +1,4 @@
-"""The hunt: seeds in a process with a mutant, until one of them kills it. Or a scenario file that shows it."""
+"""The mutation run: seeds in a process with a mutant, until one of them kills it. Or a scenario file that shows it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from epaxos.testing.scenarios.arguments import ScenarioError
 _PROCESS: Final = Path(__file__).with_name("process.py")
 
 RUN_STRIDE: Final = 100_000
-"""Hunts of one mutant begin this many seeds apart, so that none repeats the seeds of another."""
+"""Mutation runs of one mutant begin this many seeds apart, so that none repeats the seeds of another."""
 
 WALKS_A_SEED: Final = 100
 """A walk of the model costs less than a thirtieth of a seed of whole engines, and what is sought there is rarer."""
@@ -28,7 +28,7 @@ WALKS_A_SEED: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class MutationRun:
-    """One hunt of one mutant."""
+    """One mutation run of one mutant."""
 
     mutant: Mutant
     seeds: int
@@ -42,7 +42,7 @@ class MutationRun:
 def run_mutant(mutant: Mutant, *, first: int, seeds_max: int) -> MutationRun:
     """Run seeds from `first` on in a process with the mutant, until one of them kills it.
 
-    A hunt in walks makes `WALKS_A_SEED` times as many of them.
+    A mutation run in walks makes `WALKS_A_SEED` times as many of them.
     """
     begun = time.perf_counter()
     tries = seeds_max * WALKS_A_SEED if mutant.where == "walks" else seeds_max
@@ -96,7 +96,8 @@ def _sabotaged(mutant: Mutant, task: dict[str, object]) -> dict[str, Any]:
 def run_mutants(
     mutants: tuple[Mutant, ...], *, times: int = 3, seeds_max: int = 5000, jobs: int = 2
 ) -> Iterator[tuple[Mutant, list[MutationRun]]]:
-    """Hunt each mutant `times` times, in `jobs` processes. Yields the hunts of each, in the order of the registry."""
+    """Run each mutant `times` times, in `jobs` processes. Yields the mutation runs of each, in the order of the
+    registry."""
     pool = ThreadPoolExecutor(jobs)
     try:
         under_way = [
@@ -106,7 +107,7 @@ def run_mutants(
         for mutant, futures in under_way:
             yield mutant, [future.result() for future in futures]
     finally:
-        pool.shutdown(cancel_futures=True)  # a caller that stops early waits only for the hunts that have begun
+        pool.shutdown(cancel_futures=True)  # a caller that stops early waits only for the mutation runs that have begun
 
 
 def row(mutant: Mutant, found: list[MutationRun]) -> tuple[str, str, str, str]:

@@ -36,7 +36,7 @@ class Host:
     drive: VirtualDisk = field(default_factory=lambda: VirtualDisk(sync_us=5_000))
     """The speed and the free space of its disk."""
     on_write: Callable[[WriteBatch], object] | None = None
-    """Gets each group of records that its replica writes."""
+    """Gets each write batch that its replica writes."""
     replica: Process | None = None
     """The latest `epaxos replica`."""
 

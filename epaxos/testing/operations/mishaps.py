@@ -135,7 +135,7 @@ async def wrong_directory(world: World) -> None:
     world.old_copies.append(shutil.copytree(source.data, copy))
     world.start(source)
     await world.must(partial(world.writes, source), f"a restarted voter does not serve: {source}")
-    await trio.sleep(1.5)  # every peer calls it within a second, and writes its new life down
+    await trio.sleep(1.5)  # every peer calls it within a second, and writes its new incarnation down
     await world.stop(host)
     world.tell(f"$ mv {host.data} aside; cp -r {copy} {host.data}")
     aside = host.data.rename("aside")

@@ -49,7 +49,7 @@ class DirectoryStore(VirtualStore):
             self._process.host.on_write(batch)
 
     def close(self) -> None:
-        """As `Store.close`. A killed process loses the groups that were not durable."""
+        """As `Store.close`. A killed process loses the write batches that were not durable."""
         if self._closed:
             return
         if not self._process.is_killed:

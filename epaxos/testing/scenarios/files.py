@@ -50,18 +50,18 @@ class Block:
 
 def parse(text: str) -> list[Block]:
     """Return the blocks of a file. Raises ScenarioError with the line if it is invalid."""
-    blocks, block, telling = [], Block(), False
+    blocks, block, is_in_output = [], Block(), False
     for number, line in enumerate([*text.splitlines(), ""], start=1):
         if not line.strip():
             if block.head:
                 blocks.append(block)
-            block, telling = Block(), False
-        elif telling:
+            block, is_in_output = Block(), False
+        elif is_in_output:
             block.expected.append(line)
         elif line == SEPARATOR:
             if not block.commands:
                 raise ScenarioError(f"line {number}: no command stands before {SEPARATOR}")
-            telling = True
+            is_in_output = True
         else:
             block.head.append(line)
             if not line.startswith("#"):

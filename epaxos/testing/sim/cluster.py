@@ -1,4 +1,4 @@
-"""Whole engines in virtual time: a heap of events, the links between replicas, and their lives.
+"""Whole engines in virtual time: a heap of events, the links between replicas, and their incarnations.
 
 A subclass decides what happens: the hostile one of `world`, or a calm one for measurements. It sets `record` and
 `watch` before the first replica starts.
@@ -95,7 +95,7 @@ class SimCluster:
         self._report_us = [[0] * n for _ in range(n)]
         """When each replica is next told the fitness of each peer."""
         self._breaks = [[0] * n for _ in range(n)]
-        # a replica that returns at once may get messages that were sent to its earlier life
+        # a replica that returns at once may get messages that were sent to its earlier incarnation
         self._haunted = faults.GHOSTS in swarm.kinds or faults.RELAPSE in swarm.kinds
         self._ghosts: list[list[Receive]] = [[] for _ in range(n)]
         self.nodes = [Node(self, me) for me in range(n)]
@@ -278,7 +278,7 @@ class SimCluster:
             node.put(rtt)
 
     def _disconnect(self, node: Node, peer: Node, peer_incarnation: Incarnation) -> None:
-        """Tell a replica that its link to that life of a peer is down, unless it came up again."""
+        """Tell a replica that its link to that incarnation of a peer is down, unless it came up again."""
         gone = not peer.up or peer.incarnation != peer_incarnation
         if node.up and node.linked.get(peer.me) == peer_incarnation and (gone or self._is_parted(node, peer)):
             node.put(PeerDown(peer=peer.me))
@@ -297,7 +297,7 @@ class SimCluster:
                 node.put(PeerDown(peer=peer.me))
         self.after(lasts_us, self.connect, a, b)
 
-    # -- lives
+    # -- incarnations
 
     def kill(self, node: Node, lasts_us: int, *, forgets: bool = False) -> None:
         """Crash a replica, and restart it after that time. With `forgets`, everything unsynced is lost."""
@@ -311,7 +311,7 @@ class SimCluster:
         self.after(lasts_us, self.restart, node)
 
     def restart(self, node: Node) -> None:
-        """Start the next life of a replica that is down."""
+        """Start the next incarnation of a replica that is down."""
         if node.up:
             return
         self.disks.begin(node.me, node.disk, self.in_reach(node))
@@ -333,10 +333,10 @@ class SimCluster:
     # -- what a subclass makes of it
 
     def born(self, node: Node) -> None:
-        """A replica has started a life."""
+        """A replica has started an incarnation."""
 
     def died(self, incarnation: Incarnation) -> None:
-        """That life is over."""
+        """That incarnation is over."""
 
     def noted(self, node: Node, event: str) -> None:
         """The protocol of a replica has reported an event."""

@@ -116,7 +116,7 @@ class Aimed:
         if stage.now_us >= stage.swarm.fault_us or not node.up:
             return
         self._struck(faults.UNCONFIRMED)
-        if chance(rng, 0.5):  # its peers never hear of the snapshot from this life
+        if chance(rng, 0.5):  # its peers never hear of the snapshot from this incarnation
             stage.lose_sent(node)
         if chance(rng, 0.7):
             self._crash(node, log_between(rng, 1_000, 200_000))

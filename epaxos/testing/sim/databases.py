@@ -22,7 +22,8 @@ class Commit(NamedTuple):
 
 
 class WatchedDatabase(Database):
-    """The database of one replica, through many lives. Any crash may set it back to an earlier commit, or empty it."""
+    """The database of one replica, through many incarnations. Any crash may set it back to an earlier commit, or empty
+    it."""
 
     def __init__(self, rng: Random, watch: Watch) -> None:
         self._rng = rng
@@ -32,7 +33,7 @@ class WatchedDatabase(Database):
         self._machine: WatchedMachine
 
     def open(self, incarnation: Incarnation, machine: WatchedMachine) -> None:
-        """Begin a life, and give the new machine the state that the crash has left."""
+        """Begin an incarnation, and give the new machine the state that the crash has left."""
         self._incarnation, self._machine = incarnation, machine
         lost = min(len(self._commits), pick(self._rng, (0, 0, 0, 1, 2, 5, 20, len(self._commits))))
         del self._commits[len(self._commits) - lost :]

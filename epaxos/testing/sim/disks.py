@@ -109,7 +109,7 @@ class Disks:
 
     def _refusal_reason_of_peers(self, me: ReplicaId, found: Directory, peers: Iterable[ReplicaId]) -> str:
         assert found.disk_history is not None
-        # each start is a life of its own, and no peer has heard of it yet
+        # each start is an incarnation of its own, and no peer has heard of it yet
         disk_history = found.disk_history.begin(
             Incarnation(found.disk_history.incarnation + 1, self._incarnations + 1, found.disk.reached)
         )

@@ -1,4 +1,4 @@
-"""One simulated replica: a whole engine with its disk, its clocks and its inbox, through many lives.
+"""One simulated replica: a whole engine with its disk, its clocks and its inbox, through many incarnations.
 
 It does for the engine what the shell does in production. It collects inputs, calls `turn` when there are some or the
 engine asked for it, and passes writes to the disk and messages to the network.
@@ -110,14 +110,14 @@ class Node:
         self.version = FIRST_VERSION if world.swarm.upgraded_us else NEWEST_VERSION
         """The cluster version, as this replica has it on its disk."""
         self.linked: dict[ReplicaId, Incarnation] = {}
-        """The peers that this replica has links to, and the life of each. It cannot send to others."""
+        """The peers that this replica has links to, and the incarnation of each. It cannot send to others."""
         self.notes: Counter[str] = Counter()
         self.turns = 0
         self._protocols: list[WatchedProtocol] = []
         self.resumed = 0
-        """The number of lives that began from a snapshot."""
+        """The number of incarnations that began from a snapshot."""
         self.installed = 0
-        """The number of lives that ended because the state of a peer had arrived."""
+        """The number of incarnations that ended because the state of a peer had arrived."""
         self.delivered = 0
         """The highest cursor that the consumer of the log may read up to."""
         self._cursor = 0
@@ -158,7 +158,7 @@ class Node:
     # -- clocks
 
     def mono_us(self, now_us: int) -> int:
-        """Return the monotonic time of this life at a moment of simulated time."""
+        """Return the monotonic time of this incarnation at a moment of simulated time."""
         return self._mono_offset_us + now_us * self._pace // _MILLION
 
     def wall_us(self, now_us: int) -> int:
@@ -182,10 +182,10 @@ class Node:
         """Set the monotonic clock back, as if it had stood still for that time. It must have been paused as long."""
         self._mono_offset_us -= by_us * self._pace // _MILLION
 
-    # -- lives
+    # -- incarnations
 
     def start(self) -> None:
-        """Start a life from what the disk holds."""
+        """Start an incarnation from what the disk holds."""
         world = self._world
         self.incarnation = incarnation = Incarnation(self.me, self.incarnation.number + 1)
         # the monotonic clock of a machine starts anew when it is switched on
@@ -250,7 +250,7 @@ class Node:
 
     @property
     def steps(self) -> int:
-        """The number of events that its protocols took, in all lives."""
+        """The number of events that its protocols took, in all incarnations."""
         return sum(protocol.steps for protocol in self._protocols)
 
     def crash(self, *, forgets: bool) -> None:
@@ -297,7 +297,7 @@ class Node:
         if self._tape is not None:
             self._tape.arrived(self.me, item)
         self._inbox.append(item)
-        if self._awaited_commands > 0 and type(item) is Submit:  # as in the pools of the shell
+        if self._awaited_commands > 0 and type(item) is Submit:  # as in the coalescer of the shell
             self._awaited_commands -= item.count
             if self._awaited_commands > 0:
                 return
@@ -415,14 +415,14 @@ class Node:
         self._world.after(lasts_us, self.make_room, self.incarnation)
 
     def make_room(self, incarnation: Incarnation) -> None:
-        """Give the disk room again, if that life lasts."""
+        """Give the disk room again, if that incarnation lasts."""
         if self.up and incarnation == self.incarnation and self._full:
             self._full = ""
             self._has_room(1 << 16)
             self._sync()
 
     def hang_disk(self, is_hung: bool) -> None:
-        """Let no sync of this life return, or end that."""
+        """Let no sync of this incarnation return, or end that."""
         self._is_hung = is_hung
         self._sync()
 

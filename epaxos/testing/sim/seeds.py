@@ -45,7 +45,7 @@ class SeedResult:
     struck: dict[str, int]
     """How often each kind struck, for those that strike."""
     lives: int
-    """The number of lives of all replicas."""
+    """The number of incarnations of all replicas."""
     turns: int
     """The number of turns of all engines."""
     steps: int
@@ -68,9 +68,9 @@ class SeedResult:
     violations: tuple[str, ...] = ()
     """At most one, since the first stops the run. It says how to replay it."""
     resumed: int = 0
-    """The number of lives that began from a snapshot."""
+    """The number of incarnations that began from a snapshot."""
     installed: int = 0
-    """The number of lives that ended because the state of a peer had arrived."""
+    """The number of incarnations that ended because the state of a peer had arrived."""
     epochs: tuple[str, ...] = ()
     """The protocol of each epoch."""
 

@@ -1,6 +1,6 @@
 """The trace of a run: one canonical line for each event, always hashed, and kept or printed on demand.
 
-Two runs of one seed have the same hash, under any hash seed of the interpreter and with either twin. Lines therefore
+Two runs of one seed have the same hash, under any hash seed of the interpreter and with either version. Lines therefore
 hold only numbers and names, never addresses or the order of a set.
 """
 

@@ -1,7 +1,7 @@
 """A data directory in memory and virtual time. Its syncs take as long as they are told, hang, or find it full.
 
-Unlike the simulator's disk, which it uses, it syncs by itself: the task that waits in `moved` is the committer. Groups
-that arrive during a sync are in the next one.
+Unlike the simulator's disk, which it uses, it syncs by itself: the task that waits in `moved` is the committer. Write
+batches that arrive during a sync are in the next one.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class VirtualDisk:
 
     @contextmanager
     def open(self, owner: Owner, *, map_bytes: int) -> Iterator[Mounted]:
-        """As `Volume.open`. At the end of the block waiting groups are synced.
+        """As `Volume.open`. At the end of the block waiting write batches are synced.
 
         If the disk is stuck or full, or has failed, they are lost, as if the process had been killed.
         """
@@ -191,7 +191,7 @@ class VirtualDisk:
 
 
 class VirtualStore(LiveStore):
-    """The store of one life of a replica."""
+    """The store of one incarnation of a replica."""
 
     def __init__(self, volume: VirtualDisk, disk: MemoryDisk, max_bytes: int) -> None:
         self._volume = volume
@@ -201,7 +201,7 @@ class VirtualStore(LiveStore):
         self._told = False
         self._written = Signal()
         self._waiting: deque[tuple[int, int, int]] = deque()
-        """(mark, records, bytes) of the groups that are not durable."""
+        """(mark, records, bytes) of the write batches that are not durable."""
         self._backlog_bytes = 0
         self._counters = SyncCounters()
 
@@ -304,7 +304,7 @@ class VirtualStore(LiveStore):
     # -- inside
 
     def _sync(self, upto: int | None) -> None:
-        """Make groups durable as far as there is room."""
+        """Make write batches durable as far as there is room."""
         while self._waiting and (upto is None or self._waiting[0][0] <= upto):
             write_seq, records, size_bytes = self._waiting[0]
             if not self._volume.fits(size_bytes):

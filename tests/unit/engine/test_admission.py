@@ -117,7 +117,7 @@ def test_without_credit_nothing_closes() -> None:
     assert len(adm.close(10_000)) == 1 and adm.in_flight.credit == 0
 
 
-def test_entangled_commands_wait_a_moment_and_then_go_apart() -> None:
+def test_contended_commands_wait_a_moment_and_then_go_apart() -> None:
     adm = admission(b"hot")
     submit(adm, write(b"cold"), write(b"hot"), write(b"cool"))
     (clean,) = adm.close(0)
@@ -129,7 +129,7 @@ def test_entangled_commands_wait_a_moment_and_then_go_apart() -> None:
     assert adm.queue.commands == 0 and adm.queue.bytes == 0
 
 
-def test_an_entangled_command_that_became_clean_joins_the_others() -> None:
+def test_an_contended_command_that_became_clean_joins_the_others() -> None:
     adm = admission(b"hot")
     submit(adm, write(b"hot"))
     assert adm.close(0) == []
@@ -298,7 +298,7 @@ def test_cancelled_commands_are_dropped_or_unheard() -> None:
     assert adm.in_flight.answered(batch.batch.name) is None
 
 
-def test_batches_of_others_and_of_earlier_lives_are_not_ours() -> None:
+def test_batches_of_others_and_of_earlier_incarnations_are_not_ours() -> None:
     adm = admission()
     submit(adm, write(b"a"))
     (batch,) = adm.close(0)

@@ -386,7 +386,7 @@ def test_a_barrier_that_ends_a_session_is_no_checkpoint() -> None:
     assert not is_checkpoint(Batch.of(name, pack_end([Ended(SessionId(0, 1, 1), None)]), engine_entries=1))
 
 
-def test_a_floor_never_falls() -> None:
+def test_a_low_watermark_never_falls() -> None:
     assert low_watermark_of((1, 5), None) == (1, 5)
     assert low_watermark_of((1, 5), (3, 4)) == (3, 5)
     assert low_watermark_of(9, 4) == 8

@@ -285,14 +285,14 @@ def test_a_restart_applies_again_what_was_applied_and_goes_on_behind_it() -> Non
     assert [entry.payload for entry in rig.engine.entries(0, 10)] == [b"p1", b"p2", b"p3"]
 
 
-def test_apply_marks_without_their_decisions_are_refused() -> None:
+def test_apply_applied_records_without_their_decisions_are_refused() -> None:
     old = applied_rig()
     rig = Rig(disk=old.disk.crash())
     with pytest.raises(StorageError, match=r"0\.1"):
         list(rig.engine.replay())
 
 
-def test_a_batch_of_an_earlier_life_is_applied_and_answered_to_nobody() -> None:
+def test_a_batch_of_an_earlier_incarnation_is_applied_and_answered_to_nobody() -> None:
     rig = Rig()
     mine = Batch.of(BatchNumber(0, 0, 1), run())
     rig.does(Start, Decide(id=id_(1), payload=mine, order=1))

@@ -84,7 +84,7 @@ def test_of_puts_and_drops_of_one_key_the_last_counts() -> None:
     assert dict(scc.puts) == {b"b": b"1", b"c": b"3"} and scc.drops == (b"a",)
 
 
-def test_apply_marks_move_the_log_only_when_durable() -> None:
+def test_apply_applied_records_move_the_log_only_when_durable() -> None:
     gate = Gate(lazy_us=5_000)
     gate.records[b"a1"] = b"x"
     assert gate.flush(0, cursor=7) is None

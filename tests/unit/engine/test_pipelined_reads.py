@@ -122,7 +122,7 @@ def test_logged_and_unlogged_reads_in_turn_share_their_round_trips() -> None:
     assert hops(cluster, [send(cluster, [text]) for text in ("get n", "mget n other") * 20]) <= 2 * alone
 
 
-def test_entangled_and_free_reads_in_turn_share_a_batch() -> None:
+def test_contended_and_free_reads_in_turn_share_a_batch() -> None:
     cluster = begun("epaxos")
     cluster.submit(0, command("set other x"))
     cluster.pass_on(target=READER)

@@ -115,7 +115,7 @@ def test_a_link_longer_than_many_questions_still_brings_an_answer() -> None:
     assert age_ms is not None and age_ms <= 300
 
 
-def test_an_answer_to_an_earlier_life_proves_nothing() -> None:
+def test_an_answer_to_an_earlier_incarnation_proves_nothing() -> None:
     cluster = Cluster()
     cluster.look(2)
     (question,) = cluster.pick(HighestSlots, target=1)

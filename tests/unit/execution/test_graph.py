@@ -91,7 +91,7 @@ def test_after_every_call_all_is_as_the_definition_says(twin: Any, seed: int) ->
 
 
 @pytest.mark.parametrize("seed", range(0, 300, 100))
-def test_both_twins_return_the_same_groups_in_the_same_order(seed: int) -> None:
+def test_both_versions_return_the_same_sccs_in_the_same_order(seed: int) -> None:
     for each in range(seed, seed + 100):
         case = scenario(each)
         executors = [twin(case.n) for twin in TWINS.values()]
@@ -199,7 +199,7 @@ def test_s23_with_a_window_components_stay_small_and_all_executes(twin: Any) -> 
 
 
 @both
-def test_s39_what_ran_as_whole_groups_leaves_the_order_of_the_rest(twin: Any) -> None:
+def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(twin: Any) -> None:
     x, y, z, later = A1, C1, B1, A2
     decisions = [
         (x, write(1, 3), (0, 1, 0)),
@@ -218,7 +218,7 @@ def test_s39_what_ran_as_whole_groups_leaves_the_order_of_the_rest(twin: Any) ->
 @both
 @settings(max_examples=50, deadline=None)
 @given(seed=st.integers(0, 1 << 32), data=st.data())
-def test_a_restart_between_groups_changes_no_order(twin: Any, seed: int, data: st.DataObject) -> None:
+def test_a_restart_between_sccs_changes_no_order(twin: Any, seed: int, data: st.DataObject) -> None:
     case = scenario(seed, whole=True)
     decisions = [case.decision(id_) for id_ in sorted(case.payloads)]
     sccs = twin(case.n).decide(decisions)
@@ -400,7 +400,7 @@ def test_the_executed_set_is_a_watermark_and_a_tail(twin: Any) -> None:
 
 
 @both
-def test_entangled_is_one_byte_a_command(twin: Any) -> None:
+def test_contended_is_one_byte_a_command(twin: Any) -> None:
     executor = twin(2)
     executor.learn(A1, batch(((1, 0),), ((2, READ), (3, 0))))
     commands = run(((1, READ),), ((9, 0),), ((2, READ),), ((2, 0),), ((9, 0), (3, READ)), ((0, WHOLE | READ),))
@@ -560,14 +560,14 @@ def run_component(twin: Any, kind: str, size: int, arrival: str) -> None:
 @both
 @pytest.mark.parametrize("arrival", ARRIVALS)
 @pytest.mark.parametrize("kind", ["hot", "ring"])
-def test_a_component_is_one_group_however_it_arrives(twin: Any, kind: str, arrival: str) -> None:
+def test_a_component_is_one_scc_however_it_arrives(twin: Any, kind: str, arrival: str) -> None:
     run_component(twin, kind, DEEP, arrival)
 
 
 @pytest.mark.slow
 @both
 @pytest.mark.parametrize("kind", ["hot", "ring"])
-def test_a_component_of_20_000_ids_is_one_group(twin: Any, kind: str) -> None:
+def test_a_component_of_20_000_ids_is_one_scc(twin: Any, kind: str) -> None:
     run_component(twin, kind, 20_000, "shuffled")
 
 

@@ -83,7 +83,7 @@ def test_reached_is_the_executed_index_whatever_the_keys() -> None:
     assert [executor.reached(index, write(99)) for index in range(4)] == [True, True, True, False]
 
 
-def test_no_command_is_entangled() -> None:
+def test_no_command_is_contended() -> None:
     executor = TotalExecutor(2)
     executor.learn(A1, batch(((1, 0),)))
     executor.decide(DECISIONS[1:])

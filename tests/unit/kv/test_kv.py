@@ -22,7 +22,7 @@ from tests.support.kv import TWINS, Machine, ask, batch, both, command
 
 
 @both
-def test_every_twin_is_a_machine(machine: Machine) -> None:
+def test_every_version_is_a_machine(machine: Machine) -> None:
     assert isinstance(Kv(), BatchMachine)
     assert len(machine()) == 0
 
@@ -276,7 +276,7 @@ COMMANDS = PLAIN | TRANSACTIONS
 
 @given(st.lists(st.lists(COMMANDS, min_size=1, max_size=8), min_size=1, max_size=4))
 @settings(max_examples=100, deadline=None)
-def test_the_twins_are_one_machine(batches: list[list[Command]]) -> None:
+def test_the_versions_are_one_machine(batches: list[list[Command]]) -> None:
     machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
     for commands in batches:
         packed = batch(*commands)

@@ -332,7 +332,7 @@ def some_command(rng: Random) -> Command:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_twins_agree_while_clocks_jump(seed: int) -> None:
+def test_the_versions_agree_while_clocks_jump(seed: int) -> None:
     rng = Random(seed)
     machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
     unheard = PyKv()

@@ -43,7 +43,7 @@ def apply(kv: Any, packed: Command) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_the_twins_agree_on_commands_of_all_types(seed: int) -> None:
+def test_the_versions_agree_on_commands_of_all_types(seed: int) -> None:
     machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
     commands = random_commands(seed, 1000)
     for at in range(0, len(commands), 100):
@@ -336,7 +336,7 @@ ENTRIES = st.builds(Entry, OPS, FLAGS, st.sampled_from([b"", b"a", b"b"]), WORDS
 @given(st.lists(st.lists(ENTRIES, min_size=1, max_size=3).map(tuple), min_size=1, max_size=12))
 @settings(max_examples=300, deadline=None)
 @pytest.mark.thorough
-def test_the_twins_stop_at_the_same_commands(commands: list[Command]) -> None:
+def test_the_versions_stop_at_the_same_commands(commands: list[Command]) -> None:
     machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
     for each in commands:
         answers = [_answer(kv, each) for kv in machines]
@@ -373,7 +373,7 @@ def test_a_read_is_one_that_says_so() -> None:
     assert command(b"hget", b"h", b"f") == (Entry(hashes.hget.code, READ, b"h", pack_args([b"f"])),)
 
 
-def test_the_twins_agree_on_additions_to_watched_frozen_and_large_containers() -> None:
+def test_the_versions_agree_on_additions_to_watched_frozen_and_large_containers() -> None:
     forms = ("hset K f# v#", "sadd K m# m", "lpush K # x", "rpush K # x", "zadd K #.5 m#", "zadd K # m", "xadd K * f #")
     seen = []
     for twin in TWINS:

@@ -21,7 +21,7 @@ def test_a_listener_hears_of_its_keys_only(twin: Any) -> None:
 
 
 @pytest.mark.parametrize("twin", TWINS)
-def test_a_key_that_ends_is_news(twin: Any) -> None:
+def test_a_key_that_ends_is_notifications(twin: Any) -> None:
     kv, heard = twin(), []
     ask(kv, T, "set a 1", "pexpire a 5")
     kv.notifications.listen([b"a"], heard.append)

@@ -397,7 +397,7 @@ TIMED = st.one_of(
 
 @given(st.lists(TIMED, max_size=4), st.sampled_from([LIMITS, LIMITS._replace(value_bytes=20), TIGHT]))
 @settings(max_examples=400, deadline=None)
-def test_the_twins_agree_on_strings_that_end(commands: list[list[bytes]], limits: ParseLimits) -> None:
+def test_the_versions_agree_on_strings_that_end(commands: list[list[bytes]], limits: ParseLimits) -> None:
     buffer = b"".join(request(*words) for words in commands)
     results = [parse(buffer, SECRET, limits) for parse in TWINS.values()]
     assert all(result == results[0] for result in results)
@@ -405,7 +405,7 @@ def test_the_twins_agree_on_strings_that_end(commands: list[list[bytes]], limits
 
 @given(BUFFERS, st.sampled_from([LIMITS, TIGHT, TIGHT._replace(stranger=True)]), st.integers(0, 200))
 @settings(max_examples=400, deadline=None)
-def test_the_twins_agree_on_everything(buffer: bytes, limits: ParseLimits, cut: int) -> None:
+def test_the_versions_agree_on_everything(buffer: bytes, limits: ParseLimits, cut: int) -> None:
     for piece in (buffer, buffer[:-cut]):
         results = [parse(piece, SECRET, limits) for parse in TWINS.values()]
         assert all(result == results[0] for result in results)
@@ -491,7 +491,7 @@ def test_nothing_is_said_otherwise_in_resp3() -> None:
 
 
 @pytest.mark.parametrize("limits", [LIMITS, TIGHT, LIMITS._replace(dialect=3)])
-def test_the_twins_pack_every_command_alike(limits: ParseLimits) -> None:
+def test_the_versions_pack_every_command_alike(limits: ParseLimits) -> None:
     commands = [(name.upper(), *[b"1"] * count) for name, spec in TABLE.items() if spec.op for count in range(6)]
     commands += [(b"set", b"k", b"v", *words) for words in product((b"NX", b"xx", b"px", b"exat", b"5"), repeat=3)]
     for words in commands:

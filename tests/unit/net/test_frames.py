@@ -141,7 +141,7 @@ def read(reader, pieces):
     cuts=st.lists(st.integers(0, 400), max_size=12),
     flips=st.lists(st.tuples(st.integers(0, 200), st.integers(1, 255)), max_size=2),
 )
-def test_both_twins_write_the_same_frames_and_read_any_stream_alike(checksums, cuts, flips):
+def test_both_versions_write_the_same_frames_and_read_any_stream_alike(checksums, cuts, flips):
     frames = [encode_frame(each, checksums) for each in MESSAGES]
     assert frames == [py_encode_frame(each, checksums) for each in MESSAGES]
     stream = bytearray(b"".join(frames))

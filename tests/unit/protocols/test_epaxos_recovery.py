@@ -144,7 +144,7 @@ def test_a_restart_on_the_same_slots_is_impossible() -> None:
     assert cluster.pick(PreAccept)[0].message.id == InstanceId(0, 2, 0)
 
 
-def test_the_window_counts_what_an_earlier_life_left_unexecuted() -> None:
+def test_the_window_counts_what_an_earlier_incarnation_left_unexecuted() -> None:
     cluster = ByHand(3, window=2)
     for i in range(2):
         cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)

@@ -88,7 +88,7 @@ def test_an_expiry_is_void_when_the_session_went_on() -> None:
     assert S not in sessions
 
 
-def test_results_above_the_floor_are_kept_and_no_others() -> None:
+def test_results_above_the_low_watermark_are_kept_and_no_others() -> None:
     sessions = table()
     for number in range(1, 6):
         execute(sessions, number)
@@ -212,7 +212,7 @@ def test_an_opening_writes_the_key_that_commands_read() -> None:
 # ------------------------------------------------------------------------------------------------- the client's part
 
 
-def test_numbers_are_given_out_once_and_the_floor_follows_what_is_done() -> None:
+def test_numbers_are_given_out_once_and_the_low_watermark_follows_what_is_done() -> None:
     numbers = Numbers()
     assert [numbers.take() for _ in range(3)] == [1, 2, 3]
     assert numbers.low_watermark == 0

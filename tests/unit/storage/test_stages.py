@@ -31,7 +31,7 @@ def contents(disk: MemoryDisk) -> dict[bytes, bytes]:
 
 
 @given(seed=st.integers(0, 1 << 32))
-def test_many_lives_of_a_disk_keep_exactly_the_prefix_asked_for(seed: int) -> None:
+def test_many_incarnations_of_a_disk_keep_exactly_the_prefix_asked_for(seed: int) -> None:
     """Some groups are larger than the log, which is written over many times."""
     rng = random.Random(seed)
     disk, before = MemoryDisk(), dict[bytes, bytes]()
@@ -59,7 +59,7 @@ def test_many_lives_of_a_disk_keep_exactly_the_prefix_asked_for(seed: int) -> No
 @given(
     sizes=st.lists(st.sampled_from((0, 1, 70, LARGE_BYTES - 1, LARGE_BYTES, 50_000)), max_size=5), drops=st.booleans()
 )
-def test_both_twins_encode_a_group_alike_and_copy_no_large_value(sizes: list[int], drops: bool) -> None:
+def test_both_versions_encode_a_write_batch_alike_and_copy_no_large_value(sizes: list[int], drops: bool) -> None:
     puts = [(b"k%d" % at, random.Random(at).randbytes(size)) for at, size in enumerate(sizes)]
     written = write_batch(1, puts, [b"gone"] * drops)
     assert write_batch_bytes(written) == py_write_batch_bytes(written)
@@ -84,7 +84,7 @@ def written(log: Wal, data: bytearray, *numbers: int, synced: int = 0, size_byte
     return found
 
 
-def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_ones() -> None:
+def test_the_log_gives_a_write_batch_room_that_no_kept_write_batch_has_and_grows_for_large_ones() -> None:
     rng = random.Random(1)
     log, kept = Wal(7, 64 * PAGE, page_bytes=PAGE), list[Placed]()
     for number in range(1, 3_000):
@@ -103,7 +103,7 @@ def test_the_log_gives_a_group_room_that_no_kept_group_has_and_grows_for_large_o
 
 
 @pytest.mark.parametrize(("pages", "ring_pages"), [(4, 64), (10, 160), (100, 512), (200, 800)])
-def test_the_ring_holds_sixteen_large_groups_or_four_huge_ones(pages, ring_pages):
+def test_the_ring_holds_sixteen_large_write_batches_or_four_huge_ones(pages, ring_pages):
     log = Wal(7, 64 * PAGE, page_bytes=PAGE)
     placed(log, 1, size_bytes=pages * PAGE - 100)
     assert log.size_bytes == ring_pages * PAGE
@@ -111,7 +111,7 @@ def test_the_ring_holds_sixteen_large_groups_or_four_huge_ones(pages, ring_pages
     assert log.size_bytes == ring_pages * PAGE
 
 
-def test_the_log_is_as_small_as_before_once_a_large_group_is_in_the_table() -> None:
+def test_the_log_is_as_small_as_before_once_a_large_write_batch_is_in_the_table() -> None:
     """A larger one would keep more in memory, and have the table take more at once, for as long as the life lasts."""
     log = Wal(7, 64 * PAGE, page_bytes=PAGE)
     placed(log, 1)
@@ -127,7 +127,7 @@ def test_the_log_is_as_small_as_before_once_a_large_group_is_in_the_table() -> N
     assert log.used_bytes == PAGE
 
 
-def test_old_groups_behind_the_tail_are_never_taken_for_new_ones() -> None:
+def test_old_write_batches_behind_the_tail_are_never_taken_for_new_ones() -> None:
     data = bytearray(16 * PAGE)
     written(Wal(3, len(data), page_bytes=PAGE), data, *range(1, 9))
     written(Wal(4, len(data), page_bytes=PAGE), data, *range(1, 4))
@@ -136,7 +136,7 @@ def test_old_groups_behind_the_tail_are_never_taken_for_new_ones() -> None:
 
 
 @pytest.mark.parametrize("behind", [b"\0", b"\xff"])
-def test_a_log_torn_at_any_byte_keeps_the_whole_groups_before_it(behind: bytes) -> None:
+def test_a_log_torn_at_any_byte_keeps_the_whole_write_batches_before_it(behind: bytes) -> None:
     log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
     ends = [each.offset + len(each.data) for each in written(log, data, 1, 2, 3, size_bytes=PAGE)]
     assert ends[-1] == 6 * PAGE
@@ -153,14 +153,16 @@ def test_a_log_torn_at_any_byte_keeps_the_whole_groups_before_it(behind: bytes) 
                 unapplied("log", torn, Position(3, 1), PAGE)
 
 
-def test_any_flipped_bit_of_a_group_that_was_durable_is_missed() -> None:
+def test_any_flipped_bit_of_a_write_batch_that_was_durable_is_missed() -> None:
     log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
     _, second = written(log, data, 1, 2)
     written(log, data, 3, synced=2)
     assert unapplied("log", data, Position(3, 1), PAGE)[1] == 3
     for bit in range(8 * len(second.data)):
         data[second.offset + bit // 8] ^= 1 << bit % 8
-        with pytest.raises(StorageError, match=r"group 2 was on this disk and is damaged.* move the directory aside"):
+        with pytest.raises(
+            StorageError, match=r"write batch 2 was on this disk and is damaged.* move the directory aside"
+        ):
             unapplied("log", data, Position(3, 1), PAGE)
         assert unapplied("log", data, Position(3, 2), PAGE)[1] == 3, "the table has it"
         data[second.offset + bit // 8] ^= 1 << bit % 8

@@ -236,7 +236,7 @@ def test_the_memory_disk_shows_and_reports_nothing_before_a_sync() -> None:
     assert (disk.durable, contents(disk), disk.unsynced) == (4, {b"k": b"v"}, (9,))
 
 
-def test_the_old_life_of_a_crashed_disk_cannot_write() -> None:
+def test_the_old_incarnation_of_a_crashed_disk_cannot_write() -> None:
     disk = MemoryDisk()
     disk.write(write_batch(1, [(b"k", b"v")]))
     restarted = disk.crash(keep=1)
@@ -248,7 +248,7 @@ def test_the_old_life_of_a_crashed_disk_cannot_write() -> None:
 
 
 @pytest.mark.parametrize("keep", [-1, 2])
-def test_a_crash_cannot_keep_groups_that_are_not_there(keep: int) -> None:
+def test_a_crash_cannot_keep_write_batches_that_are_not_there(keep: int) -> None:
     disk = MemoryDisk()
     disk.write(write_batch(1))
     with pytest.raises(ValueError, match="cannot keep"):

@@ -168,14 +168,14 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
     store.close()
 
 
-def test_a_durable_group_that_the_disk_damaged_is_missed(tmp_path: Path) -> None:
+def test_a_durable_write_batch_that_the_disk_damaged_is_missed(tmp_path: Path) -> None:
     store, _ = written(tmp_path / "a", 9)
     copy = crashed(tmp_path / "a", store, tmp_path / "b")
     store.close()
     data = bytearray((copy / "log").read_bytes())
     data[data.index(b"005") + 20] ^= 1
     (copy / "log").write_bytes(data)
-    with pytest.raises(StorageError, match=r"group 5 was on this disk and is damaged.* move the directory aside"):
+    with pytest.raises(StorageError, match=r"write batch 5 was on this disk and is damaged.* move the directory aside"):
         WalStore.open(copy)
 
 
@@ -329,7 +329,7 @@ def test_a_store_that_is_closed_on_a_full_disk_keeps_what_was_durable(tmp_path: 
     store.close()
 
 
-def test_the_room_of_a_large_group_is_given_back_at_the_next_start(tmp_path: Path) -> None:
+def test_the_room_of_a_large_write_batch_is_given_back_at_the_next_start(tmp_path: Path) -> None:
     for value_bytes in (1 << 23, 1):
         store = WalStore.open(tmp_path)
         store.write(write_batch(1, [(b"i", bytes(value_bytes))]))
@@ -359,7 +359,7 @@ while True:
 
 @pytest.mark.parametrize("reports", [1, 20, 60])
 @pytest.mark.parametrize("pure", ["", "1"], ids=["compiled", "pure"])
-def test_a_killed_process_leaves_a_prefix_of_whole_groups_with_all_it_acknowledged(
+def test_a_killed_process_leaves_a_prefix_of_whole_write_batches_with_all_it_acknowledged(
     tmp_path: Path, reports: int, pure: str
 ) -> None:
     path = tmp_path / "records"

@@ -1,4 +1,4 @@
-"""All decisions of an id are equal, in every life of every replica (I7, I12, I16)."""
+"""All decisions of an id are equal, in every incarnation of every replica (I7, I12, I16)."""
 
 from __future__ import annotations
 

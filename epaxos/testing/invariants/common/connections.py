@@ -1,4 +1,4 @@
-"""The commands of one stream on one key take effect in the order of their submission, reads included."""
+"""The commands of one connection on one key take effect in the order of their submission, reads included."""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ from epaxos.testing.invariants.base import Invariant
 
 
 class BehindTheLog(Invariant):
-    """Look for the apply mark that a commit rests on. No power cut has to show that it was missing."""
+    """Look for the applied record that a commit rests on. No power cut has to show that it was missing."""
 
     name = "behind_the_log"
-    reason = "The numbers of groups that a power cut takes from the log are given again, to other commands."
+    reason = "The numbers of SCCs that a power cut takes from the log are given again, to other commands."
     inside = True
 
     def committed(self, incarnation: Incarnation, sccs: int) -> None:
@@ -22,4 +22,4 @@ class BehindTheLog(Invariant):
         disk = disks[incarnation.replica]
         head = Snapshots(disk, 1).head
         if (head is None or head.positions[-1].sccs < sccs) and not any(disk.scan(scc_key(APPLIED, sccs), APPLIED_END)):
-            raise self.no(f"the database of {incarnation} has {sccs} groups, and its log has synced fewer")
+            raise self.no(f"the database of {incarnation} has {sccs} SCCs, and its log has synced fewer")

@@ -84,7 +84,7 @@ class FitQuorum(Invariant):
 
 
 class UnderTheLowWatermark(Invariant):
-    """Every batch that executes before the SCC of a checkpoint is under its floor (`marks.executed_at`)."""
+    """Every batch that executes before the SCC of a checkpoint is under its low watermark (`position.executed_at`)."""
 
     name = "under_the_floor"
     reason = "A voter that continues from a learner's snapshot would execute any other batch a second time."
@@ -112,7 +112,8 @@ class UnderTheLowWatermark(Invariant):
                 for earlier in self._since.pop(incarnation, ()):
                     if earlier in self._batches and not covers(low_watermark, earlier):
                         raise self.no(
-                            f"{incarnation} executes {earlier} before checkpoint {id_} with the floor {low_watermark}"
+                            f"{incarnation} executes {earlier} before checkpoint {id_} "
+                            f"with the low watermark {low_watermark}"
                         )
                 break
         self._since[incarnation] += scc

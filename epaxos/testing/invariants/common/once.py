@@ -1,4 +1,4 @@
-"""A batch takes effect at most once in a life, and a rejected command never (I13, I15)."""
+"""A batch takes effect at most once in an incarnation, and a rejected command never (I13, I15)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that conflict execute in the same order in every life of every replica (I13)."""
+"""Commands that conflict execute in the same order in every incarnation of every replica (I13)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class EqualOrder(Invariant):
         self._writes: dict[bytes, list[Ref]] = defaultdict(list)
         self._reads: dict[tuple[bytes, Ref], tuple[int, Incarnation]] = {}
         self._done: dict[Incarnation, dict[bytes, int]] = defaultdict(lambda: defaultdict(int))
-        """The number of writes of each key that a life has executed."""
+        """The number of writes of each key that an incarnation has executed."""
 
     def replaced(self, incarnation: Incarnation) -> None:
         self._done.pop(incarnation, None)

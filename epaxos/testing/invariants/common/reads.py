@@ -1,4 +1,4 @@
-"""A read that is not logged still has its place: after what any replica has applied, and within its stream."""
+"""A read that is not logged still has its place: after what any replica has applied, and within its connection."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from epaxos.testing.invariants.base import Invariant
 
 
 class Window(Invariant):
-    """Of the ids that it sent in any life, at most `record.window` have not executed there."""
+    """Of the ids that it sent in any incarnation, at most `record.window` have not executed there."""
 
     name = "window"
     reason = "Only so is every closure finite: otherwise a command may wait for ever for those that come after it."

@@ -1,4 +1,5 @@
-"""A term has one leader at most, and it leads in the life in which it was elected (Figure 3.2: Election Safety)."""
+"""A term has one leader at most, and it leads in the incarnation in which it was elected (Figure 3.2: Election
+Safety)."""
 
 from __future__ import annotations
 

@@ -25,9 +25,9 @@ class OwnTerm(Invariant):
         super().__init__(record)
         self._leads: dict[Incarnation, int] = {}
         self._logs: dict[Incarnation, dict[int, int]] = defaultdict(dict)
-        """For each life, the terms of the entries that it sent while it led."""
+        """For each incarnation, the terms of the entries that it sent while it led."""
         self._first: dict[int, tuple[Incarnation, int]] = {}
-        """index -> (life that decided it first, the term that it led then)."""
+        """index -> (incarnation that decided it first, the term that it led then)."""
 
     def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         if isinstance(order, int) and incarnation in self._leads:
