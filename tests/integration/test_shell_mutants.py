@@ -71,8 +71,8 @@ MUTANTS = {
     "a-backup-without-a-barrier": (
         "backup lagging_replica",
         "backup.export",
-        "self._put(BeginBackup(",
-        "(lambda *_: export.pinned(self._engine._backups.choose()))((",
+        "self._put(MeasureAge() if is_stale else barrier)",
+        "export.pinned(self._engine._backups.choose())",
     ),
     "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[end, stop]", "[stop]"),
     "session-numbers-start-over": ("restore m10", "backup.restore", " base=base,", ""),

@@ -30,7 +30,7 @@ _ROWS: Final = (
         "m02-two-changes",
         "the-loser-again",
         "a Stop that lost is proposed in the next epoch",
-        ("epaxos.engine.reconfiguration", "        self._admission.queue.reject(_lost(), is_stop)\n", ""),
+        ("epaxos.engine.reconfiguration", "is_stop(packed) or is_revocation(packed)", "is_revocation(packed)"),
     ),
     (
         "m03-entered-early",
