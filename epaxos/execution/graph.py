@@ -4,9 +4,9 @@
 with it. It waits for every id under D of which nothing is known, and skips those that do not conflict. A decided NOP
 has no edges and gives none: it executes at once.
 
-**Order.** Tarjan's algorithm runs on the decided ids. A component is an SCC, its ids in the order of `InstanceId`. An
-executed set is closed under dependencies, so a component never changes once it may execute. The order of conflicting
-ids depends on the decisions alone.
+**Order.** Tarjan's algorithm runs on the decided ids. A component executes as a unit, its ids in the order of
+`InstanceId`. An executed set is closed under dependencies, so a component never changes once it may execute. The order
+of conflicting ids depends on the decisions alone.
 
 **Waiting.** Nothing polls. A walk that meets a missing id is abandoned. All ids on Tarjan's stack reach it, so they are
 parked in one *wait list* (`key_index.py`), which one event wakes. A walk that meets a parked id parks in the same wait

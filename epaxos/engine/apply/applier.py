@@ -338,7 +338,7 @@ class Applier:
                 yield scc, self.commands
         if self._database is not None:
             if self._committed > self.sccs:
-                raise damaged(f"the state machine's database has {self._committed} groups, the log {self.sccs}")
+                raise damaged(f"the state machine's database has {self._committed} SCCs, the log {self.sccs}")
             self._results, self._results_bytes = [], 0
             self._recall_results()
             self._commit(self._database)

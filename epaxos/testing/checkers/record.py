@@ -48,7 +48,7 @@ def as_violation(where: Callable[[], str] = lambda: "") -> Iterator[None]:
 
 
 class Incarnation(NamedTuple):
-    """One life of one replica, from a start to the crash that ends it."""
+    """One incarnation of one replica, from a start to the crash that ends it."""
 
     replica: ReplicaId
     number: int
@@ -127,7 +127,7 @@ class Call:
 
     number: int
     incarnation: Incarnation
-    """The life of the replica that it was submitted to."""
+    """The incarnation of the replica that it was submitted to."""
     connection_id: int
     form: Form
     invoked: int
@@ -211,7 +211,7 @@ class Replica(Interface):
 
     @property
     def protocol(self) -> Protocol:
-        """The protocol of the present or last life."""
+        """The protocol of the present or last incarnation."""
 
 
 @dataclass(slots=True)
@@ -281,7 +281,7 @@ class Record:
                 yield touch
 
     def newest(self) -> dict[ReplicaId, list[Applied]]:
-        """Return the log of the last life of each replica."""
+        """Return the log of the last incarnation of each replica."""
         last: dict[ReplicaId, Incarnation] = {}
         for incarnation in self.logs:
             last[incarnation.replica] = max(incarnation, last.get(incarnation.replica, incarnation))

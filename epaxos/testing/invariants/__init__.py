@@ -133,7 +133,7 @@ OF_ANY_MACHINE: tuple[type[Invariant], ...] = tuple(kind for kind in ALL if kind
 
 Hook = Callable[..., None]
 _PROTOCOL_HOOKS = ("began", "decided", "executed", "resumed", "sent", "leads", "holds")
-"""An invariant with one of these judges one epoch, and the replica of its lives is a lane."""
+"""An invariant with one of these judges one epoch, and the replica of its incarnations is a lane."""
 
 
 def _applies(kind: type[Invariant], spec: ProtocolSpec | None) -> bool:

@@ -1,6 +1,6 @@
 """Mutants: bugs that were really made, put back into the code. The simulator must find each.
 
-`epaxos mutants` hunts them. Each dies by what a run looks like from outside (agreement, order, linearizability,
+`epaxos mutants` runs them. Each dies by what a run looks like from outside (agreement, order, linearizability,
 durability, liveness, a replica that stops), not by an invariant of the protocol's inside, which may stand right beside
 the bug. A few show outside too rarely, and the registry names them.
 

@@ -15,11 +15,11 @@ class Mutant:
     edits: tuple[tuple[str, str, str], ...]
     """(module, the text that stands there exactly once, its replacement)."""
     pure: bool = False
-    """True if the edit is in a pure twin, so the compiled one must not be used."""
+    """True if the edit is in a pure-Python fallback, so the compiled one must not be used."""
     where: Literal["seeds", "walks"] = "seeds"
-    """How it is hunted: in seeds of whole engines, or in random walks of the model."""
+    """The place of its mutation run: in seeds of whole engines, or in random walks of the model."""
     profile: str | None = None
-    """The temper of its walks, if a mix of all tempers would take too long."""
+    """The profile of its walks, if a mix of all profiles would take too long."""
     inside: bool = False
     """True if it dies by an invariant of the protocol's inside (`Invariant.inside`). What it leads to outside is too
     rare."""
@@ -32,7 +32,7 @@ class Mutant:
     load: str = "keys"
     """The load of its seeds, as in `epaxos sim --load`."""
     needs: tuple[str, ...] = ()
-    """The kinds of faults without which it cannot show. Its hunt skips the seeds that lack one."""
+    """The kinds of faults without which it cannot show. Its mutation run skips the seeds that lack one."""
 
 
 def of_leader(

@@ -452,7 +452,7 @@ class World(SimCluster):
         return peers[: between(doom.rng, 0, len(peers) - 1)]
 
     def _fall_silent(self, node: Node, incarnation: Incarnation, lasts_us: int) -> None:
-        """End the turn and the life of the replica, unless another one died at this very moment."""
+        """End the turn and the incarnation of the replica, unless another one died at this very moment."""
         self._silenced = None
         if not self._healed and node.up and node.incarnation == incarnation:
             self._crash_one([node], lasts_us)

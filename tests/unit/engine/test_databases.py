@@ -69,7 +69,7 @@ def test_a_log_that_ends_before_the_database_is_refused() -> None:
     decide(old, 1, 2, 3)
     old.turn(at_us=5_000)
     old.synced()
-    with pytest.raises(StorageError, match="database has 4 groups, the log 3"):
+    with pytest.raises(StorageError, match="database has 4 SCCs, the log 3"):
         restarted(old, Kept(4))
 
 

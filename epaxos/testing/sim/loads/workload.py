@@ -1,6 +1,6 @@
 """The clients of a run: which commands they submit when, and the outcomes.
 
-Each replica has a few streams (connections) with several commands in flight. There are few keys, some of them hot, so
+Each replica has a few connections with several commands in flight. There are few keys, some of them hot, so
 that commands conflict. Values are unique, so a result shows which command it saw. Every command has its own bytes, by
 which it is found in the logs: a reader carries its number as a payload that the machine ignores.
 """
@@ -323,10 +323,10 @@ class Clients:
         """Before the run, limit the number of commands. The others stay as they were."""
         self.left = self.total = min(self.total, commands)
 
-    # -- the streams
+    # -- the connections
 
     def arrive(self, node: Node) -> None:
-        """Connect clients to a replica that starts a life."""
+        """Connect clients to a replica that starts an incarnation."""
         self._connections[node.incarnation] = [
             Connection(self, node, self.new_connection_id()) for _ in range(self._streams_each)
         ]
@@ -337,7 +337,7 @@ class Clients:
         return self._numbers
 
     def lose(self, incarnation: Incarnation) -> None:
-        """Report a life that is over to its clients."""
+        """Report an incarnation that is over to its clients."""
         for connection in self._connections.pop(incarnation, ()):
             connection.lost()
         for asker in self._visitors.pop(incarnation, ()):
@@ -357,7 +357,7 @@ class Clients:
             self._visitors.setdefault(node.incarnation, []).append(asker)
 
     def survey(self, node: Node, deadline_us: int) -> None:
-        """Read everything at this replica, on a stream of its own."""
+        """Read everything at this replica, on a connection of its own."""
         self.ask(node, self.new_connection_id(), None, [self.commands.survey()], deadline_us)
 
     # -- the calls
@@ -408,7 +408,8 @@ class Clients:
             and node.incarnation == asker.calls[0].incarnation
             and any(c.outcome is Outcome.OPEN for c in asker.calls)
         ):
-            only = 1 if len(asker.calls) > 1 and asker.calls[0].number % 3 else None  # as a task leaves its pool
+            # A cancelled task leaves its coalesced submission in this way.
+            only = 1 if len(asker.calls) > 1 and asker.calls[0].number % 3 else None
             node.put(Cancel(asker, only))
             asker.lose(only)
 
