@@ -46,7 +46,7 @@ class Method:
         self.signature = inspect.Signature(parameters)
         hints = hints_of(function)
         self._classes = {
-            each.name: (object,) if each.kind.name.startswith("VAR") else _classes(hints.get(each.name, object))
+            each.name: (object,) if each.kind.name.startswith("VAR") else classes_of(hints.get(each.name, object))
             for each in parameters
         }
         is_plain = all(each.kind <= each.POSITIONAL_OR_KEYWORD for each in parameters)
@@ -133,11 +133,11 @@ def hints_of(owner: object) -> dict[str, Any]:
     return {}
 
 
-def _classes(hint: Any) -> tuple[type, ...]:
+def classes_of(hint: Any) -> tuple[type, ...]:
     """Return the classes that an annotation allows. The items of a collection are not looked at."""
     origin = typing.get_origin(hint) or hint
     if origin in (typing.Union, types.UnionType):
-        return tuple(each for option in typing.get_args(hint) for each in _classes(option))
+        return tuple(each for option in typing.get_args(hint) for each in classes_of(option))
     with suppress(TypeError):
         isinstance(None, origin)  # raises for Any, Literal, TypedDict and the like
         return (float, int) if origin is float else (origin,)

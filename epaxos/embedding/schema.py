@@ -13,7 +13,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from epaxos.embedding.encoding.forms import is_record, name_of
-from epaxos.embedding.method import Method, hints_of
+from epaxos.embedding.method import Method, classes_of, hints_of
 from epaxos.embedding.replicated import Replicated, access_of, options_of
 from epaxos.embedding.values import Codec
 
@@ -37,6 +37,14 @@ class Schema:
             _check_options(cls, attributes, types)
         stored_as = {new: old for each in reversed(options) for new, old in each.stored_as.items() if new in types}
         self.codec = Codec(records, converters, stored_as)
+        self.annotations = {
+            f"{form.name}.{field.name}": classes_of(hints[field.attribute])
+            for kind, form in self.codec.forms.items()
+            if form.fields and (hints := hints_of(kind))
+            for field in form.fields
+            if field.attribute in hints
+        }
+        """The classes that the annotation of each field allows, by a stored name such as `Job.due`."""
         self.methods = {
             (dotted := f"{path}.{name}" if path else name): Method(
                 dotted, _stored_prefix(objects, path) + name, function, access, self.codec

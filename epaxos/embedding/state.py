@@ -1,8 +1,8 @@
 """The state of a replicated object, and its snapshots.
 
-The first chunk of a snapshot is `[format, [description, …], extra]`. There is a description (`migration.Description`)
-of the object and of each replicated object among its attributes. One chunk follows for each attribute that they list.
-Below cluster version 4 a snapshot has only a chunk `[name, value]` for each attribute.
+The first chunk of a snapshot is `[format, [description, …], annotations of fields, extra]`. There is a description
+(`migration.Description`) of the object and of each replicated object among its attributes. One chunk follows for each
+attribute that they list. Below cluster version 4 a snapshot has only a chunk `[name, value]` for each attribute.
 
 Replicas compare the digests of their snapshots only if their classes have the same *layout*: the same attributes,
 fields and migrations. So the rolling deploy of a changed class raises no false alarm.
@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import cbor2
 
 from epaxos import cbor
+from epaxos.embedding.encoding.encoder import PyEncoder
 from epaxos.embedding.migration import Description, Loader, attribute_of, type_name
 from epaxos.embedding.replicated import Replicated, options_of
 from epaxos.embedding.schema import schema_of
@@ -26,6 +27,8 @@ from epaxos.errors import MachineError
 from epaxos.machines.interface import LAYOUTS, FrozenChunks
 
 T = TypeVar("T", bound=Replicated)
+_Encoded = dict[str, dict[str, tuple[bytes, int]]]
+"""The encoding and the digest of each attribute, by the path of its part and its stored name."""
 
 _PAIR: Final = b"\x82"
 """The head of a CBOR array of two items."""
@@ -69,6 +72,9 @@ class ObjectState(Generic[T]):
         self.name = self.object.machine_name or type(self.object).__name__
         self.is_legacy = True
         """True until a write of cluster version 4 is applied. Snapshots have the format of 0.2.0 until then."""
+        self._annotations = {
+            name: sorted(each.__name__ for each in to) for name, to in self._schema.annotations.items()
+        }
         parts = self._parts(self.object)
         self._initial = {
             path: {name: (type_name(self._codec, parts[path].values[name]), each[name][1]) for name in each}
@@ -113,10 +119,11 @@ class ObjectState(Generic[T]):
 
     # -- saving
 
-    def _encode(self, parts: dict[str, _Part]) -> dict[str, dict[str, tuple[bytes, int]]]:
-        """Return the encoding and the digest of each attribute of each part. Raises TypeError and UnknownType."""
-        encoded = self._codec.encoder.encode_shared(each for part in parts.values() for each in part.values.values())
-        found: dict[str, dict[str, tuple[bytes, int]]] = {path: {} for path in parts}
+    def _encode(self, parts: dict[str, _Part], encoder: PyEncoder | None = None) -> _Encoded:
+        """Encode all attributes. Raises TypeError and UnknownType."""
+        values = (each for part in parts.values() for each in part.values.values())
+        encoded = (encoder or self._codec.encoder).encode_shared(values)
+        found: _Encoded = {path: {} for path in parts}
         for path, part in parts.items():
             for name in part.values:
                 try:
@@ -136,7 +143,7 @@ class ObjectState(Generic[T]):
             return FrozenChunks(list(self._legacy_chunks(parts[""])))
         encoded = self._encode(parts)
         descriptions = [self._describe(path, parts, encoded[path])._asdict() for path in parts]
-        chunks = [self._codec.dumps([VALUES_SINCE, descriptions, extra])]
+        chunks = [self._codec.dumps([VALUES_SINCE, descriptions, self._annotations, extra])]
         chunks += [data for each in encoded.values() for data, _ in each.values()]
         digests = cbor.dumps([sorted(_digests(encoded).items()), self._codec.digest(extra)])
         return FrozenObject(chunks, hashlib.blake2b(digests, digest_size=16).digest(), self._layout)
@@ -174,7 +181,7 @@ class ObjectState(Generic[T]):
         """
         new, chunks = self._new(), iter(chunks)
         loader = Loader(self._schema, {path: part.instance for path, part in self._parts(new).items()})
-        first, extra = next(chunks, b""), None
+        first, annotations, extra = next(chunks, b""), {}, None
         is_legacy = first[:1] in (b"", _PAIR)
         try:
             if is_legacy:
@@ -183,10 +190,12 @@ class ObjectState(Generic[T]):
                 version, *header = self._codec.loads(first)
                 if version != VALUES_SINCE:
                     raise MachineError(f"the snapshot of {self.name} is from a later release of epaxos: run that one")
-                descriptions, extra = header
+                descriptions, annotations, extra = header
                 loader.load([Description(**each) for each in descriptions], map(cbor2.loads, chunks))
-            if loader.needs_check:
-                self._encode(self._parts(new))
+            changed = [name for name, classes in self._annotations.items() if annotations.get(name, classes) != classes]
+            if changed or loader.needs_check:
+                allowed = {name: self._schema.annotations[name] for name in changed}
+                self._encode(self._parts(new), self._codec.checker(allowed))
         except (UnknownType, TypeError) as error:
             raise MachineError(
                 f"the snapshot does not fit the class {type(new).__name__}: {error}. Nothing is lost: start the class "
@@ -196,7 +205,7 @@ class ObjectState(Generic[T]):
         return extra
 
 
-def _digests(encoded: dict[str, dict[str, tuple[bytes, int]]]) -> dict[str, int]:
+def _digests(encoded: _Encoded) -> dict[str, int]:
     return {f"{path}.{name}"[1:]: digest for path, each in encoded.items() for name, (_, digest) in each.items()}
 
 

@@ -100,6 +100,22 @@ class Codec:
         """Return a decoder for the values of one snapshot."""
         return Decoder(self._named, self.dumps, is_exact=is_exact)
 
+    def checker(self, allowed: Mapping[str, tuple[type, ...]]) -> PyEncoder:
+        """Return an encoder that raises UnknownType for a field, such as `Job.due`, whose class is not `allowed`."""
+
+        def checking(kind: type, form: Form) -> Form:
+            def items(value: Any) -> Iterable[Any]:
+                for field in form.fields:
+                    item, classes = getattr(value, field.attribute), allowed.get(f"{form.name}.{field.name}", (object,))
+                    if not isinstance(item, classes):
+                        wanted, found = " or ".join(each.__name__ for each in classes), type(item).__name__
+                        raise UnknownType(f"{kind.__name__}.{field.attribute} is {wanted}, and {found} in the snapshot")
+                return form.items(value)
+
+            return form._replace(items=items, fields=()) if form.fields else form
+
+        return Encoder({kind: checking(kind, form) for kind, form in self.forms.items()}, _refusal)
+
     def stored_names(self, member: enum.Enum) -> list[str]:
         """Return the names under which an enum member is stored. A flag has one for each bit."""
         form = self.forms.get(type(member))

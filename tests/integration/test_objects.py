@@ -12,7 +12,7 @@ import epaxos
 from epaxos.observe.health import defects
 from epaxos.runtime.clock import wall_us
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.support.cluster import History, place, set_world
+from tests.support.cluster import History, place, set_world, small
 
 pytestmark = pytest.mark.trio
 NAMES = ("CA", "VA", "IR")
@@ -44,6 +44,10 @@ class Sites:
             finish.set()
             await ended.wait()
 
+    @property
+    def running(self):
+        return list(self._blocks)
+
     def status(self, name):
         return epaxos.replica_of(self.at[name]).status()
 
@@ -51,9 +55,9 @@ class Sites:
 @pytest.fixture
 def world(cluster_text):
     @asynccontextmanager
-    async def opened(n=3):
+    async def opened(n=3, configure=epaxos.Config.parse):
         async with AsyncExitStack() as stack:
-            cluster = await stack.enter_async_context(open_cluster(epaxos.Config.parse(cluster_text(n)), History))
+            cluster = await stack.enter_async_context(open_cluster(configure(cluster_text(n)), History))
             set_world(cluster)
             nursery = await stack.enter_async_context(trio.open_nursery())
             with trio.fail_after(600):
@@ -243,3 +247,84 @@ async def test_a_stale_read_needs_no_quorum(autojump_clock, world):
         assert await epaxos.stale(bank).balance("ann") == 7
         with pytest.raises(epaxos.Rejected):
             await bank.balance("ann")
+
+
+def to_cents(state):
+    state["cents"] = {account: 100 * amount for account, amount in state.pop("balances").items()}
+
+
+class CentsBank(Bank, migrations=[to_cents]):
+    def __init__(self):
+        self.cents = {}
+
+    @epaxos.writes("account")
+    def add(self, account, amount):
+        self.cents[account] = self.cents.get(account, 0) + 100 * amount
+        return self.balance(account)
+
+    @epaxos.reads("account")
+    def balance(self, account):
+        return self.cents.get(account, 0) // 100
+
+
+class LargerBank(Bank):
+    def __init__(self):
+        self.balances, self.closed = {}, set()
+
+
+async def add_and_compare(sites):
+    """Make a call at each replica that runs, and have them compare their states. Return the balance."""
+    for name in sites.running:
+        balance = await sites.at[name].add("ann", 1)
+    await epaxos.replica_of(sites.at[name]).snapshot(fresh=True)
+    await trio.sleep(1)
+    return balance
+
+
+@pytest.mark.parametrize("new", [CentsBank, LargerBank])
+async def test_a_changed_class_is_deployed_without_an_alarm_and_fetches_from_the_old(autojump_clock, world, new):
+    async with world(configure=small) as sites:
+        await sites.start(Bank)
+        await trio.sleep(1)
+        expected = await add_and_compare(sites)
+        for name in NAMES:
+            await sites.stop(name)
+            for _ in range(3):
+                expected += 2
+                assert await add_and_compare(sites) == expected
+            await sites.start(new, name)
+            expected += 3
+            assert await add_and_compare(sites) == expected
+            assert "state_fetched" in sites.events[name].getvalue()
+            assert [sites.status(each)["checkpoints"]["differs_from"] for each in NAMES] == [[]] * 3
+
+
+async def test_the_new_replicas_find_a_migration_that_changes_the_meaning(autojump_clock, world):
+    class Careless(CentsBank, migrations=[lambda state: state.update(cents=state.pop("balances"))]):
+        pass
+
+    async with world() as sites:
+        await sites.start(Bank)
+        await trio.sleep(1)
+        for name in "CA", "VA":
+            await add_and_compare(sites)
+            await sites.stop(name)
+            await sites.start(Careless, name)
+        await add_and_compare(sites)
+        assert [sites.status(name)["checkpoints"]["differs_from"] for name in NAMES] == [["VA"], ["CA"], []]
+
+
+async def test_a_class_that_cannot_read_the_data_does_not_start_and_loses_nothing(autojump_clock, world):
+    class Failing(CentsBank, migrations=[to_cents, to_cents]):
+        pass
+
+    async with world(1) as sites:
+        await sites.start(CentsBank)
+        await add_and_compare(sites)
+        await sites.at["CA"].add("ann", 1)
+        await sites.stop("CA")
+        for cls, text in (Bank, "has had migration 1 of Bank"), (Failing, "migration 2 of Failing, to_cents, raised"):
+            with pytest.raises(epaxos.MachineError, match=text):
+                async with epaxos.replicate(cls, **place(sites.cluster, "CA"), admin=False):
+                    pass
+        assert await (await sites.start(CentsBank)).balance("ann") == 2

@@ -2,6 +2,7 @@
 
 import enum
 import functools
+import re
 import threading
 from dataclasses import field, make_dataclass
 
@@ -92,6 +93,23 @@ def test_an_attribute_of_another_type_is_refused():
     with pytest.raises(epaxos.MachineError, match=r"App\.balances is a list, and a dict in the snapshot"):
         loaded(release(balances=list), frozen(OLD, balances={"ann": 1}))
     assert loaded(OLD, frozen(OLD, balances=[1])) == {"balances": [1]}, "a method may assign another type"
+
+
+def test_a_field_whose_annotation_has_changed_must_fit_it():
+    def rows(hint, **options):
+        row = make_dataclass("Row", [("due", hint), ("sloppy", int)])
+        return row, release(row, rows=list, options=options)
+
+    def to_numbers(state):
+        for each in state["rows"]:
+            each.due = int(each.due)
+
+    row, old = rows(str)
+    snapshot = frozen(old, rows=[row("5", None)])
+    with pytest.raises(epaxos.MachineError, match=r"App\.rows: Row\.due is int, and str in the snapshot"):
+        loaded(rows(int)[1], snapshot)
+    assert loaded(rows(int | str)[1], snapshot)["rows"][0].due == "5"
+    assert loaded(rows(int, migrations=[to_numbers])[1], snapshot)["rows"][0].due == 5
 
 
 @BOTH_FORMATS
@@ -304,6 +322,18 @@ def test_the_kit_passes_a_sound_upgrade():
 def test_the_kit_finds_a_faulty_upgrade(base, body, options, text):
     with pytest.raises(MachineFault, match=text):
         check_upgrade(Euros, type("New", (base,), body, **options), use_bank, count=20)
+
+
+def test_the_examples_of_the_manual_work(repository):
+    names = {"epaxos": epaxos, "__name__": "manual"}
+
+    def blocks(page):
+        return re.findall(r"(?s)```python\n(.*?)```", (repository / "docs" / page).read_text(encoding="utf-8"))
+
+    for block in blocks("how-to/replicate-an-object.md")[:1] + blocks("how-to/change-a-class.md"):
+        exec(block, names)
+    exec(*blocks("reference/values.md"), names)
+    check_replicated(names["make"], lambda files, rng: files.add(names["PurePosixPath"](rng.choice("ab"))), count=3)
 
 
 @pytest.mark.parametrize("keys", [(), ("job",)])
