@@ -21,14 +21,14 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from epaxos._version import VERSION
-from epaxos.command import HEADER, Batch
+from epaxos.command import HEADER, Batch, is_revocation
 from epaxos.engine.epochs.configuration import Configuration, is_stop
 from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.engine.snapshot.store import Head
@@ -108,6 +108,8 @@ class Manifest:
     next_id: int
     base: int
     token_base: int
+    local_reads: list[str] = field(default_factory=list)
+    """The prefixes of the lease table. A restore begins without them, since their holders are gone."""
     snapshot: dict[str, Any] | None
 
     @classmethod
@@ -118,6 +120,8 @@ class Manifest:
             names = "parts", "size_bytes", "digest", "commands", "checksum", "version", "number"
             snapshot = {name: getattr(head, name) for name in names} | {"newest_ms": head.positions[-1].newest_ms}
         kept = {name: getattr(configuration, name) for name in ("epoch", "protocol", "next_id", "base", "token_base")}
+        rows = () if configuration.leases is None else configuration.leases.prefixes
+        kept["local_reads"] = [row.prefix.decode(errors="backslashreplace") for row in rows]
         return cls(voters=list(configuration.names), snapshot=snapshot, **kept, **rest)
 
     @property
@@ -177,9 +181,9 @@ def _record(kind: int, body: bytes) -> bytes:
 
 
 def belongs(batch: Batch) -> bool:
-    """True if a backup keeps the batch. Of Barriers it keeps those that end sessions."""
+    """True if a backup keeps the batch. Of Barriers it keeps those that end sessions, and no revocation."""
     if not batch.is_barrier:
-        return True
+        return not is_revocation(batch.data, HEADER.size)
     return bool(batch.barrier_payload) and not is_checkpoint(batch) and not is_stop(batch.data, HEADER.size)
 
 

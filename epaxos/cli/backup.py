@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -196,6 +197,10 @@ def restore(
     if has_comments(config_path):
         console.warn(f"the comments of {config_path} are not copied")
     _warn(name_of(source), found["backup"], console)
+    if prefixes := found["backup"]["local_reads"]:
+        console.warn(
+            f"the new cluster has no local reads. For them, run `epaxos local-reads add {shlex.join(prefixes)}`"
+        )
     if found["skipped"]:
         console.warn(
             f"commands skipped: {found['skipped']}. Clients may have seen their effect before a replica crashed"

@@ -18,9 +18,12 @@ from epaxos.backup.recover import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import Epoch
+from epaxos.engine.epochs.lease_table import LEASE_MAX_US, SHUTDOWN, LeasedPrefix, LeaseTable
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
+from epaxos.engine.leases.revocations import Revocation
 from epaxos.engine.snapshot.store import CONDITION, part_key
 from epaxos.engine.snapshot.verdicts import VERDICTS
+from epaxos.engine.submission import Change
 from epaxos.kv.machine import Kv
 from epaxos.messages import Kept
 from epaxos.protocols.epaxos.messages import PreAccept
@@ -29,7 +32,7 @@ from epaxos.storage.identity import Owner, PeerRecord
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.volume import DirectoryVolume
-from epaxos.testing.byhand import LETTERS, ByHand, Waiter, append, set_
+from epaxos.testing.byhand import FOREVER_US, LETTERS, ByHand, Waiter, append, set_
 
 # ------------------------------------------------------------------------------------------------------------ snapshots
 
@@ -181,6 +184,20 @@ def test_a_write_that_one_voter_of_a_quorum_has_only_voted_for_is_recovered() ->
     assert waiter.replies
     assert fields(recovered(stopped(cluster), "CB"), "state quorum") == ["sound", True]
     assert fields(recovered(cluster, "C"), "state complete") == ["behind", False]
+
+
+def test_no_write_waits_for_a_lost_leaseholder() -> None:
+    cluster, leases = ByHand(3), LeaseTable((LeasedPrefix(b"k"),), LEASE_MAX_US)
+    cluster.turn(0, Change(Waiter(), cluster.founding.successor()._replace(leases=leases), FOREVER_US, is_forced=True))
+    cluster.heal(500_000)
+    cluster.submit_packed(0, Revocation(1, SHUTDOWN).packed(0), Waiter())
+    cluster.heal(500_000)
+    cluster.crash(2)
+    waiter = cluster.submit(0, append("k", "x"))
+    cluster.heal(500_000)
+    assert not waiter.replies and cluster.sites[0].engine.local_reads.status()["waiting_writes"] == 1
+    report = recovered(stopped(cluster), "A")
+    assert (report["commands"]["decided"], report["commands"]["applied"], report["local_reads"]) == (1, 0, ["k"])
 
 
 def test_a_flexible_commit_quorum_may_miss_half_of_the_voters() -> None:

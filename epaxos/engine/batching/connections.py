@@ -17,6 +17,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from itertools import chain
 
 from epaxos.command import HEADER
 from epaxos.engine.batching.slices import READS, CommandSlice, ProposedBatch
@@ -88,8 +89,8 @@ class Connections(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
 
     def has_earlier(self, slice_: CommandSlice) -> bool:
         """True if an earlier command of this connection waits or is in flight, whatever its keys."""
-        firsts = [slices[0] for slices in self.get(slice_.connection_id, {}).values()]
-        return any(each.precedes(slice_) for each in (*firsts, *self._queued.get(slice_.connection_id, ())))
+        firsts = (slices[0] for slices in self.get(slice_.connection_id, {}).values())
+        return any(each.precedes(slice_) for each in chain(firsts, self._queued.get(slice_.connection_id, ())))
 
 
 def overlaps(packed_parts: Iterable[bytes], packed: bytes) -> bool:

@@ -1,0 +1,375 @@
+"""Read leases in virtual time: which reads are local, what writes pay, and how holders are revoked and return.
+
+`test_lease_safety.py` has the scenarios of the safety rules.
+"""
+
+from __future__ import annotations
+
+from statistics import median
+
+import pytest
+
+from epaxos.bench.harness.virtual import SECRET
+from epaxos.command import READ, WHOLE, Entry
+from epaxos.engine.epochs.lease_table import LeasedPrefix
+from epaxos.engine.submission import DEFAULT_LIMITS, Change, GiveUpLeases, Limits, SubmitSingly, Version
+from epaxos.kv.commands.operations import pack_args
+from epaxos.kv.keyspace.codes import Op
+from epaxos.packing import pack_commands
+from epaxos.protocols.registry import PROTOCOLS
+from epaxos.testing.byhand import FOREVER_US, ByHand, Waiter, get, set_
+from epaxos.testing.sim.loads.registry import LOADS
+from epaxos.testing.sim.seeds import run_seed
+from epaxos.topology import load
+from tests.sim.leases import CONNECTION, A, B, C, Leased, table
+
+BOTH = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+PEXPIRE, PTTL = 0x61, 0x66
+
+
+def soon(**internal: int) -> Limits:
+    """Return limits under which a holder returns after two seconds, in an epoch of any age."""
+    values = {"return_leases": 2, "return_epoch_us": 0} | internal
+    return DEFAULT_LIMITS._replace(internal=DEFAULT_LIMITS.internal._replace(**values))
+
+
+def states(s: Leased) -> list[str]:
+    return [s.status(site)["state"] for site in range(s.n)]
+
+
+# -- which reads are local
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_every_holder_reads_at_once_what_was_written_anywhere(protocol: str) -> None:
+    s = Leased(protocol)
+    s.done(s.set(B, b"k2", b"new"))
+    s.wait(30)
+    for site in (A, B, C):
+        read = s.done(s.get(site, b"k", b"k2"))
+        assert (read.took_ms, read.data) == (0, b"*2\r\n$3\r\nold\r\n$3\r\nnew\r\n")
+        assert not s.is_local(site, b"x") and not s.is_local(site, b"k", b"x")
+    assert s.status(C) == {
+        "lease_ms": 1_000,
+        "prefixes": [{"prefix": "k", "holders": ["A", "B", "C"], "all_voters": True}],
+        "revoked": {},
+        "state": "leased",
+        "waiting_writes": 0,
+        "dirty_keys": 0,
+        "held_reads": 1,
+        "local_reads": 1,
+    }
+
+
+def test_a_key_is_held_by_the_holders_of_all_its_prefixes_and_waits_for_no_others() -> None:
+    s = Leased(leases=table(1_000, LeasedPrefix(b"k", ("A",)), LeasedPrefix(b"kb", ("B",))))
+    local = [[s.is_local(site, key) for site in (A, B, C)] for key in (b"k", b"kb")]
+    assert local == [[True, False, False], [True, True, False]]
+    assert states(s) == ["leased", "leased", "not_holder"]
+    s.nodes[C].pause(1 << 62)
+    assert s.done(s.set(A, b"kb")).took_ms < 100
+
+
+def test_a_reminder_about_another_prefix_makes_no_key_dirty() -> None:
+    s = Leased(leases=table(1_000, LeasedPrefix(b"k", ("B",)), LeasedPrefix(b"c", ("C",))))
+    s.deafen()
+    s.set(A, b"c")
+    s.until(lambda: "UnseenOK" in s.sent)
+    assert s.is_local(B)
+
+
+def test_the_empty_prefix_covers_the_whole_state_and_no_probe_of_the_disk() -> None:
+    s = Leased(leases=table(1_000, LeasedPrefix(b"")))
+    whole = (Entry(Op.GET, READ | WHOLE, b"", b""),)
+    heartbeat = 2 * (Entry(Op.SUBSCRIBE, READ, b"channel", pack_args([b"token"])),)
+    took_ms = [s.done(s.other(C, each)).took_ms for each in (whole, (Entry(Op.EXISTS, READ, b"", b""),), heartbeat)]
+    assert took_ms[0] == 0 and min(took_ms[1:]) > 10
+    s.set(A, b"x")
+    s.until(lambda: s.status(C)["dirty_keys"])
+    assert s.done(s.other(C, whole)).took_ms > 0
+
+
+def test_callers_that_share_a_submission_wait_only_for_their_own_keys() -> None:
+    s, waiter = Leased(), Waiter()
+    packed = pack_commands(SECRET, [get("x"), set_("k2", "new"), get("k2"), get("k")])
+    s.nodes[C].put(SubmitSingly(waiter, CONNECTION, packed, 4, FOREVER_US))
+    s.wait(1)
+    assert waiter.replies == [b"$3\r\nold\r\n"]
+    s.wait(300)
+    assert b"$3\r\nnew\r\n" in waiter.replies
+
+
+def test_a_read_of_a_dirty_key_needs_no_quorum_once_the_key_is_clean() -> None:
+    s = Leased()
+    s.drops = lambda source, peer, kind: kind == "ReadDepsOK"
+    s.set(A, value=b"new")
+    s.until(lambda: s.status(C)["dirty_keys"])
+    s.get(C, b"x")
+    assert b"new" in s.done(s.get(C)).data
+    assert s.calls[-1].took_ms < 50 and (s.status(C)["held_reads"], s.status(C)["local_reads"]) == (1, 0)
+
+
+def test_an_expired_key_is_removed_by_a_leased_write_before_a_client_sees_that() -> None:
+    s = Leased()
+    s.tell_clocks()
+    s.done(s.other(A, (Entry(PEXPIRE, 0, b"k", pack_args([b"300"])),)))
+    s.wait(50)
+    assert s.is_local(C)
+    s.nodes[A].pause(s.now_us + 400_000)  # it would remove the key
+    s.wait(300)
+    read = s.done(s.get(C))
+    assert read.took_ms > 0 and b"old" not in read.data
+
+
+def test_a_ttl_is_not_read_locally_while_the_cluster_time_is_unknown() -> None:
+    s = Leased()
+    s.tell_clocks()
+    s.done(s.other(A, (Entry(PEXPIRE, 0, b"k", pack_args([b"20000"])),)))
+    s.wait(5_200)
+    ttl = (Entry(PTTL, READ, b"k", pack_args([])),)
+    assert s.done(s.other(C, ttl)).took_ms == 0
+    s.nodes[C].jump(-86_400_000_000)
+    assert int(s.done(s.other(C, ttl)).data[1:]) < 15_000
+
+
+def test_an_unused_lease_costs_no_message_and_begins_again_with_a_read() -> None:
+    s = Leased(leases=table(100))
+    s.wait(7_000)
+    s.sent.clear()
+    s.wait(1_000)
+    assert states(s) == 3 * ["idle"] and "HighestSlots" not in s.sent
+    assert not s.is_local(C)
+    s.wait(30)
+    assert s.is_local(C)
+
+
+def test_a_hung_disk_ends_no_lease_of_another_holder() -> None:
+    s = Leased()
+    s.nodes[A].hang_disk(True)
+    s.set(A, b"x")
+    s.wait(3_000)
+    assert s.is_local(B) and s.is_local(C)
+
+
+@BOTH
+def test_without_a_table_nothing_of_leases_runs(protocol: str) -> None:
+    s = Leased(protocol)
+    s.change(None)
+    s.wait(1_000)
+    s.sent.clear()
+    s.done(s.set(A))
+    assert not s.is_local(C)
+    s.wait(1_000)
+    assert s.nodes[C].engine.local_reads.status() is None
+    assert not {"Seen", "Unseen"} & set(s.sent)
+
+
+def test_a_table_needs_cluster_version_4() -> None:
+    cluster, waiter = ByHand(3), Waiter()
+    cluster.turn(A, Version(3))
+    cluster.turn(A, Change(waiter, cluster.founding.successor()._replace(leases=table()), FOREVER_US, is_forced=True))
+    assert [(error.reason, "version 4" in str(error)) for error in waiter.errors] == [("too_new", True)]
+
+
+# -- what writes pay
+
+
+def test_other_writes_share_no_batch_with_a_write_that_waits() -> None:
+    s = Leased()
+    s.deafen()
+    others, leased = [], []
+    for _ in range(5):  # the later writes of both keys are contended
+        leased.append(s.set(A))
+        others.append(s.set(A, b"x"))
+        s.wait(5)
+    assert max(s.done(each).took_ms for each in others) < 200
+    assert min(s.done(each).took_ms for each in leased) > 700
+
+
+def test_a_pipeline_that_writes_and_reads_a_leased_key_takes_one_batch() -> None:
+    s, waiter = Leased(), Waiter()
+    s.put(C, pack_commands(SECRET, 5 * [set_("k", "new"), get("k")]), waiter, count=10)
+    s.wait(60)
+    assert b"".join(waiter.replies) == 5 * b"+OK\r\n$3\r\nnew\r\n"
+
+
+@BOTH
+def test_a_dead_holder_delays_no_write_beyond_a_lease_and_is_revoked(protocol: str) -> None:
+    s = Leased(protocol)
+    s.cut_power(C)
+    writes = []
+    for number in range(30):
+        writes.append(s.set(number % 2, b"k%d" % number))
+        s.wait(100)
+    took_ms = [s.done(each).took_ms for each in writes]
+    assert 1_000 < max(took_ms) < 1_100 and max(took_ms[20:]) < 100
+    assert s.status(A)["revoked"] == s.status(B)["revoked"] == {"C": "silent"}
+    assert s.is_local(A) and s.is_local(B)
+
+
+def test_a_holder_without_a_link_is_revoked_before_any_write_waits() -> None:
+    s = Leased()
+    s.cut_power(C)
+    s.wait(6_000)
+    assert s.status(A)["revoked"] == {"C": "unlinked"}
+    assert s.done(s.set(A)).took_ms < 100
+
+
+def test_a_restarted_voter_learns_of_revocations_from_its_peers() -> None:
+    s = Leased(leases=table(1_000, LeasedPrefix(b"k", ("A", "C"))), matrix=load("gryff5"))
+    s.cut_power(C)
+    s.wait(6_000)
+    s.kill(s.nodes[B], 100_000)
+    s.wait(1_000)
+    assert s.status(B)["revoked"] == {}
+    assert s.done(s.set(B)).took_ms < 800
+    assert s.status(B)["revoked"] == {"C": "unlinked"}
+
+
+@BOTH
+def test_after_a_clean_shutdown_no_write_waits(protocol: str) -> None:
+    s, waiter = Leased(protocol), Waiter()
+    s.nodes[C].put(GiveUpLeases(waiter, FOREVER_US))
+    assert not s.is_local(C)
+    s.until(lambda: waiter.replies)
+    s.wait(20)
+    s.cut_power(C)
+    assert s.done(s.set(A)).took_ms < 100
+    assert s.status(A)["revoked"] == {"C": "shutdown"}
+
+
+def test_a_replica_that_shuts_down_holds_no_lease_in_a_later_epoch() -> None:
+    s, waiter = Leased(leases=None), Waiter()
+    s.nodes[C].put(GiveUpLeases(waiter, FOREVER_US))
+    s.change(table())
+    s.wait(1_000)
+    assert waiter.replies and states(s) == ["leased", "leased", "shutdown"]
+
+
+def test_a_cut_off_voter_accuses_no_holder() -> None:
+    s = Leased()
+    s.set(A)
+    s.until(lambda: s.status(C)["dirty_keys"])
+    s.drops = lambda source, peer, kind: C in (source, peer) and kind in ("Seen", "UnseenOK") and peer == C
+    s.until(lambda: s.status(C)["waiting_writes"])
+    s.deafen()
+    s.wait(1_500)
+    s.mend()
+    s.wait(2_000)
+    assert not s.events("lease_revoked")
+
+
+def test_a_connection_that_is_reset_under_a_write_costs_no_lease() -> None:
+    s = Leased()
+    write = s.set(A)
+    s.wait(5)
+    s.flap(s.nodes[A], s.nodes[C], 0)
+    s.wait(4_000)
+    assert write.took_ms < 500 and not s.events("lease_revoked")
+
+
+# -- returns
+
+
+@BOTH
+def test_a_restarted_holder_returns_with_one_stop_and_the_leader_stays(protocol: str) -> None:
+    s = Leased(protocol, limits=soon(), has_preferred=False)
+    leader = s.nodes[A].engine.protocol.status().get("leader")
+    site = B if leader == C else C
+    s.kill(s.nodes[site], 100_000)
+    s.wait(1_500)
+    assert s.status(site)["state"] == "restarted" and not s.is_local(site)
+    s.wait(5_000)
+    assert s.is_local(site) and s.latest.epoch == s.first_epoch + 1 and s.latest.is_automatic
+    assert s.nodes[A].engine.protocol.status().get("leader") == leader
+
+
+def test_no_return_ends_a_young_epoch() -> None:
+    s = Leased(leases=table(200), limits=soon(return_epoch_us=8_000_000))
+    s.wait(3_000)
+    s.kill(s.nodes[C], 100_000)
+    s.wait(2_500)
+    assert s.latest.epoch == s.first_epoch
+    s.wait(1_500)  # the peers tell C that the epoch began before its restart
+    assert s.latest.epoch == s.first_epoch + 1
+
+
+def test_a_frozen_holder_reads_no_old_value_and_returns() -> None:
+    s = Leased(limits=soon())
+    s.nodes[C].pause(s.now_us + 3_000_000)
+    s.done(s.set(A))
+    s.done(s.get(C))
+    assert s.status(C)["state"] == "revoked"
+    s.wait(4_000)
+    assert s.is_local(C) and s.status(A)["revoked"] == {} and s.is_linearizable()
+
+
+@BOTH
+def test_the_ends_of_a_broken_link_return_only_after_its_repair(protocol: str) -> None:
+    s = Leased(protocol, limits=soon())
+    s.part(B, C)
+    s.wait(15_000)
+    assert s.latest.epoch == s.first_epoch and s.status(A)["revoked"]
+    assert max(s.done(s.set(site)).took_ms for site in (A, B, C)) < 100
+    s.join(B, C)
+    s.wait(5_000)
+    assert s.latest.epoch == s.first_epoch + 1 and states(s) == 3 * ["leased"]
+
+
+def test_a_stop_keeps_a_dead_holder_revoked() -> None:
+    s = Leased()
+    s.cut_power(C)
+    s.done(s.set(A))
+    s.wait(900)
+    s.change(table())
+    s.until(lambda: s.nodes[A].engine.epoch > s.first_epoch)
+    assert s.status(A)["revoked"] == {"C": "silent"}
+
+
+def test_a_holder_gives_up_for_an_entry_that_a_new_leader_has_dropped() -> None:
+    s = Leased("raft", limits=soon())
+    s.drops = lambda source, peer, kind: source == A and peer == B
+    for site in (A, C):
+        s.nodes[site].hang_disk(True)
+    for _ in range(4):
+        s.set(A)
+        s.wait(5)
+    s.wait(30)
+    s.drops = lambda source, peer, kind: C in (source, peer)
+    s.kill(s.nodes[A], 1_000, forgets=True)
+    s.wait(1_500)
+    s.nodes[C].hang_disk(False)
+    s.mend()
+    s.until(lambda: s.status(C)["state"] == "dropped_entry" or s.latest.epoch > s.first_epoch)
+    assert s.status(C)["dirty_keys"]
+    s.wait(5_000)
+    assert s.is_local(C)
+
+
+def test_a_holder_that_falls_behind_keeps_a_bounded_number_of_marks() -> None:
+    s = Leased(limits=soon(unexecuted_writes=2))
+    s.deafen("Unseen")
+    for number in range(3):
+        s.set(A, b"k%d" % number)
+        s.wait(5)
+    s.wait(600)
+    assert s.status(C)["state"] == "behind"
+
+
+# -- loads
+
+
+def test_between_continents_reads_are_local_and_other_writes_as_fast_as_before() -> None:
+    def medians_ms(s: Leased) -> list[float]:
+        calls = [(s.get(site), s.set(site, b"x%d" % site), s.set(site, b"k%d" % site)) for site in range(s.n)]
+        return [median(s.done(each).took_ms for each in kind) for kind in zip(*calls, strict=True)]
+
+    before, after = (medians_ms(Leased(leases=each, matrix=load("gryff5"))) for each in (None, table()))
+    assert before[0] > 70 and after[0] == 0
+    assert after[1] < 1.05 * before[1] and before[2] < after[2] < 2.5 * before[2]
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_seeds_with_leases(protocol: str) -> None:
+    for seed in (0, 1):
+        assert run_seed(seed, protocol=protocol, n=3, play=LOADS["leases"]()).violations == ()
