@@ -114,7 +114,7 @@ class Exports:
 
 
 class _Export:
-    """One backup, and the `Waiter` of its Barrier."""
+    """One backup, and the `Waiter` of its Barrier. A stale backup has none, and waits for a probe of the age."""
 
     def __init__(self, engine: Engine, put: Callable[[Input], None], holder: PeerId, origin: dict[str, object]) -> None:
         self._engine = engine
@@ -126,13 +126,13 @@ class _Export:
         """The time from which a stale backup has waited for the age of the state, or None if it does not wait."""
         self._failure = ""
         self._content: BackupRange | None = None
-        """The snapshot and the log that the engine has pinned, once the Barrier has executed."""
+        """The snapshot and the log that the engine has pinned, or None before that."""
         self._offset = 0
         self._records: Iterator[bytes] = iter(())
         self._buffer = bytearray()
 
     def pinned(self, content: BackupRange) -> None:
-        """Prepare to read the content. The engine calls this when the Barrier has executed."""
+        """Prepare to read the content that the engine has pinned."""
         self._content, self.used_us, head = content, now_us(), content.head
         origin = self._origin | {"complete": not content.is_disputed, "disputed_state": content.is_disputed}
         if origin["stale"]:

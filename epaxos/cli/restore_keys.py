@@ -94,7 +94,7 @@ class KeyRestore:
 
         async def work() -> None:
             for keys in requests:
-                await (self._count(keys) if dry_run else self._send(keys))
+                await self._send(keys, dry_run)
                 progress(f"restoring: {self.counts.total()} of {len(self.names)} keys")
 
         async with self._client, trio.open_nursery() as nursery:
@@ -107,7 +107,7 @@ class KeyRestore:
                 nursery.start_soon(work)
 
     def _keys(self, ahead_s: int) -> Iterator[_Key]:
-        """Yield the keys that have not expired. The clock of the replica is `ahead_s` before this machine's."""
+        """Yield the keys that have not expired. The clock of the replica is `ahead_s` ahead of this machine's."""
         for name in self.names:
             writes = writes_of(self._store.values[name], self._value_bytes)
             if (expiry_ms := self._store.expires.get(name)) is not None:
@@ -138,14 +138,19 @@ class KeyRestore:
         if part:
             yield part
 
-    async def _count(self, keys: list[_Key]) -> None:
-        """Count the outcomes that the keys would have now."""
+    async def _count(self, keys: list[_Key]) -> int:
+        """Return how many of the keys would be written now."""
         kept = [key.name for key in keys if key.mode == "keep"]
-        self._note(keys, len(keys) - (await self._client.execute("EXISTS", *kept) if kept else 0))
+        return len(keys) - (int(await self._client.execute("EXISTS", *kept)) if kept else 0)
 
-    async def _send(self, keys: list[_Key]) -> None:
+    async def _send(self, keys: list[_Key], dry_run: bool) -> None:
+        """Write keys and count their outcomes. If they are too large together, each is sent alone."""
         try:
-            self._note(keys, await (self._write(keys) if keys[0].writes else self._write_large(keys[0])))
+            if dry_run:
+                written = await self._count(keys)
+            else:
+                written = await (self._write(keys) if keys[0].writes else self._write_large(keys[0]))
+            self.counts.update(restored=written, existing=len(keys) - written)
         except Rejected as error:
             if error.reason != "too_large":
                 raise
@@ -154,12 +159,10 @@ class KeyRestore:
                 self.refusal = self.refusal or f"{_shown(keys[0].name)} ({error.detail})"
                 return
             for key in keys:
-                await self._send([key])
-
-    def _note(self, keys: list[_Key], written: int) -> None:
-        self.counts.update(restored=written, existing=len(keys) - written)
+                await self._send([key], dry_run)
 
     async def _write(self, keys: list[_Key]) -> int:
+        """Run the commands of the keys in one script, and return how many keys it wrote."""
         arguments: list[Word] = []
         for key in keys:
             own: list[Word] = []

@@ -128,6 +128,7 @@ async def test_an_invalid_file_changes_nothing(world: World) -> None:
         user("new") + user("x", "root"): "user.role",
         user("new") + from_file: "cannot read the secret",
         user("new") + '[observe]\nlog_level = "loud"': "observe.log_level",
+        f"x = {'1' * 5_000}": "a number is too long",
         "": "no user and no password",
     }.items():
         (line,) = await reload(world, tables, limits="connections = 1")
@@ -136,7 +137,7 @@ async def test_an_invalid_file_changes_nothing(world: World) -> None:
         host.file.write_text(text) if text else host.file.unlink()
         host.replica.signal.send_nowait(signal.SIGHUP)
         await trio.sleep(0.1)
-    assert len(events(host, "reload_failed")) == 7
+    assert len(events(host, "reload_failed")) == 8
     assert b"WRONGPASS" in await say(await connect(host, "ops"), "AUTH", "new", "one")
     word.write_text("two\n")
     assert await reload(world, from_file) == ["reloaded: passwords of user ops"]

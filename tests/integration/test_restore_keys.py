@@ -159,8 +159,9 @@ async def test_bad_input(world: World) -> None:
     assert "cluster 'shop', not 'other'" in await failure(world, 2, *there, "ops")
     for name in ("reader", "shop"):
         assert "NOPERM" in await failure(world, 1, *there, name, "--force")
-    process = await world.run(*there, "ops", "--force")
-    assert (process.code, counts(process.result)) == (1, {"restored": 2, "too_large": 1})
+    for options in ("--dry-run",), ():
+        process = await world.run(*there, "ops", "--force", *options)
+        assert (process.code, counts(process.result)) == (1, {"restored": 2, "too_large": 1})
     assert "'a:longlong" in process.last_words and "40 are allowed" in process.last_words
     assert "no pattern" in await failure(world, 1, "restore", "b", "--prefix", "a:*")
     for wrong in (), ("--data", "new", "--dry-run"), ("--data", "new", "--prefix", "a:"):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -60,8 +62,10 @@ async def backup_times(world: World) -> list[int]:
     return [each.get("backup_at_s") for each in (await world.run("status")).result]
 
 
+@pytest.mark.parametrize("protocol", ["epaxos", pytest.param("raft", marks=pytest.mark.thorough)])
 @in_a_world
-async def test_a_stale_backup_comes_from_a_read_replica_or_without_a_quorum(world: World) -> None:
+async def test_a_stale_backup_comes_from_a_read_replica_or_without_a_quorum(world: World, protocol: str) -> None:
+    world.protocol = protocol
     await world.found(3)
     reader = world.new_host()
     reader.file.write_text(world.config(world.hosts, "shop"))
@@ -96,9 +100,8 @@ async def test_a_stale_backup_comes_from_a_read_replica_or_without_a_quorum(worl
 async def test_only_a_complete_backup_sets_the_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.found(1)
     with monkeypatch.context() as patched:
-        patched.setattr("epaxos.backup.file.END", b"other")
-        patched.setattr("epaxos.backup.file._TRAILER_BYTES", 1)
-        await failure(world, 1, "backup", "b")
+        patched.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        assert "No space left" in await failure(world, 1, "backup", "b")
     assert await backup_times(world) == [0]
     taken_s = (await result(world, "backup", "b"))["created_us"] // 10**6
     assert await backup_times(world) == [taken_s]

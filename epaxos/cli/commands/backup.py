@@ -36,8 +36,8 @@ def backup(path: str, at: str | None, stale: bool, config_path: str, overrides: 
     from epaxos.backup.file import Pipe
     from epaxos.cli import backup as module
 
-    if path == "-" and sys.stdout.isatty():
-        raise click.UsageError("standard output is a terminal: send the backup into a pipe or a file")
+    if path == "-" and (sys.stdout is None or sys.stdout.isatty()):
+        raise click.UsageError("standard output is closed or a terminal: send the backup into a pipe or a file")
     target = Pipe(sys.stdout.fileno()) if path == "-" else Path(path)
     module.take(config_with(at, config_path, overrides), target, at, Console(as_json), stale=stale)
 

@@ -76,7 +76,7 @@ def config_new(
 def config_check(path: str, name: str | None, overrides: Sequence[str], as_json: bool) -> None:
     """Validate a configuration file. An error says what is wrong, where, and what is allowed.
 
-    Before a restart, add --as on the replica's machine, with its Unix user and environment.
+    Before a restart or a reload, add --as on the replica's machine, with its Unix user and environment.
 
     Example: epaxos config check cluster.toml
     """
