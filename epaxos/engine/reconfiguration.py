@@ -243,8 +243,7 @@ class Reconfiguration:
         self._peers.enter(epoch.configuration, epoch.lane)
         self._checkpoints.enter()
         self._open()
-        self._admission.queue.reject(_lost(), is_stop)
-        self._admission.queue.reject(_lost(), is_revocation)  # it names a lane of the last epoch
+        self._admission.queue.reject(_lost(), lambda packed: is_stop(packed) or is_revocation(packed))
         self._freshness.enter()
         self._out.turn.entered = epoch.configuration
         self._out.note(Note(event="entered", detail=f"epoch {epoch.number}"))
