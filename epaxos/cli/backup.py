@@ -227,7 +227,7 @@ def restore_keys(source: Source, config: Config, console: Console, prefixes: Seq
     text = f"keys of the backup with that prefix: {total:,}; {', '.join(parts)}"
     console.result({"keys": total, **counts, "dry_run": chosen["dry_run"]}, text)
     if refusal:
-        console.warn(f"too large for the cluster, first of all {refusal}. Raise that limit, and run this again")
+        console.warn(f"too large for the cluster, such as {refusal}. Raise that limit, and run this again")
     elif not total:
         console.warn("no key of the backup begins with that. A prefix is literal, and no pattern")
     return EXIT_FAILED if refusal or not total else EXIT_DONE

@@ -46,7 +46,9 @@ def config_with(
 def source_of(path: str) -> Path | BinaryIO:
     """Return the path of a backup, or standard input for `-`."""
     if path == "-" and (sys.stdin is None or sys.stdin.isatty()):
-        raise click.UsageError("standard input is closed or a terminal: pipe a backup into the command, or name its file")
+        raise click.UsageError(
+            "standard input is closed or a terminal: pipe a backup into the command, or name its file"
+        )
     return sys.stdin.buffer if path == "-" else Path(path)
 
 

@@ -72,7 +72,7 @@ MUTANTS = {
         "backup lagging_replica",
         "backup.export",
         "self._put(MeasureAge() if is_stale else barrier)",
-        "export.pinned(self._engine._backups.choose())",
+        "self._put(BeginStaleBackup(export, export.holder, export.pinned))",
     ),
     "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[end, stop]", "[stop]"),
     "session-numbers-start-over": ("restore m10", "backup.restore", " base=base,", ""),
