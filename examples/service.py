@@ -44,13 +44,13 @@ async def balance(account: str) -> Any:
 
 @app.get("/log")
 async def log(after: Position = 0, checkpoint: Position = 0) -> Any:
-    """Return the next calls, for `audit.py`: after a cursor of this replica, or else after a checkpoint."""
+    """Return the next successful calls, for `audit.py`: after a cursor of this replica, or after a checkpoint."""
     replica = epaxos.replica_of(app.state.ledger)
     calls: list[epaxos.Call] = []
     with suppress(TimeoutError):
         async with asyncio.timeout(0.5):
             async for entry in replica.log(after) if after else replica.log(checkpoint=checkpoint):
-                calls += epaxos.calls_of(Ledger, entry)
+                calls += [call for call in epaxos.calls_of(Ledger, entry) if call.error is None]
                 after, checkpoint = entry.cursor, entry.checkpoint
                 if len(calls) >= 1000:
                     break

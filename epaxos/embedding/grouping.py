@@ -1,15 +1,27 @@
-"""Calls from tasks of asyncio. Those of one pass of the event loop share a command, and one trip to the replica."""
+"""Concurrent calls share a command, and so its session number, header, reply and trip to the replica.
+
+`Grouping` collects the calls of one pass of an event loop. `AsyncioGrouping` runs in the program's loop, and
+`TrioGrouping` in that of the replica, for tasks of trio and for threads.
+"""
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import copy
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from epaxos.embedding.caller import Caller
-from epaxos.errors import Rejected
-from epaxos.runtime.bridge import Bridge
+import trio
 
+from epaxos.embedding.caller import Caller
+from epaxos.errors import Rejected, Unknown
+from epaxos.runtime.bridge import Bridge
+from epaxos.runtime.nursery import bare_nursery
+
+ALONE_MAX: Final = 4
+"""Under trio, this many concurrent calls get commands of their own. Grouping so few costs more than it saves."""
 CALLS_MAX: Final = 256
 """The most calls in a command."""
 BYTES_MAX: Final = 1 << 16
@@ -17,7 +29,37 @@ BYTES_MAX: Final = 1 << 16
 _KEY_BYTES: Final = 16
 """The size of a key's entry in a batch, beside the key."""
 
-_Call = tuple[bytes, list[bytes], bool, "asyncio.Future[Any]"]
+
+class _TrioFuture:
+    """The part of `asyncio.Future` that `Grouping` uses, for a task of trio."""
+
+    def __init__(self) -> None:
+        self._ended = trio.Event()
+        self._result: Any = None
+        self._error: BaseException | None = None
+
+    def done(self) -> bool:
+        return self._ended.is_set()
+
+    def set_result(self, result: Any) -> None:
+        self._result = result
+        self._ended.set()
+
+    def set_exception(self, error: BaseException) -> None:
+        self._error = error
+        self._ended.set()
+
+    async def wait(self) -> Any:
+        try:
+            await self._ended.wait()
+        finally:
+            self._ended.set()  # a call that is cancelled in the queue is not sent
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+
+_Future = _TrioFuture | asyncio.Future[Any]
 
 
 class _Group:
@@ -26,31 +68,23 @@ class _Group:
         self.calls: list[bytes] = []
         self.keys: list[bytes] = []
         self.keys_of_calls: list[list[bytes]] = []
-        self.futures: list[asyncio.Future[Any]] = []
+        self.futures: list[_Future] = []
         self.size = 0
 
 
-class Grouping:
+class Grouping(abc.ABC):
     """The calls of one event loop."""
 
-    def __init__(self, bridge: Bridge[Caller]) -> None:
-        self._bridge = bridge
-        self._caller = bridge.opened.result()
-        self._bytes_max = min(BYTES_MAX, self._caller.replica.config.limits.batch_bytes // 2)
-        self._loop = asyncio.get_running_loop()
-        self._queued: list[_Call] = []
+    def __init__(self, caller: Caller) -> None:
+        self.caller = caller
+        self._bytes_max = min(BYTES_MAX, caller.replica.config.limits.batch_bytes // 2)
+        self._queued: list[tuple[bytes, list[bytes], bool, _Future]] = []
         self._in_flight: set[bytes] = set()
         """Keys of unanswered writes. Calls on them may have to wait, so they share no command with other calls."""
 
-    def put(self, call: bytes, keys: list[bytes], writes: bool) -> asyncio.Future[Any]:
-        """Queue a call. Return the future of its outcome."""
-        if asyncio.get_running_loop() is not self._loop:
-            return asyncio.wrap_future(self._bridge.call(self._caller.ask_one, call, keys, writes))
-        if not self._queued:
-            self._loop.call_soon(self._flush)
-        future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
-        self._queued.append((call, keys, writes, future))
-        return future
+    @abc.abstractmethod
+    def _ask(self, group: _Group) -> None:
+        """Begin `Caller.ask` for a group, and have `_answer` called when it ends."""
 
     def _flush(self) -> None:
         queued, self._queued = self._queued, []
@@ -76,8 +110,7 @@ class Grouping:
     def _send(self, group: _Group) -> None:
         if group.writes:
             self._in_flight.update(group.keys)
-        asked = asyncio.wrap_future(self._bridge.call(self._caller.ask, group.calls, group.keys, group.writes))
-        asked.add_done_callback(lambda _: self._answer(group, asked))
+        self._ask(group)
 
     def _send_singly(self, group: _Group) -> None:
         for call, keys, future in zip(group.calls, group.keys_of_calls, group.futures, strict=True):
@@ -86,18 +119,92 @@ class Grouping:
                 single.calls, single.keys, single.futures = [call], keys, [future]
                 self._send(single)
 
-    def _answer(self, group: _Group, asked: asyncio.Future[list[Any]]) -> None:
+    def _answer(self, group: _Group, answer: list[Any] | BaseException) -> None:
         if group.writes:
             self._in_flight.difference_update(group.keys)
-        error = asked.exception()
-        if isinstance(error, Rejected) and error.reason == "too_new" and len(group.calls) > 1:
+        if isinstance(answer, list):
+            for future, outcome in zip(group.futures, answer, strict=True):
+                if not future.done():
+                    future.set_result(outcome)
+        elif isinstance(answer, Rejected) and answer.reason == "too_new" and len(group.calls) > 1:
             self._send_singly(group)  # the other calls may be ones that every voter can run
-            return
-        if error:
+        else:
             for future in group.futures:
                 if not future.done():
-                    future.set_exception(copy.copy(error))
-            return
-        for future, outcome in zip(group.futures, asked.result(), strict=True):
-            if not future.done():
-                future.set_result(outcome)
+                    future.set_exception(copy.copy(answer))
+
+
+class AsyncioGrouping(Grouping):
+    """Groups the calls of tasks of asyncio, and passes each group to the replica's thread."""
+
+    def __init__(self, caller: Caller, bridge: Bridge[Any]) -> None:
+        super().__init__(caller)
+        self._bridge = bridge
+        self._loop = asyncio.get_running_loop()
+
+    def put(self, call: bytes, keys: list[bytes], writes: bool) -> asyncio.Future[Any]:
+        """Queue a call. Return the future of its outcome."""
+        if asyncio.get_running_loop() is not self._loop:
+            return asyncio.wrap_future(self._bridge.call(self.caller.ask_one, call, keys, writes))
+        if not self._queued:
+            self._loop.call_soon(self._flush)
+        future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
+        self._queued.append((call, keys, writes, future))
+        return future
+
+    def _ask(self, group: _Group) -> None:
+        asked = asyncio.wrap_future(self._bridge.call(self.caller.ask, group.calls, group.keys, group.writes))
+        asked.add_done_callback(lambda _: self._answer(group, asked.exception() or asked.result()))
+
+
+class TrioGrouping(Grouping):
+    """Groups the calls of tasks in the replica's own event loop. Made by `open_grouping`."""
+
+    def __init__(self, caller: Caller, nursery: trio.Nursery) -> None:
+        super().__init__(caller)
+        self.nursery: trio.Nursery | None = nursery
+        """The nursery of the groups' tasks, or None once the block has ended."""
+        self._unanswered = 0
+
+    async def put(self, call: bytes, keys: list[bytes], writes: bool) -> Any:
+        """Have a call applied, and return its outcome. Raises Rejected or Unknown."""
+        self._unanswered += 1
+        try:
+            if self._unanswered <= ALONE_MAX or self.nursery is None:
+                return await self.caller.ask_one(call, keys, writes)
+            if not self._queued:
+                self.nursery.start_soon(self._flush_soon)
+            self._queued.append((call, keys, writes, future := _TrioFuture()))
+            return await future.wait()
+        finally:
+            self._unanswered -= 1
+
+    async def _flush_soon(self) -> None:
+        self._flush()
+
+    def _ask(self, group: _Group) -> None:
+        if self.nursery is None:
+            self._answer(group, Rejected("closed", "the replica has shut down"))
+        else:
+            self.nursery.start_soon(self._carry, group)
+
+    async def _carry(self, group: _Group) -> None:
+        answer: list[Any] | Exception = Unknown("the replica was closed before there was a reply")
+        try:
+            answer = await self.caller.ask(group.calls, group.keys, group.writes)
+        except Exception as error:  # noqa: BLE001  # the callers get every error
+            answer = error
+        finally:
+            self._answer(group, answer)
+
+
+@asynccontextmanager
+async def open_grouping(caller: Caller) -> AsyncIterator[TrioGrouping]:
+    """Group calls for a block. At its end, the calls that still wait in a group raise Unknown."""
+    async with bare_nursery() as nursery:
+        grouping = TrioGrouping(caller, nursery)
+        try:
+            yield grouping
+        finally:
+            grouping.nursery = None
+            nursery.cancel_scope.cancel()

@@ -13,7 +13,7 @@ from epaxos.config import Config
 from epaxos.embedding.caller import Caller
 from epaxos.embedding.context import Opening
 from epaxos.embedding.foreign import SyncReplica, asyncio_replica
-from epaxos.embedding.grouping import Grouping
+from epaxos.embedding.grouping import AsyncioGrouping, TrioGrouping, open_grouping
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.method import Method
 from epaxos.embedding.opening import open_replica
@@ -101,7 +101,7 @@ def replicate(
         raise ValueError(f"timeout_s is a number of seconds above 0, not {timeout_s!r}")
 
     @asynccontextmanager
-    async def opening() -> AsyncIterator[Caller]:
+    async def opening() -> AsyncIterator[TrioGrouping]:
         factory = functools.partial(ObjectMachine, cls)
         async with open_replica(
             config,
@@ -117,30 +117,32 @@ def replicate(
             network=network,
         ) as replica:
             caller = Caller(replica, schema, timeout_s, reads_stale=replica.status()["role"] == READ_REPLICA)
-            async with bare_nursery() as nursery:
+            async with bare_nursery() as nursery, open_grouping(caller) as grouping:
                 nursery.start_soon(Supervision(replica).run)
-                yield caller
+                yield grouping
                 nursery.cancel_scope.cancel()
             await caller.close()
 
-    def for_asyncio(bridge: Bridge[Caller]) -> Proxy:
-        caller = bridge.opened.result()
-        ask_stale = functools.partial(bridge.wait, caller.ask_one)
-        return _awaited(schema, caller, asyncio_replica(caller.replica, bridge), Grouping(bridge).put, ask_stale)
-
     return Opening(
         opening,
-        for_trio=lambda caller: _awaited(schema, caller, caller.replica, caller.ask_one, caller.ask_one),
-        for_asyncio=for_asyncio,
+        for_trio=lambda grouping: _awaited(schema, grouping, grouping.caller.replica, grouping.caller.ask_one),
+        for_asyncio=functools.partial(_under_asyncio, schema),
         for_threads=lambda bridge: cast(T, _blocking(schema, bridge)),
     )
 
 
-def _awaited(schema: Schema, caller: Caller, replica: Replica, ask: _Ask, ask_alone: _Ask) -> Proxy:
-    """`ask` may group calls, and `ask_alone` is as `Caller.ask_one`."""
+def _under_asyncio(schema: Schema, bridge: Bridge[TrioGrouping]) -> Proxy:
+    caller = bridge.opened.result().caller
+    ask_alone = functools.partial(bridge.wait, caller.ask_one)
+    return _awaited(schema, AsyncioGrouping(caller, bridge), asyncio_replica(caller.replica, bridge), ask_alone)
+
+
+def _awaited(schema: Schema, grouping: AsyncioGrouping | TrioGrouping, replica: Replica, ask_alone: _Ask) -> Proxy:
+    """`ask_alone` is as `Caller.ask_one`."""
+    caller = grouping.caller
 
     def bind(method: Method, is_stale: bool) -> Any:
-        asking: _Ask = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else ask
+        asking: _Ask = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else grouping.put
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             data, keys = method.encode(args, kwargs, caller.is_legacy())
@@ -153,12 +155,15 @@ def _awaited(schema: Schema, caller: Caller, replica: Replica, ask: _Ask, ask_al
     return Proxy(Binding(schema, replica, bind))
 
 
-def _blocking(schema: Schema, bridge: Bridge[Caller]) -> Proxy:
-    caller = bridge.opened.result()
+def _blocking(schema: Schema, bridge: Bridge[TrioGrouping]) -> Proxy:
+    grouping = bridge.opened.result()
+    caller = grouping.caller
 
     def call(method: Method, is_stale: bool, /, *args: Any, **kwargs: Any) -> Any:
         data, keys = method.encode(args, kwargs, caller.is_legacy())
-        return result_of(schema.codec, bridge.block(caller.ask_one, data, keys, method.writes, is_stale))
+        if is_stale and not method.writes:
+            return result_of(schema.codec, bridge.block(caller.ask_one, data, keys, False, True))
+        return result_of(schema.codec, bridge.block(grouping.put, data, keys, method.writes))
 
     return Proxy(Binding(schema, SyncReplica(caller.replica, bridge), functools.partial(functools.partial, call)))
 

@@ -16,7 +16,7 @@ from itertools import count
 from typing import Any, Final
 
 from epaxos.command import TIME_MAX, TIMED_SINCE
-from epaxos.engine.apply.applied_log import REPLIES_SINCE, LogEntry
+from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.key_expiry import ActiveExpiry
 from epaxos.engine.apply.session_expiry import SessionExpiry
@@ -111,7 +111,7 @@ class Engine:
         "_expiry",
         "_gate",
         "_intake",
-        "_logs_replies",
+        "_replies_since",
         "_memory",
         "_out",
         "_queue",
@@ -157,7 +157,7 @@ class Engine:
         identify: Callable[[Member], Member] = unchanged,
         source: PeerId | None = None,
         linked: Iterable[PeerId] = (),
-        logs_replies: bool = False,
+        replies_since: int = NEVER,
     ) -> None:
         """Build the parts on the records in `log`. No command is applied before `replay`.
 
@@ -169,7 +169,8 @@ class Engine:
 
         `peer_of` names the replica that has a member's disk. `identify` adds the disk id to a founder. A learner with a
         `source` copies only that peer, whether a majority has the same state or not. The links to the `linked`
-        peers are up from the start, without a `PeerUp`. With `logs_replies` the entries of the log have their replies.
+        peers are up from the start, without a `PeerUp`. From the cluster version `replies_since` on, the entries of the
+        log have their replies.
         """
         snapshots = Snapshots(log, limits.snapshot_step_bytes)
         snapshot_version = getattr(machine, "snapshot_version", 0)  # a compiled machine inherits nothing
@@ -182,7 +183,7 @@ class Engine:
         self.me = me
         self.incarnation = incarnation
         self.limits = limits
-        self._logs_replies = logs_replies
+        self._replies_since = replies_since
         self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
         self._out = Output(self._gate)
         self.peers = Peers(me, peer_of, identify, source, linked)
@@ -476,7 +477,7 @@ class Engine:
             version = max(version, LEASES_SINCE)
         self._cluster_version = self.admission.version = version
         self.checkpoints.version = version
-        self.applier.logs_replies = self._logs_replies and version >= REPLIES_SINCE
+        self.applier.logs_replies = version >= self._replies_since
         self._out.now = self._out.now._replace(version=version)
         self.admission.timed_ops = self._timed_ops if version >= TIMED_SINCE else ()
         self._queue.newer = {op: since for op, since in self._since.items() if since > version}

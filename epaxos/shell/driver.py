@@ -21,6 +21,7 @@ import trio
 from epaxos import accel
 from epaxos.backup.export import Exports
 from epaxos.config import Config
+from epaxos.engine.apply.applied_log import REPLIES_SINCE
 from epaxos.engine.batching.pressure import MemoryFull, Pressure, advice, pressure
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
@@ -47,7 +48,7 @@ from epaxos.peers.hello import JOINED, MAX_NAME_CHARS, Hello, fingerprint
 from epaxos.peers.links import LinkLimits, Links
 from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import NOBODY, Roster
-from epaxos.protocols.interface import Durable, Now
+from epaxos.protocols.interface import NEVER, Durable, Now
 from epaxos.runtime.clock import WALL
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.tls import Tls
@@ -510,5 +511,12 @@ def _engine(
         secret=config.secret,
         ignore_snapshot=ignore_snapshot,
         source=None if joining.source is None else NOBODY,
-        logs_replies=isinstance(machine, DescribedMachine),
+        replies_since=_replies_since(machine, mounted),
     )
+
+
+def _replies_since(machine: StateMachine | BatchMachine, mounted: Mounted) -> int:
+    """Return the cluster version from which on replies are logged. A new directory awaits no peer for that."""
+    if not isinstance(machine, DescribedMachine):
+        return NEVER
+    return FIRST_VERSION if mounted.peer_records.agreed >= REPLIES_SINCE else REPLIES_SINCE

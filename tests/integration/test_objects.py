@@ -216,7 +216,7 @@ async def outcomes(calls, count):
 
 async def test_a_consumer_sees_outcomes_from_now_from_a_cursor_and_from_a_snapshot(autojump_clock, world):
     async with world() as sites:
-        bank = await sites.start(Bank)
+        bank = await sites.start(Bank, "CA", "VA")
         await bank.add("ann", 100)
         snapshot = await epaxos.replica_of(sites.at["VA"]).snapshot(fresh=True)
         await bank.add("ann", 1)
@@ -237,6 +237,30 @@ async def test_a_consumer_sees_outcomes_from_now_from_a_cursor_and_from_a_snapsh
             await anext(epaxos.follow(sites.at["VA"], after=failed.cursor))
         with pytest.raises(ValueError, match="cursor of a call"):
             epaxos.follow(bank, after="7")
+
+
+async def test_many_concurrent_calls_share_commands_and_all_end_with_the_block(autojump_clock, world):
+    results = []
+
+    async def add(bank, account):
+        try:
+            results.append(await bank.add(account, 1))
+        except (epaxos.Rejected, epaxos.Unknown):
+            results.append(None)
+
+    async with world() as sites:
+        bank = await sites.start(Bank, "CA", "VA", timeout_s=5)
+        async with trio.open_nursery() as nursery:
+            for number in range(100):
+                nursery.start_soon(add, bank, number % 2)
+        assert sorted(results) == sorted([*range(1, 51)] * 2) and sites.status("CA")["executed"] < 10
+        await sites.stop("VA")
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(add, bank, number)
+            await trio.sleep(1)
+            await sites.stop("CA")
+        assert results[100:] == [None] * 20
 
 
 async def test_a_stale_read_needs_no_quorum(autojump_clock, world):

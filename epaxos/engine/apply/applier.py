@@ -333,6 +333,7 @@ class Applier:
                 for batch in self._batches(scc, partial(self.executed.payload, self.sccs)):
                     self._apply_again(batch)
                 self._voids.clear()
+                self._replies.clear()
                 if self.is_full:
                     self.durable(self.cursor)
                 yield scc, self.commands
