@@ -34,9 +34,10 @@ from epaxos.storage.memory import MemoryDisk
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import WITHIN_S
-from tests.support.backups import back_up, opened
+from tests.support.backups import back_up, configure, opened
 from tests.support.cluster import History
 
+__all__ = ["configure"]  # the fixture
 pytestmark = pytest.mark.slow
 
 

@@ -14,8 +14,9 @@ from epaxos.protocols.registry import BASELINES
 from epaxos.testing.virtual.network import Wire
 from tests.support.fake_replica import request
 from tests.support.gateway import ask
-from tests.support.silence import World
+from tests.support.silence import World, world
 
+__all__ = ["world"]  # the fixture
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
 
