@@ -121,7 +121,8 @@ def _rebuilt(codec: Codec, content: Any) -> Exception:
     """Return the exception of the first class that can be found and made. No `__init__` of the program runs."""
     classes, text, fields, *related = content
     cause, *members = related or [None]
-    args, attributes = ((text,), {}) if fields is None else codec.loads(fields)
+    decoded: Any = ((text,), {}) if fields is None else codec.loads(fields)  # 0.2.0 may leave the fields out
+    args, attributes = decoded
     if members:
         args = (*args, [_rebuilt(codec, each) for each in members])
     error: Exception = Refused(f"{classes[0][1]}: {text}")  # SystemExit and the like would end the caller's program

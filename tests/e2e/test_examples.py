@@ -68,6 +68,25 @@ async def test_a_ledger_goes_on_after_everybody_was_killed(folder: Path) -> None
 
 
 @pytest.mark.trio
+async def test_the_scheduler_runs_a_job_with_two_of_three_replicas(folder: Path) -> None:
+    if not (folder / "scheduler.py").exists():
+        pytest.skip("that release has no such example")
+    printed: list[str] = []
+
+    async def watch(name: str, scope: trio.CancelScope) -> None:
+        async with running(folder, "scheduler.py", name) as program:
+            while "finished 2" not in printed:
+                printed.extend(await program.lines(1))
+            scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for name in ("CA", "VA"):
+            nursery.start_soon(watch, name, nursery.cancel_scope)
+    jobs = [line for line in printed if line.startswith("running")]
+    assert len(set(jobs)) == len(jobs) and set(jobs) <= {"running greet CA", "running greet VA"}
+
+
+@pytest.mark.trio
 async def test_a_stock_counts_each_amount_once_though_its_replicas_are_killed(folder: Path) -> None:
     if not (folder / "stock.py").exists():
         pytest.skip("that release has no such example")
