@@ -12,20 +12,24 @@ import pytest
 
 from epaxos.testing.mutants import Mutant
 
-_EPOCH: Final = "leases.epoch"
-_LEASE: Final = "leases.lease"
-_READS: Final = "leases.reads"
-_WRITES: Final = "leases.writes"
+_EPOCH: Final = "engine.leases.epoch"
+_LEASE: Final = "engine.leases.lease"
+_LOCAL_READS: Final = "engine.leases.local_reads"
+_PROBES: Final = "protocols.epaxos.freshness"
+_READS: Final = "engine.leases.reads"
+_WRITES: Final = "engine.leases.writes"
 
 
 def _bug(scenario: str, name: str, module: str, old: str, new: str) -> tuple[str, Mutant]:
-    return scenario, Mutant(name=name, story=name, edits=((f"epaxos.engine.{module}", old, new),))
+    return scenario, Mutant(name=name, story=name, edits=((f"epaxos.{module}", old, new),))
 
 
 _LEASE_ENDS: Final = "self._trusted_us = lease_us * 3 // 4"
 _BLIND: Final = "self.dirty.add_unknown(id_, name)"
 
 MUTANTS_BY_SCENARIO: Final = (
+    # LC2
+    _bug("unanswered_probes", "a-probe-needs-no-quorum", _PROBES, ">= self.state.quorums.slow:", ">= 1:"),
     # LW1
     _bug("cut_off", "no-write-waits", _EPOCH, "if not holders:", "if True:"),
     _bug("cut_off", "waits-half-a-lease", _WRITES, "revokes, now_us + self._lease_us)", "revokes, now_us + 400_000)"),
@@ -36,7 +40,7 @@ MUTANTS_BY_SCENARIO: Final = (
         "if not holders:",
         "if not holders or batch.name.origin != self._lane:",
     ),
-    _bug("unseen_stop", "a-stop-does-not-wait", "leases.prefixes", "if ends_epoch or ", "if "),
+    _bug("unseen_stop", "a-stop-does-not-wait", "engine.leases.prefixes", "if ends_epoch or ", "if "),
     _bug("cut_off", "any-seen-will-do", _WRITES, "holders & ~self._early.get(id_, {}).get(name, 0)", "0"),
     # LW2
     _bug("seen_only", "seen-keys-stay-clean", _READS, "hash_ not in dirty and ", ""),
@@ -53,7 +57,7 @@ MUTANTS_BY_SCENARIO: Final = (
     _bug("reminded_of_a_revocation", "an-unknown-revocation-is-clean", _EPOCH, _BLIND, "pass"),
     _bug("reminded_in_vain", "decided-counts-as-executed", _EPOCH, " if write[0] in self._executed),", "),"),
     # LH1
-    _bug("restarted", "a-restarted-holder-reads", "leases.local_reads", "if incarnation > 1 else", "if False else"),
+    _bug("restarted", "a-restarted-holder-reads", _LOCAL_READS, "if incarnation > 1 else", "if False else"),
     _bug("revoked_by_the_table", "the-table-revokes-no-reader", _EPOCH, "if lane in revoked else", "if False else"),
     # LH2
     _bug("cut_off", "a-lease-never-ends", _LEASE, _LEASE_ENDS, "self._trusted_us = 1 << 62"),
@@ -87,6 +91,7 @@ MUTANTS_BY_SCENARIO: Final = (
         "retried_without_a_lease", "a-retry-needs-no-lease", _READS, " if self._may_read(self._out.now) else ():", ":"
     ),
     # LS2
+    _bug("revoked_in_an_earlier_epoch", "any-epoch-revokes", _LOCAL_READS, "and epoch == ", "and epoch <= "),
     _bug("unseen_revocation", "revoked-at-once", _EPOCH, "holders, partial(self._revoke", "0, partial(self._revoke"),
     _bug(
         "seen_revocation",

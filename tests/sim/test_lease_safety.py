@@ -15,7 +15,9 @@ from epaxos.command import WHOLE, Entry
 from epaxos.engine.epochs.lease_table import SILENT
 from epaxos.engine.leases.revocations import Revocation
 from epaxos.kv.commands.operations import pack_args
+from epaxos.messages import UnseenOK
 from epaxos.packing import pack_commands
+from epaxos.protocols.interface import Receive
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.checkers.record import Form, Part
 from epaxos.testing.mutants import Mutant
@@ -169,6 +171,12 @@ def late_answer(s: Leased) -> None:
     for peer in (A, B):
         s.network.clog(peer, C, s.now_us + 900_000)
     s.wait(280)
+    cut_off(s)
+
+
+@scenario("epaxos")
+def unanswered_probes(s: Leased) -> None:
+    """Only the answers of a quorum cover the write."""
     cut_off(s)
 
 
@@ -355,6 +363,15 @@ def reminded_of_a_revocation(s: Leased) -> None:
     s.deafen("Unseen")
     _revoke(s)
     s.until(lambda: s.status(A)["revoked"] and s.status(B)["revoked"], most_ms=1_500)
+    cut_off(s)
+
+
+@scenario()
+def revoked_in_an_earlier_epoch(s: Leased) -> None:
+    """A and B get late answers to reminders, from an epoch in which C was revoked."""
+    late = UnseenOK(writes=b"", executed=b"", revoked=b"\0\0\1", linked=0b11, age_us=0)
+    for site, peer in ((A, B), (B, A)):
+        s.nodes[site].put(Receive(peer=peer, message=late, epoch=s.first_epoch - 1))
     cut_off(s)
 
 
