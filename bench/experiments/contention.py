@@ -47,6 +47,11 @@ def _skew(lab: VirtualBench, victim: int) -> None:
         node.jump((node.me - victim) * 400_000)
 
 
+def _cut_off(lab: VirtualBench, victim: int) -> None:
+    lab.lose_sent(lab.nodes[victim])  # so its last messages have reached only the nearer peers
+    lab.cut_power(victim)
+
+
 def _slow_disk(lab: VirtualBench, victim: int) -> None:
     lab.nodes[victim].lag_us = SECOND_US
 
@@ -89,6 +94,7 @@ LOADS: Final = {
     "one-site": Load("one key, one site", is_local=True),
     "in-turn": Load("one key, sites in turn", in_turn=True),
     "death": Load("50 %, a member dies silently", 0.5, fault=VirtualBench.cut_power, loses_site=True),
+    "cut-off": Load("50 %, the same, its last messages lost", 0.5, fault=_cut_off, loses_site=True),
     "freeze": Load(
         "50 %, a member freezes for 1.5 s",
         0.5,

@@ -342,6 +342,30 @@ _BUGS: Final = {
             ("coordinator", "self._replanned.remove(instance.batch.name)", "pass"),
         ),
     ],
+    "h33-the-last-messages-of-a-member": [
+        (
+            "missed-and-not-asked",
+            "a replica that misses an answer does not ask for the decision (L9)",
+            ("lateness", "        return True\n", "        return False\n"),
+        ),
+        (
+            "left-to-the-first-member",
+            "only the first punctual member recovers, even if it has never seen the instance (L9)",
+            ("lateness", " or self._is_left_over(each)", ""),
+        ),
+    ],
+    "h34-a-batch-that-never-arrived": [
+        (
+            "lost-and-awaited",
+            "execution waits as usual for a batch that a late coordinator has not delivered (L9)",
+            ("lateness", "if not each.answers and not each.bal]", "if False]"),
+        ),
+        (
+            "adopted-in-silence",
+            "a recoverer does not pass on the decision that it finds for a late coordinator (L9)",
+            ("protocol", "if is_recovering and", "if False and"),
+        ),
+    ],
     "a-crash-loop": [
         (
             "every-round-doubles",

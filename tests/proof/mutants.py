@@ -45,6 +45,7 @@ PROFILES: Final[Mapping[str, str]] = {"a-state-without-its-decisions": "aged"}
 _REASONS: Final = {
     "It omits a step or a message. That harms progress only, and the specification demands no step.": (
         "a-thrifty-read-for-ever",
+        "adopted-in-silence",
         "answered-in-vain",
         "answers-once",
         "commit-of-another-ballot",

@@ -35,6 +35,12 @@ def test_faults_cost_a_bounded_time() -> None:
 
 
 @pytest.mark.slow
+def test_a_member_whose_last_messages_are_lost_costs_a_bounded_time() -> None:
+    cells = measured("--loads", "cut-off", "--systems", "epaxos", "--seconds", "1", "--rate", "25")
+    assert cells["cut-off"]["epaxos"]["hot_max_us"] < 800_000
+
+
+@pytest.mark.slow
 def test_slow_disks_cost_a_bounded_time() -> None:
     cells = measured("--loads", "slow-disk,slow-disks", "--systems", "epaxos", "--seconds", "2")
     assert cells["slow-disk"]["epaxos"]["hot_max_us"] < 800_000

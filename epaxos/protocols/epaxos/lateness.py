@@ -1,19 +1,29 @@
-"""Finds the members whose answers to scheduled batches are late, and the instances to recover because of them (L7).
+"""Finds the members whose answers to scheduled batches are late, and the instances to recover because of them (L7, L9).
 
 Members answer to all at a known time, so every replica knows when each answer is due. It avoids a member that misses
 that time, until the member is punctual again. The first of the other members recovers the unanimous instances that
-wait, of all lanes. `protocol` reports batches, answers and votes here. A false alarm costs time, never safety.
+wait, of all lanes.
+
+The last messages of a replica that fails may reach only some of its peers. So a replica that misses an answer also asks
+for the decision, and a member recovers the instance itself if no other recovery has reached it a round trip later. A
+replica whose execution waits for a late coordinator's batch that it has never seen asks for it, or recovers it.
+
+`protocol` reports batches, answers and votes here. A false alarm costs time, never safety.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from epaxos.ids import InstanceId, ReplicaId
+from epaxos.ids import EPOCH, InstanceId, ReplicaId
+from epaxos.messages import MAX_RANGES
+from epaxos.protocols.epaxos.catchup import ranges
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
+from epaxos.protocols.epaxos.messages import CommitQuery
 from epaxos.protocols.epaxos.state import Instance, Phase, State
-from epaxos.protocols.interface import NEVER, SetTimer
+from epaxos.protocols.interface import NEVER, NOTHING, SetTimer
 
 LATE: Final = "late"
 """The timer at which the next answer is overdue."""
@@ -26,12 +36,15 @@ LATE_PERIODS: Final = 7
 class _Expected:
     """The answers to one scheduled batch. Times are monotonic."""
 
+    oq: int
     at_us: int
     """The time at which the members register the batch, if it has reached them."""
     sent_us: int
     """The time at which the batch left this replica, or arrived here after its `process_at`. Otherwise 0."""
     owing: set[ReplicaId]
     """The members that have neither answered nor been found late."""
+    recover_us: int = 0
+    """After a missed answer: the time from which this replica no longer waits for another recovery. Otherwise 0."""
 
 
 class Lateness:
@@ -41,6 +54,8 @@ class Lateness:
         self.state = state
         self._expected: dict[InstanceId, _Expected] = {}
         self._wake_us = NEVER
+        self._lost: set[InstanceId] = set()
+        """The ids that `on_blocked` found last. They are not asked for again."""
         self._excused_us = [0] * state.n
         """For each peer, the latest `at_us` at which it was punctual. It may never have got an earlier batch."""
 
@@ -52,7 +67,7 @@ class Lateness:
         early_us = min(process_at - now.cluster_us, state.hold_us)
         sent_us = now.mono_us if early_us <= 0 or instance.id.lane == state.me else 0
         owing = {peer for peer in members(oq) if peer != state.me and peer not in instance.answers}
-        one = self._expected[instance.id] = _Expected(now.mono_us + max(0, early_us), sent_us, owing)
+        one = self._expected[instance.id] = _Expected(oq, now.mono_us + max(0, early_us), sent_us, owing)
         self._wake_at(min((self._due_us(one, peer) for peer in owing), default=self._end_us(one)))
 
     def on_answer(self, peer: ReplicaId, id_: InstanceId, *, is_vote: bool = False) -> None:
@@ -66,6 +81,18 @@ class Lateness:
             self._excused_us[peer] = max(self._excused_us[peer], one.at_us)
         one.owing.discard(peer)
 
+    def on_blocked(self, ids: Iterable[InstanceId]) -> list[Instance]:
+        """Look for the batches of late coordinators that execution waits for, and that have never arrived (L9).
+
+        Return the instances to recover. One with an answer is only asked for: the member that has it recovers it.
+        """
+        state = self.state
+        late = [id_ for id_ in ids if state.peers.is_avoided(id_.lane, state.now.mono_us) and id_ not in state.decided]
+        lost = [each for each in map(state.touch, late[: state.limits.needed_ids]) if each.batch is None]
+        self._ask([each.id for each in lost if each.answers and each.id not in self._lost])
+        self._lost = {each.id for each in lost}
+        return [each for each in lost if not each.answers and not each.bal]
+
     def wake(self) -> list[Instance]:
         """Avoid the members that are late now. Return the instances that this replica is to recover."""
         state, now_us = self.state, self.state.now.mono_us
@@ -73,20 +100,44 @@ class Lateness:
         if has_paused:  # the answers may wait in this replica's sockets
             self._wake_at(now_us + state.retry_us)
             return []
-        next_us = NEVER
+        missed = [id_ for id_, one in self._expected.items() if self._find_late(one)]
+        waiting = (state.live.get(id_) for id_ in self._expected)
+        mine = {each.id: each for each in waiting if each and (self.is_mine(each) or self._is_left_over(each))}
+        self._ask([id_ for id_ in missed if id_ not in mine and id_ not in state.decided])
+        self._wake_again()
+        return list(mine.values())
+
+    def _find_late(self, one: _Expected) -> bool:
+        """Take note of the answers that are overdue now. Return True if they are the first of this batch."""
+        state, now_us = self.state, self.state.now.mono_us
+        overdue = [peer for peer in sorted(one.owing) if self._due_us(one, peer) <= now_us]
+        for peer in overdue:
+            self._miss(one, peer)
+        if not overdue or one.recover_us:
+            return False
+        one.recover_us = now_us + max(state.peers.rtt_us[peer] for peer in members(one.oq)) + state.retry_us
+        return True
+
+    def _ask(self, ids: list[InstanceId]) -> None:
+        """Ask for the decisions of these ids. The answer that is missing here may have reached a peer (L9)."""
+        state = self.state
+        if ids:
+            wanted = tuple(ranges((id_.lane, id_.slot) for id_ in ids)[:MAX_RANGES])
+            well = tuple(peer for peer in state.others if state.peers.is_well(peer, state.now.mono_us))
+            state.send(well, CommitQuery(epoch=EPOCH, ranges=wanted, fresh=False), NOTHING)
+
+    def _wake_again(self) -> None:
+        """Drop the batches that show nothing any more, and set the timer for the others."""
+        now_us, next_us = self.state.now.mono_us, NEVER
         for id_, one in list(self._expected.items()):
-            for peer in sorted(one.owing):
-                if (due_us := self._due_us(one, peer)) > now_us:
-                    next_us = min(next_us, due_us)
-                else:
-                    self._miss(one, peer)
-            if not one.owing and self._end_us(one) <= now_us:
+            times_us = [self._due_us(one, peer) for peer in one.owing]
+            if one.recover_us > now_us:
+                times_us.append(one.recover_us)
+            if times_us or self._end_us(one) > now_us:
+                next_us = min(next_us, min(times_us, default=self._end_us(one) + self.state.retry_us))
+            else:
                 del self._expected[id_]
-            elif not one.owing:
-                next_us = min(next_us, self._end_us(one) + state.retry_us)
         self._wake_at(next_us)
-        found = (state.live.get(id_) for id_ in self._expected)
-        return [instance for instance in found if instance is not None and self.is_mine(instance)]
 
     def _miss(self, one: _Expected, peer: ReplicaId) -> None:
         """Avoid a member whose answer is overdue, unless f others are avoided. Then the fault is probably here."""
@@ -103,6 +154,17 @@ class Lateness:
             return False
         well = [peer for peer in members(instance.oq) if not state.peers.is_avoided(peer, state.now.mono_us)]
         return well[0] == state.me and len(well) < state.quorums.slow and instance.answers.keys() >= set(well)
+
+    def _is_left_over(self, instance: Instance) -> bool:
+        """True if this member still misses an answer, and no other replica seems to recover the instance (L9).
+
+        A voted instance would become a NOP. It is left to its coordinator, unless that one's answer is missing.
+        """
+        state, one = self.state, self._expected[instance.id]
+        if not 0 < one.recover_us <= state.now.mono_us or instance.bal or instance.phase is not Phase.PRE:
+            return False
+        missing = {peer for peer in members(one.oq) if peer != state.me and peer not in instance.answers}
+        return bool(missing) if instance.kind == UNANIMOUS else instance.id.lane in missing
 
     def _due_us(self, one: _Expected, peer: ReplicaId) -> int:
         """Return the time after which the answer of a member is late."""

@@ -239,6 +239,8 @@ class EPaxos(Protocol):
 
     def _on_blocked(self, event: Blocked) -> None:
         self._blocked = event.ids
+        if event.ids and not self.query.catching_up.is_paused and not self.query.is_behind():
+            self.recovery.start(self.lead.lateness.on_blocked(event.ids))
         self._need(self._blocked)
 
     def _need(self, blocked: tuple[InstanceId, ...]) -> None:
@@ -367,7 +369,10 @@ class EPaxos(Protocol):
             payload = instance.batch if message.payload is None else message.payload
             assert payload is not None
             self.query.catching_up.learned(instance.id, len(payload.data) if isinstance(payload, Batch) else 0)
+            is_recovering = instance.recovery is not None
             self.state.commit(instance, payload, message.dep)
+            if is_recovering and self.state.peers.is_avoided(instance.id.lane, self.state.now.mono_us):
+                self.lead.spread(instance)  # L9: the replicas that have joined wait, and the coordinator may be silent
             self._decided(instance)
             if self.lead.waits:
                 self._hold()
