@@ -201,11 +201,6 @@ _BUGS: Final = {
     ],
     "h22-a-silent-member": [
         (
-            "waits-for-the-silent",
-            "a coordinator never recovers its scheduled instance (L5)",
-            ("protocol", "self.recovery.start(self.lead.overdue(id_))", "pass"),
-        ),
-        (
             "asks-the-silent-again",
             "a silent member stays in the order quorum (L5)",
             ("peers", " and not self.is_avoided(peer, now_us)", ""),
@@ -343,6 +338,11 @@ _BUGS: Final = {
         ),
     ],
     "h33-the-last-messages-of-a-member": [
+        (
+            "waits-for-the-silent",
+            "a coordinator never recovers its scheduled instance (L5)",
+            ("protocol", "self.recovery.start(self.lead.overdue(id_))", "pass"),
+        ),
         (
             "missed-and-not-asked",
             "a replica that misses an answer does not ask for the decision (L9)",
