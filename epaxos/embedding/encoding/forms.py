@@ -193,7 +193,7 @@ def _enum_form(kind: Any, name: str, stored: dict[str, str]) -> Form:
         if not isinstance(value, enum.Flag):
             return (stored[value.name],) if members.get(stored.get(value.name, "")) is value else (None, value.value)
         # A combination goes by its bits even if it has a name: a later release may give that name more bits.
-        bits: list[Any] = [each for each in kind if each in value]
+        bits: list[Any] = list(filter(value.__contains__, kind))
         rest = value.value - sum(each.value for each in bits)
         return (*sorted(stored[each.name] for each in bits), *((None, rest) if rest else ()))
 
