@@ -27,7 +27,7 @@ from epaxos.engine.epochs.segment import LogSegment
 from epaxos.engine.freshness import Freshness
 from epaxos.engine.learner.pull import PullClient
 from epaxos.engine.learner.staging import Staged
-from epaxos.engine.leases.epoch import Surroundings
+from epaxos.engine.leases.epoch import EngineParts
 from epaxos.engine.leases.local_reads import LocalReads
 from epaxos.engine.leases.reads import ReadCounters
 from epaxos.engine.output import Output
@@ -102,7 +102,7 @@ class Reconfiguration:
         self.preflight = Preflight(
             out, epoch_log, peers, applier, checkpoints, self.pull_client, clock, memory, admission.limits
         )
-        around = Surroundings(
+        parts = EngineParts(
             out=out,
             epoch_log=epoch_log,
             peers=peers,
@@ -113,7 +113,7 @@ class Reconfiguration:
             time_ms=lambda: clock.time_ms(out.now, applier.newest_ms),
             propose_return=self._propose_return,
         )
-        self.local_reads = LocalReads(around, incarnation, is_enabled=not ignore_leases)
+        self.local_reads = LocalReads(parts, incarnation, is_enabled=not ignore_leases)
         self.is_due = True
         """True if the next turn must first call `begin`."""
         self._open()

@@ -46,7 +46,7 @@ _GIVEN_UP: Final = {
 """The causes for which a holder gives up local reads for the rest of the epoch (LH1), and their texts."""
 
 
-class Surroundings(NamedTuple):
+class EngineParts(NamedTuple):
     """The parts of the engine that the leases of every epoch work with."""
 
     out: Output
@@ -65,13 +65,13 @@ class Surroundings(NamedTuple):
 class EpochLeases:
     """One voter in an epoch with a lease table. It makes writes wait even if it holds no prefix itself."""
 
-    def __init__(self, around: Surroundings, table: LeaseTable, lane: Lane, given_up: str) -> None:
+    def __init__(self, parts: EngineParts, table: LeaseTable, lane: Lane, given_up: str) -> None:
         """`given_up` is the cause for which this replica may not read locally in this epoch, or an empty text."""
-        self._out, self._epoch_log, self._peers = around.out, around.epoch_log, around.peers
-        self._queue, self._in_flight = around.admission.queue, around.admission.in_flight
-        self._limits = around.admission.limits.internal
-        self._checkpoints, self._propose_return = around.checkpoints, around.propose_return
-        self._names = names = around.epoch_log.current.configuration.names
+        self._out, self._epoch_log, self._peers = parts.out, parts.epoch_log, parts.peers
+        self._queue, self._in_flight = parts.admission.queue, parts.admission.in_flight
+        self._limits = parts.admission.limits.internal
+        self._checkpoints, self._propose_return = parts.checkpoints, parts.propose_return
+        self._names = names = parts.epoch_log.current.configuration.names
         self._lane, self._me = lane, 1 << lane
         self.lease_us = table.lease_us
         revoked = {names.index(name): cause for name, cause in table.revoked if name in names}
@@ -82,14 +82,14 @@ class EpochLeases:
         self.dirty = DirtyKeys()
         self.lease = Lease(table.lease_us)
         self.reads = LeasedReads(
-            around.out,
-            around.admission,
-            around.answers,
+            parts.out,
+            parts.admission,
+            parts.answers,
             self.prefixes,
             self.dirty,
-            around.counters,
+            parts.counters,
             self.may_read,
-            around.time_ms,
+            parts.time_ms,
         )
         self._given_up = given_up or (REVOKED if lane in revoked else "")
         self._executed = Watermarks(len(names))

@@ -10,7 +10,7 @@ from typing import Any
 
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.lease_table import SHUTDOWN, UNLINKED
-from epaxos.engine.leases.epoch import RESTARTED, EpochLeases, Surroundings
+from epaxos.engine.leases.epoch import RESTARTED, EngineParts, EpochLeases
 from epaxos.engine.leases.pauses import Pauses
 from epaxos.engine.submission import GiveUpLeases
 from epaxos.ids import PeerId
@@ -21,25 +21,25 @@ from epaxos.protocols.interface import Note
 class LocalReads:
     """The read leases of one incarnation."""
 
-    def __init__(self, around: Surroundings, incarnation: int, *, is_enabled: bool) -> None:
+    def __init__(self, parts: EngineParts, incarnation: int, *, is_enabled: bool) -> None:
         """Unless it `is_enabled`, every lease table is ignored. That is safe only while no holder runs."""
-        self.counters = around.counters
+        self.counters = parts.counters
         self.current: EpochLeases | None = None
         """The leases of the present epoch. None without a table, and at a replica that does not vote."""
-        self._around = around
+        self._parts = parts
         self._is_enabled = is_enabled
-        self._inherited = around.epoch_log.current.number if incarnation > 1 else None
+        self._inherited = parts.epoch_log.current.number if incarnation > 1 else None
         """The epoch in which an earlier incarnation may have sent `Seen`. Its dirty keys are lost (LH1)."""
         self._is_shutting_down = False
         self._pauses = Pauses()
 
     def open(self) -> EpochLeases | None:
         """Begin the leases of the present epoch, if it has any, and let admission consult them."""
-        epoch, admission = self._around.epoch_log.current, self._around.admission
+        epoch, admission = self._parts.epoch_log.current, self._parts.admission
         table, leases = epoch.configuration.leases, None
         if self._is_enabled and table is not None and epoch.votes and epoch.lane is not None:
             given_up = SHUTDOWN if self._is_shutting_down else RESTARTED if epoch.number == self._inherited else ""
-            leases = EpochLeases(self._around, table, epoch.lane, given_up)
+            leases = EpochLeases(self._parts, table, epoch.lane, given_up)
         admission.leased = None if leases is None else leases.waiting_commands
         admission.queue.read_locally = leases.reads.on_arrival if leases is not None and leases.prefixes.held else None
         self.current = leases
@@ -47,8 +47,8 @@ class LocalReads:
 
     def on_message(self, peer: PeerId, epoch: int, message: Seen | Unseen | UnseenOK) -> None:
         """Take a message, if a voter has sent it in the present epoch."""
-        lane = self._around.peers.lanes.get(peer)
-        if self.current is not None and lane is not None and epoch == self._around.epoch_log.current.number:
+        lane = self._parts.peers.lanes.get(peer)
+        if self.current is not None and lane is not None and epoch == self._parts.epoch_log.current.number:
             self.current.on_message(lane, message)
 
     def give_up(self, request: GiveUpLeases) -> None:
@@ -61,10 +61,10 @@ class LocalReads:
 
     def with_revoked(self, following: Configuration) -> Configuration:
         """Return the next configuration with the holders revoked that this proposer cannot vouch for (LS3)."""
-        table, peers = following.leases, self._around.peers
+        table, peers = following.leases, self._parts.peers
         if table is None:
             return following
-        voters = self._around.epoch_log.current.configuration.voters
+        voters = self._parts.epoch_log.current.configuration.voters
         causes = {lane: UNLINKED for peer, lane in peers.lanes.items() if peer not in peers.linked}
         causes |= {} if self.current is None else self.current.unwell()
         by_id = {voters[lane].id: cause for lane, cause in causes.items()}
@@ -74,7 +74,7 @@ class LocalReads:
 
     def on_clock_jump(self, peer: PeerId, jump_us: int) -> None:
         """Take note that a peer's clock seems to have jumped ahead. Report it if this machine must have been paused."""
-        leases, out, peers = self.current, self._around.out, self._around.peers
+        leases, out, peers = self.current, self._parts.out, self._parts.peers
         if leases is None or not leases.prefixes.held or out.now.device_us:
             return
         self._pauses.on_jump(out.now.mono_us, peer, jump_us)
@@ -87,7 +87,7 @@ class LocalReads:
 
     def status(self) -> dict[str, Any] | None:
         """Return the table and this replica's part in it, JSON-able, or None without a table."""
-        configuration, leases = self._around.epoch_log.current.configuration, self.current
+        configuration, leases = self._parts.epoch_log.current.configuration, self.current
         table, names = configuration.leases, configuration.names
         if table is None:
             return None
