@@ -191,9 +191,10 @@ def _enum_form(kind: Any, name: str, stored: dict[str, str]) -> Form:
 
     def items(value: Any) -> Iterable[Any]:
         if not isinstance(value, enum.Flag):
-            return (stored[value.name],) if members.get(stored.get(value.name, "")) is value else (None, value.value)
+            label = stored.get(value.name)  # `_missing_` may make a member that the class does not list
+            return (label,) if label is not None and members[label] is value else (None, value.value)
         # A combination goes by its bits even if it has a name: a later release may give that name more bits.
-        bits: list[Any] = list(filter(value.__contains__, kind))
+        bits: list[Any] = [each for each in kind if each in value]
         rest = value.value - sum(each.value for each in bits)
         return (*sorted(stored[each.name] for each in bits), *((None, rest) if rest else ()))
 
