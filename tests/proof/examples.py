@@ -15,6 +15,8 @@ UU5 = "5 ABC, x D unanimous, y E unanimous"
 
 FAST3 = "submit x; preaccept B x -; decide_fast x AB;"
 FAST5 = "submit x; submit y; preaccept BC x -; decide_fast x ABC;"
+WITNESSED3 = "submit x; preaccept C x -; decide_fast x AC;"
+LOST3 = "upgrade A;" + WITNESSED3 + "lose_decision A x;"
 WHOLE3 = "submit x; preaccept AB x -; decide_unanimous C x -; lose_decision C x;"
 
 
@@ -77,7 +79,15 @@ REACHABLE = {
         "repeat_vote x 1 BC 0 -; vote_in BC x 1 -",
         "-",
     ),
-    "R2": Reachable(X3, "submit x; preaccept B x -; join AB x 1;" + nop("nop_coordinator x 1 AB", "AB"), "nop"),
+    "R2": Reachable(X3, "submit x; preaccept B x -; join AC x 1;" + nop("nop_coordinator x 1 AC", "AC"), "nop"),
+    "R2, by an earlier release": Reachable(
+        X3, "submit x; preaccept C x -; join AC x 2; nop_coordinator x 2 AC; vote_in AC x 2 nop", "nop"
+    ),
+    "F3, a lost decision is kept": Reachable(X3, LOST3 + kept("x", "AB"), "-"),
+    "E1, a lost submission is kept": Reachable(X3, "submit_and_lose x; preaccept B x -;" + kept("x", "BC"), "-"),
+    "E2, a lost submission is given up": Reachable(
+        X3, "submit_and_lose x; preaccept B x -; join AB x 1;" + nop("nop_coordinator x 1 AB", "AB"), "nop"
+    ),
     "R3": Reachable(X3, "submit x; join BC x 1;" + nop("nop_too_few x 1 BC BC", "BC"), "nop"),
     "V1": Reachable(X3, FAST3 + kept("x", "BC") + "validate_unheard C x 1 -", "-"),
     "V2": Reachable(
@@ -239,10 +249,53 @@ UNSAFE = [
         "agreement",
     ),
     Unsafe(
-        Guard("lose_decision", "S17: a fast decision is durable"),
+        Guard("lose_decision", "F2: a fast decision is durable or witnessed"),
         X3,
-        FAST3 + "lose_decision A x; join AC x 1;" + nop("nop_coordinator x 1 AC", "AC"),
+        "upgrade A;" + FAST3 + "lose_decision A x; join AC x 1;" + nop("nop_coordinator x 1 AC", "AC"),
         "agreement",
+    ),
+    Unsafe(
+        Guard("lose_decision", "F2: only from cluster version 4 on"),
+        X3,
+        WITNESSED3 + "lose_decision A x; join AB x 2; nop_coordinator x 2 AB; vote_in AB x 2 nop",
+        "agreement",
+    ),
+    Unsafe(
+        Guard("join", "F2: an earlier release gets no answer"),
+        X3,
+        LOST3 + "join AB x 2; nop_coordinator x 2 AB; vote_in AB x 2 nop",
+        "agreement",
+    ),
+    Unsafe(
+        Guard("nop_coordinator", "F3: a witness disagrees"),
+        X3,
+        LOST3 + "join AB x 1;" + nop("nop_coordinator x 1 AB", "AB"),
+        "agreement",
+    ),
+    Unsafe(
+        Guard("tell_waiting", "F4: k leaves the coordinator out"),
+        XY5,
+        FAST5
+        + "preaccept D y -;"
+        + validated("y", "CDE")
+        + "tell_waiting y 1 DE;"
+        + validated("x", "BCD")
+        + nop("nop_outweighed x 1 y DE", "BCD"),
+        "agreement",
+    ),
+    Unsafe(
+        Edit("name_from_now_on(coordinator(x), x)  # E3", "lost[x] = True"),
+        "5 ABC, x A immediate, y B immediate",
+        "submit_and_lose y; preaccept E y -; submit x; preaccept BC x -; decide_fast x ABC;"
+        + validated("x", "CDE")
+        + nop("nop_coordinator_away x 1 y DE", "CDE"),
+        "agreement",
+    ),
+    Unsafe(
+        Guard("submit", "D2: own lane"),
+        "3 AB, x A immediate, y A immediate",
+        "submit_and_lose x; preaccept B x -;" + kept("x", "BC") + "submit y; preaccept B y -; decide_fast y AB",
+        "visibility",
     ),
     Unsafe(
         Guard("join", "R0: a decision is told instead"),

@@ -8,6 +8,9 @@ instances conflict. A kind is one of these:
 - `checkpoint`: immediate, with its initDep as low watermark;
 - the order quorum of a voted instance.
 
+Among three replicas the witnesses are the coordinator and the replica before it: A and C for an instance of A. The
+proof holds for any choice. An earlier release owns ballot 2.
+
 A step is an action with its arguments, and ends with a semicolon. Several replicas in the place of one repeat the step.
 A value is `nop`, `-`, or the instances that it covers. `vote_in Q x b v` lets Q vote, and its first replica decide.
 """
@@ -66,12 +69,16 @@ def begin(cluster: str, text: str = "", without: Guard | None = None) -> Interpr
     (n, core), *instances = map(str.split, cluster.split(","))
     kinds = {x: kind for x, _, kind, *_ in instances}
     init_deps = {x: value("".join(rest)) for x, _, _, *rest in instances}
+    lanes = {x: min(_replicas(letter)) for x, letter, *_ in instances}
+    pairs = {x: frozenset([lanes[x], (lanes[x] - 1) % 3]) for x in kinds if n == "3" and kinds[x] != "outsider"}
     given = {
         "Instance": list(kinds),
         "Ballot": range(BALLOTS),
         "Value": [NOP, *_subsets(kinds)],
         "Set": _subsets(range(int(n))),
-        "coordinator": {x: min(_replicas(letter)) for x, letter, *_ in instances}.get,
+        "coordinator": lanes.get,
+        "witnesses": lambda x: pairs.get(x, frozenset(range(int(n)))),
+        "outdated": lambda x, b: b == 2,
         "conflict": lambda x, y: x != y,
         "init": init_deps.get,
         "watermark": init_deps.get,

@@ -23,9 +23,19 @@ def done(r, x):
     return any(knows(r, x, v) for v in Value)
 
 
+def witnessed(x):
+    """True if all witnesses of x have answered PreAccept with exactly initDep."""
+    return all(answer(r, x, init(x)) for r in Replica if r in witnesses(x))
+
+
 def register(r, x):
     """Add x to the conflict index of the replica."""
     registered[r, x] = True
+    name_from_now_on(r, x)
+
+
+def name_from_now_on(r, x):
+    """Make the replica name x in all its later answers about rivals, and in the initDep of its later instances."""
     for y in Instance:
         for v in Value:
             if rivals(x, y) and x not in v:
@@ -68,17 +78,39 @@ def decide(r, x, v):
 # ------------------------------------------------------------------------------------------------------------- ballot 0
 
 
-@action
-def submit(x: Instance):
-    """The coordinator logs a new instance and sends PreAccept. It registers an immediate one at once (L1)."""
-    assert not above(coordinator(x), x, ZERO), "S19: the slot is unspent"
+def send_preaccept(x):
+    """Send PreAccept."""
     assert all(
         y in init(x) for y in Instance if submitted(y) and conflict(x, y) and coordinator(y) == coordinator(x)
     ), "D2: own lane"
     assert implies(immediate(x), not misses(coordinator(x), x, init(x))), "I5: initDep names what is registered"
     submitted[x] = True
+
+
+@action
+def submit(x: Instance):
+    """The coordinator logs a new instance and sends PreAccept. It registers an immediate one at once (L1).
+
+    PreAccept may leave before the record is durable (E1). All else that the coordinator says waits for the record.
+    """
+    assert not lost(x), "E2: a lost slot is not used again"
+    assert not above(coordinator(x), x, ZERO), "S19: the slot is unspent"
+    send_preaccept(x)
     if immediate(x):
         give_answer(coordinator(x), x, init(x))
+
+
+@action
+def submit_and_lose(x: Instance):
+    """The coordinator sends PreAccept, and a crash loses its record (E1).
+
+    Its next incarnation has neither an answer nor a registration, so Validate does not find x there. It names the slot
+    all the same (E3), in its own lane too (D2).
+    """
+    send_preaccept(x)
+    lost[x] = True
+    if immediate(x):
+        name_from_now_on(coordinator(x), x)  # E3
 
 
 @action
@@ -101,7 +133,7 @@ def register_silently(r: Replica, x: Instance):
 
 @action
 def decide_fast(x: Instance, S: Set):
-    """The coordinator decides x on the fast path."""
+    """The coordinator reveals a decision of the fast path (F2). One that a crash loses before has not happened."""
     assert immediate(x), "L5: only if immediate"
     assert fast(S), "a fast quorum"
     assert all(answer(r, x, init(x)) for r in Replica if r in S), "all agree with initDep"
@@ -173,9 +205,16 @@ def learn(r: Replica, x: Instance, v: Value):
 
 
 @action
+def upgrade(r: Replica):
+    """A replica begins to use cluster version 4. Each does so at a time of its own, and for good."""
+    upgraded[r] = True
+
+
+@action
 def lose_decision(r: Replica, x: Instance):
     """A crash loses a decision that was not synced."""
-    assert not (went_fast(x) and r == coordinator(x)), "S17: a fast decision is durable"
+    assert implies(went_fast(x) and r == coordinator(x), witnessed(x)), "F2: a fast decision is durable or witnessed"
+    assert implies(went_fast(x) and r == coordinator(x), upgraded(r)), "F2: only from cluster version 4 on"
     assert not (collected(x) and r in holders(x)), "D8: a snapshot is durable"
     for v in Value:
         knows[r, x, v] = False

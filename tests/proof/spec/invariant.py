@@ -17,8 +17,11 @@ def index_is_complete(r: Replica, x: Instance, y: Instance, v: Value):
 
 @invariant()
 def index_is_exact(r: Replica, x: Instance, v: Value):
-    """The conflict index has registered rivals only. So a guard `not misses` forbids no more than it says."""
-    return implies(misses(r, x, v), any(registered(r, y) and rivals(x, y) and y not in v for y in Instance))
+    """A replica must name registered and lost rivals only. So a guard `not misses` forbids no more than it says."""
+    return implies(
+        misses(r, x, v),
+        any((registered(r, y) or (lost(y) and r == coordinator(y))) and rivals(x, y) and y not in v for y in Instance),
+    )
 
 
 @invariant()
@@ -35,7 +38,7 @@ def answers(r: Replica, x: Instance, y: Instance, v: Value, w: Value):
         and implies(answer(r, x, v) and answer(r, x, w), v == w)
         and implies(answered(r, x), registered(r, x) and submitted(x) and implies(y in init(x), names(r, x, y)))
         and implies(names(r, x, y), answered(r, x))
-        and implies(submitted(x) and immediate(x), answer(coordinator(x), x, init(x)))
+        and implies(submitted(x) and immediate(x), answer(coordinator(x), x, init(x)) or lost(x))
         and implies(answered(coordinator(x), x) and immediate(x), submitted(x))
     )
 
@@ -44,6 +47,16 @@ def answers(r: Replica, x: Instance, y: Instance, v: Value, w: Value):
 def second_answer_names_the_first(r: Replica, x: Instance, y: Instance):
     """Of a replica's answers about two rivals, one names the other instance (I5)."""
     return implies(answered(r, x) and answered(r, y) and rivals(x, y), names(r, x, y) or names(r, y, x))
+
+
+@invariant("answers", "index_is_complete")
+def lost_is_named(x: Instance, y: Instance, v: Value):
+    """A coordinator names a lost instance in each answer about a rival that its initDep lacks (E3)."""
+    return implies(
+        lost(y) and immediate(y) and rivals(x, y),
+        (y in v or misses(coordinator(y), x, v))
+        and implies(answered(coordinator(y), x), names(coordinator(y), x, y) or x in init(y)),
+    )
 
 
 @invariant("candidates", "answers")
@@ -75,11 +88,21 @@ def replies(r: Replica, x: Instance, a: Ballot, b: Ballot, v: Value):
     )
 
 
+def remembered(x, b):
+    """True if the coordinator knows its fast decision, and so has sent no RecoverOK at the ballot (I11)."""
+    return knows(coordinator(x), x, init(x)) and not reply(coordinator(x), x, b)
+
+
+def recoverable(x, b):
+    """True if the witnesses hold the fast decision, and no recovery without F3 hears from the coordinator (F2)."""
+    return witnessed(x) and upgraded(coordinator(x)) and not (outdated(x, b) and reply(coordinator(x), x, b))
+
+
 @invariant("replies", "answers")
 def ballot_zero(x: Instance, b: Ballot, v: Value):
-    """A fast decision excludes Accept at ballot 0, and a RecoverOK of the coordinator (I6, I11)."""
+    """A fast decision excludes Accept at ballot 0 (I6). Its coordinator or its witnesses preserve it."""
     return implies(immediate(x) and proposed(x, ZERO, v), went_slow(x)) and implies(
-        went_fast(x), knows(coordinator(x), x, init(x)) and not went_slow(x) and not reply(coordinator(x), x, b)
+        went_fast(x), not went_slow(x) and (remembered(x, b) or recoverable(x, b))
     )
 
 
@@ -133,10 +156,7 @@ def candidates(x: Instance, b: Ballot, v: Value):
         and implies(unanimous(x) and has_quorum(x, b), members_gave(v, quorum(x, b), x, b)),
     ) and implies(
         has_quorum(x, b),
-        any(candidate(x, b, w) for w in Value)
-        and heard(quorum(x, b), x, b)
-        and no_votes(quorum(x, b), x, b)
-        and implies(immediate(x), coordinator(x) not in quorum(x, b)),
+        any(candidate(x, b, w) for w in Value) and heard(quorum(x, b), x, b) and no_votes(quorum(x, b), x, b),
     )
 
 
@@ -296,6 +316,14 @@ def one_answer_excludes(r: Replica, x: Instance, v: Value, y: Instance):
     return implies(rivals(x, y) and answered(r, y) and not names(r, y, x) and can_answer(r, x, v), y in v)
 
 
+@lemma("answers", "one_answer_excludes", "lost_is_named")
+def coordinator_excludes(x: Instance, v: Value, y: Instance):
+    """A coordinator that has sent y without x cannot answer x without y. V3, W3 and K4 rest on this."""
+    return implies(
+        rivals(x, y) and submitted(y) and immediate(y) and x not in init(y) and can_answer(coordinator(y), x, v), y in v
+    )
+
+
 @lemma("candidates", "replies", "answers")
 def candidate_is_the_possible(x: Instance, b: Ballot, v: Value, w: Value, S: Set):
     """While a decision without votes is possible, its value is the only candidate."""
@@ -313,7 +341,7 @@ def rival_value_excludes(x: Instance, v: Value, S: Set, y: Instance, w: Value):
 
 @invariant(
     "candidates", "candidate_is_the_possible", "rival_value_excludes", "one_answer_excludes", "tries", "answers",
-    "votes", "offers", "own_lane", "registrations",
+    "votes", "offers", "own_lane", "registrations", "coordinator_excludes",
 )  # fmt: skip
 def decisive_excludes(r: Replica, x: Instance, b: Ballot, y: Instance, v: Value, S: Set):
     """A decisive competitor rules out a decision without votes."""
@@ -322,7 +350,7 @@ def decisive_excludes(r: Replica, x: Instance, b: Ballot, y: Instance, v: Value,
 
 @invariant(
     "candidates", "candidate_is_the_possible", "rival_value_excludes", "one_answer_excludes", "decisive_excludes",
-    "answers", "votes", "replies", "ballot_zero", "reports", "waits",
+    "answers", "votes", "replies", "ballot_zero", "reports", "waits", "coordinator_excludes",
 )  # fmt: skip
 def possible_survives(x: Instance, v: Value, S: Set, b: Ballot, w: Value):
     """While a decision without votes is at stake, nothing else is proposed (I8)."""

@@ -37,6 +37,7 @@ def join(r: Replica, x: Instance, b: Ballot):
     assert b != ZERO and not above(r, x, b), "I1: no higher ballot joined"
     assert not any(vote(r, x, b, v) for v in Value), "S44: no vote at this ballot"
     assert not done(r, x), "R0: a decision is told instead"
+    assert not (upgraded(r) and outdated(x, b)), "F2: an earlier release gets no answer"
     raise_ballot(r, x, b)
     reply[r, x, b] = True
     for v in Value:
@@ -69,9 +70,16 @@ def give_up(x, b, Q):
 
 @action
 def nop_coordinator(x: Instance, b: Ballot, Q: Set):
-    """A recovery proposes NOP because the coordinator has joined (R2). It may be outside Q (W4)."""
+    """A recovery proposes NOP because the coordinator has joined, and a witness has not agreed (R2, F3).
+
+    Both may be outside Q (W4). An earlier release does not look at the witnesses.
+    """
     assert not unanimous(x), "K2: never R2"
     assert reply(coordinator(x), x, b), "R2: the coordinator has joined"
+    assert implies(
+        immediate(x) and not outdated(x, b),
+        any(reply(r, x, b) and not reply_answer(r, x, b, init(x)) for r in Replica if r in witnesses(x)),
+    ), "F3: a witness disagrees"
     give_up(x, b, Q)
 
 
@@ -129,7 +137,6 @@ def pick_candidate(x: Instance, b: Ballot, Q: Set, v: Value):
     assert all(w == v for w in Value if candidate(x, b, w)), "one candidate"
     assert heard(Q, x, b), "a slow quorum has joined"
     assert no_votes(Q, x, b), "R1 comes first"
-    assert implies(immediate(x), coordinator(x) not in Q), "R2 comes first"
     assert unanimous(x) or (v == init(x) and any(reply_answer(r, x, b, v) for r in Replica if r in Q)), "R3: initDep"
     assert implies(unanimous(x), members_gave(v, Q, x, b)), "K2: the members agree"
     candidate[x, b, v] = True
@@ -271,8 +278,8 @@ def nop_decided_later(x: Instance, b: Ballot, y: Instance):
 def tell_waiting(x: Instance, b: Ballot, A: Set):
     """A waiting recovery announces how many replicas agree with its candidate (V4)."""
     assert immediate(x), "K4: no Waiting"
-    assert candidate(x, b, init(x)), "there is a candidate"
     assert all(r in quorum(x, b) and reply_answer(r, x, b, init(x)) for r in Replica if r in A), "V4: k agree"
+    assert coordinator(x) not in A, "F4: k leaves the coordinator out"
     waiting[x, A] = True
 
 

@@ -7,7 +7,9 @@ A message is a fact that stays true, so it can be lost, repeated or read late.
 
 submitted = state(Instance)  # PreAccept is sent
 went_slow = state(Instance)  # the coordinator has sent Accept at ballot 0
-went_fast = state(Instance)  # the coordinator has logged a fast decision
+went_fast = state(Instance)  # the coordinator has revealed a fast decision
+lost = state(Instance)  # E1: PreAccept is sent, and the coordinator's record never reaches its disk
+upgraded = state(Replica)  # the replica uses cluster version 4
 registered = state(Replica, Instance)
 unsynced = state(Replica, Instance)  # registered, in a record that a crash may lose
 misses = state(Replica, Instance, Value)  # the conflict index: the vector lacks a registered rival of the instance
