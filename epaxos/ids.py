@@ -82,6 +82,11 @@ def join(a: Vector, b: Vector) -> Vector:
     return a if a == b else tuple(map(max, a, b))
 
 
+def with_slot(vector: Vector, lane: Lane, slot: int) -> Vector:
+    """Return a dependency vector with another slot for one lane."""
+    return (*vector[:lane], slot, *vector[lane + 1 :])
+
+
 def zero(n: int) -> Vector:
     """Return the empty dependency vector for `n` lanes."""
     return (0,) * n

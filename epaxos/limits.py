@@ -49,6 +49,9 @@ class InternalLimits(NamedTuple):
 
     # -- EPaxos
 
+    reserved_slots: int = 8
+    """How far a coordinator sets its durable limit ahead of its lane. Small: a PreAccept waits for the sync of a new
+    limit. Large: a restart recovers more unused slots."""
     recover_slots: int = 1_024
     """The most slots that one Recover may name. A recoverer splits longer ranges."""
     competitors: int = 3_072

@@ -87,7 +87,7 @@ EPAXOS: Final = ProtocolSpec(
     contended="epaxos.protocols.epaxos.cores:contended",
     core="epaxos.protocols.epaxos.kinds:core_of",
     codes=range(1, 32),
-    prefixes={b"i": "instances", b"c": "batches", b"f": "what was forgotten"},
+    prefixes={b"i": "instances", b"c": "batches", b"f": "what was forgotten", b"l": "reserved slots"},
     seeds={5: 7, 3: 14, 7: 1},
 )
 RAFT: Final = ProtocolSpec(

@@ -182,6 +182,8 @@ class ByHand:
         """The messages that have arrived at sites which read none at present."""
         self.snapshot_versions = [0] * n
         """The `snapshot_version` of each site's machine, from its next start on."""
+        self.versions = [NEWEST_VERSION] * n
+        """The cluster version that each site uses."""
         self.ignores_snapshot = [False] * n
         """Whether each site starts with `ignore_snapshot`."""
         self.sources: dict[ReplicaId, ReplicaId] = {}
@@ -189,7 +191,7 @@ class ByHand:
         founders = range(self.founding.n)
         self.sites = [self._site(i, MemoryDisk(), int(i in founders)) for i in range(n)]
         for i in founders:
-            self.turn(i, Version(NEWEST_VERSION))
+            self.turn(i, Version(self.versions[i]))
 
     def _site(self, i: ReplicaId, disk: MemoryDisk, incarnation: int) -> Site:
         machine = PyKv()
@@ -492,7 +494,7 @@ class ByHand:
         self.sites[i] = self._site(i, old.disk, old.incarnation + 1)
         for _ in self.sites[i].engine.replay():
             self.sites[i].replayed += 1
-        self.turn(i, Version(NEWEST_VERSION))
+        self.turn(i, Version(self.versions[i]))
         for peer in () if alone else range(self.n):
             if peer != i and self.sites[peer].up:
                 self.announce(i, [peer])

@@ -225,7 +225,7 @@ _BUGS: Final = {
         (
             "learned-and-not-named",
             "initDep lacks what was only learned from a Commit",
-            ("coordinator", "self.state.unregistered.conflicts(batch)", "self.state.zero"),
+            ("coordinator", "state.unregistered.conflicts(batch)", "state.zero"),
         ),
     ],
     "h24-a-nop-beats-votes-of-ballot-0": [

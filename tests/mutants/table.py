@@ -13,6 +13,7 @@ from tests.mutants.engine import ENGINE
 from tests.mutants.epoch import EPOCHS
 from tests.mutants.order import ORDER, ORDER_KNOWN
 from tests.mutants.scheduled import SCHEDULED, SCHEDULED_KNOWN
+from tests.mutants.syncs import SYNCS, SYNCS_KNOWN
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
 _LEADER: Final = "epaxos.protocols.leader."
@@ -186,12 +187,8 @@ _NEW: Final = (
             name="a-floor-left-out",
             story="answers to PreAccept leave out what the index has forgotten (S46)",
             edits=(
-                (_EPAXOS + "accept", "    joined = join(dep, state.low_watermark)\n", "    joined = dep\n"),
-                (
-                    _EPAXOS + "coordinator",
-                    "conflicts(batch)), self.state.low_watermark)",
-                    "conflicts(batch)), self.state.zero)",
-                ),
+                (_EPAXOS + "accept", "join(dep, state.low_watermark)", "dep"),
+                (_EPAXOS + "coordinator", "join(state.low_watermark, state.unused)", "state.unused"),
             ),
         ),
     ),
@@ -435,13 +432,13 @@ _NEW: Final = (
             edits=(
                 (
                     _EPAXOS + "state",
-                    "        self.decided.add(instance.id.lane, instance.id.slot)\n        self.save",
+                    "        self.decided.add(instance.id.lane, instance.id.slot)\n",
                     "        if instance.nop:\n"
                     "            self.index = type(self.index)(self.n)\n"
                     "            for i in self.live.values():\n"
                     "                if i.init_dep is not None and i.batch and not (i.nop and i.phase is Phase.COM):\n"
                     "                    self.index.register(i.id, i.batch)\n"
-                    "        self.decided.add(instance.id.lane, instance.id.slot)\n        self.save",
+                    "        self.decided.add(instance.id.lane, instance.id.slot)\n",
                 ),
             ),
         ),
@@ -515,10 +512,12 @@ _NEW: Final = (
 _REGISTRY: Final = {mutant.name: mutant for mutant in MUTANTS}
 TOLD: Final[tuple[tuple[str, Mutant], ...]] = (
     *((name, _REGISTRY[mutant]) for name, mutant in (*_KNOWN, *CLASSIC_KNOWN, *SCHEDULED_KNOWN, *ORDER_KNOWN)),
+    *((name, _REGISTRY[mutant]) for name, mutant in SYNCS_KNOWN),
     *CLASSIC_RARE,
     *_NEW,
     *ENGINE,
     *EPOCHS,
     *ORDER,
     *SCHEDULED,
+    *SYNCS,
 )

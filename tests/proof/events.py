@@ -39,11 +39,14 @@ class Step(Event):
 
 @dataclass(kw_only=True)
 class Submission(Event):
-    """The action `submit`, with the constants of the new instance."""
+    """The action `submit` or `submit_and_lose`, with the constants of the new instance."""
 
     batch: Batch
     init_dep: Value
     plan: Plan
+    reserved: int
+    """The mark of the first limit that covers the slot of an immediate instance, or NEVER."""
+    action: str = "submit"
 
 
 @dataclass(kw_only=True)

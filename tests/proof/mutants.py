@@ -66,10 +66,17 @@ _REASONS: Final = {
     ),
     "It changes when a step happens. The specification has no time, and allows each step at any moment.": (
         "an-empty-disk-was-never-away",
+        "deaf-to-late-witnesses",
+        "early-among-distant-peers",
+        "early-with-a-hung-disk",
         "every-round-doubles",
         "held-without-a-bound",
         "in-the-order-of-timers",
+        "never-early",
         "never-held",
+        "the-witness-is-skipped",
+        "widened-behind-the-disk",
+        "withheld-though-witnessed",
         "never-late",
         "timed-before-the-sync",
     ),
@@ -86,6 +93,18 @@ _REASONS: Final = {
     "It drops a part of K5 that only makes recoveries end. The proof holds without that part.": (
         "recovered-without-the-core",
         "the-core-is-not-named",
+    ),
+    "It chooses other witnesses (F1). The proof holds for any, and only the end of recoveries depends on them.": (
+        "a-ring-of-five",
+        "an-outsider-in-the-ring",
+        "any-replica-is-a-witness",
+        "one-witness-for-two",
+    ),
+    "It reserves slots too soon. That harms only a downgrade, and the specification has one release at each replica.": (
+        "reserved-before-the-upgrade",
+    ),
+    "It leaves slots out of initDep that no command has used (E4). The answers then differ, which is safe.": (
+        "unused-slots-are-not-named",
     ),
     "It changes which messages carry the batch. The specification has no payloads.": (
         "decided-without-a-batch",

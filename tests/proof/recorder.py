@@ -3,6 +3,9 @@
 The specification takes an action as atomic and durable. The code takes a step in memory, and saves it later. The two
 agree if nothing reveals a step before its record is durable, because a step that a crash loses has then not happened.
 The recorder notes what each message waits for. At each restart it reads from the log which steps were lost.
+
+Two steps may be revealed before they are durable, and the specification has actions for their loss: a submission whose
+slot is reserved, and a fast decision that is witnessed.
 """
 
 from __future__ import annotations
@@ -13,12 +16,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from unittest.mock import patch
 
+import cbor2
+
 from epaxos import command
 from epaxos.command import Batch, Payload
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
-from epaxos.protocols.epaxos import accept, scheduled, vote
+from epaxos.protocols.epaxos import accept, reservation, scheduled, vote
 from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.garbage import GarbageCollector
 from epaxos.protocols.epaxos.kinds import Plan
@@ -32,6 +37,8 @@ from tests.proof.interpreter import NOP, Value
 
 Real = Callable[..., Any]
 """The function that a wrapper replaces."""
+_UPGRADED: Final = 4
+"""The cluster version that no release without F3 knows."""
 
 
 @dataclass
@@ -51,6 +58,12 @@ class _Incarnation:
     """The mark of the newest urgent save."""
     told: Instance | None = None
     """The instance whose decision a Commit has just brought."""
+    fast: Instance | None = None
+    """The instance that the coordinator is about to decide on the fast path."""
+    withheld: dict[InstanceId, Step] = field(default_factory=dict)
+    """The step of each fast decision that is not revealed."""
+    limits: list[tuple[int, int]] = field(default_factory=list)
+    """The mark and the slot of each limit that was saved."""
 
 
 @contextmanager
@@ -159,8 +172,12 @@ class _Recorder:
         for id_, saves in earlier.saves.items():
             logged = _logged(state, id_)
             kept = max(kept, next((mark for mark, record in saves if record == logged), 0))
+        kept = max([kept, *(mark for mark, limit in earlier.limits if limit == reservation.stored_limit(state.log))])
         for mark, event in earlier.revocable:
-            event.is_lost = mark > kept
+            if isinstance(event, Submission) and event.reserved <= kept < mark:
+                event.action = "submit_and_lose"
+            else:
+                event.is_lost = mark > kept
         self.record.events += [step for mark, step in earlier.unsynced if mark > kept]
 
     # -- ballot 0
@@ -173,9 +190,20 @@ class _Recorder:
         assert instance.lead is not None
         init_dep = self._value((instance.lead.unsent or instance).init_dep or ())
         mark = self._saved(state, instance)
-        self._add(
-            Submission(replica=state.me, id=instance.id, mark=mark, batch=batch, init_dep=init_dep, plan=plan), at
+        limits = self._incarnations[state.me].limits
+        reserved = next((saved for saved, limit in limits if limit >= instance.id.slot and not plan.kind), NEVER)
+        event = Submission(
+            replica=state.me, id=instance.id, mark=mark, batch=batch, init_dep=init_dep, plan=plan, reserved=reserved
         )
+        self._add(event, at)
+
+    def extend(self, real: Real, reserving: reservation.Reservation, slot: int) -> None:
+        real(reserving, slot)
+        state = reserving.state
+        save = state.effects[-1]
+        assert isinstance(save, Save)
+        _, limit = cbor2.loads(dict(save.puts)[reservation.KEY])
+        self._incarnations[state.me].limits.append((save.write_seq, limit))
 
     def on_preaccept(self, real: Real, state: State, peer: ReplicaId, message: PreAccept) -> None:
         self._registration(state, state.touch(message.id), lambda: real(state, peer, message))
@@ -224,20 +252,50 @@ class _Recorder:
         self._incarnations[state.me].told = told
         return told
 
+    def decide_fast(self, real: Real, lead: Coordinator, instance: Instance, *rest: object) -> None:
+        self._incarnations[lead.state.me].fast = instance
+        real(lead, instance, *rest)
+
     def commit(
-        self, real: Real, state: State, instance: Instance, payload: Payload, dep: Vector, *, fast: bool = False
+        self, real: Real, state: State, instance: Instance, payload: Payload, dep: Vector, *, withheld: bool = False
     ) -> None:
+        incarnation = self._incarnations[state.me]
+        fast = incarnation.fast is instance
         value = self._value(dep, is_nop=payload is command.NOP)
         calls = self._decisions(state, instance, value, is_fast=fast)
-        real(state, instance, payload, dep, fast=fast)
+        real(state, instance, payload, dep, withheld=withheld)
         if not fast:  # the replica acts on it at once, so no crash revokes it
             self.record.events.append(Step(replica=state.me, id=instance.id, calls=calls))
             self._may_lose(state, instance.id, "lose_decision")
             return
-        self._step(state, instance.id, self._saved(state, instance), *calls)
-        decide = state.effects[-1]
+        step = Step(replica=state.me, id=instance.id, mark=self._saved(state, instance), calls=calls)
+        incarnation.withheld[instance.id] = step
+        self._add(step)
+        if not withheld:
+            self._revealed(state, instance)
+
+    def reveal(self, real: Real, state: State, instance: Instance) -> None:
+        effects = len(state.effects)
+        real(state, instance)
+        if len(state.effects) > effects:
+            self._revealed(state, instance)
+
+    def _revealed(self, state: State, instance: Instance) -> None:
+        """Take note of the `Decide` of a fast decision. Unless that is durable, the specification must let it be lost.
+
+        It is lost and learned again at once, so that a wrong step shows without a crash.
+        """
+        me, id_, value, incarnation = state.me, instance.id, self._value(instance.dep), self._incarnations[state.me]
+        step, decide = incarnation.withheld.pop(id_), state.effects[-1]
         assert isinstance(decide, Decide)
-        self._output(state, instance.id, decide, decide.after, value)
+        if step.mark > state.durable:
+            incarnation.revocable = [(mark, event) for mark, event in incarnation.revocable if event is not step]
+            incarnation.unsynced.append((step.mark, Step(replica=me, id=id_, calls=[("lose_decision", me, id_)])))
+            step.mark = 0
+            calls: list[Call] = [("upgrade", me)] if state.now.version >= _UPGRADED else []
+            calls += ("lose_decision", me, id_), ("learn", me, id_, value)
+            self.record.events += [Step(replica=me, id=id_, calls=[call]) for call in calls]
+        self._output(state, id_, decide, decide.after, value)
 
     def _decisions(self, state: State, instance: Instance, value: Value, *, is_fast: bool) -> list[Call]:
         """Return the actions that may justify a decision. The replica's own vote counts only if it is durable."""
@@ -289,7 +347,7 @@ class _Recorder:
     def announce(self, real: Real, state: State, message: Waiting) -> None:
         recovery = state.live[message.id].recovery
         assert recovery is not None
-        agreeing = _agreeing(recovery)
+        agreeing = _agreeing(recovery) - {message.id.lane}
         self._announced.setdefault(message.id, set()).add(agreeing)
         call = "tell_waiting", message.id, recovery.ballot, agreeing
         self._step(state, message.id, 0, call)
@@ -347,7 +405,10 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (State, "send", _Recorder.send),
     (State, "restore", _Recorder.restore),
     (State, "commit", _Recorder.commit),
+    (State, "reveal", _Recorder.reveal),
     (Coordinator, "_submit", _Recorder.submit),
+    (Coordinator, "_decide_fast", _Recorder.decide_fast),
+    (reservation.Reservation, "_extend", _Recorder.extend),
     (accept, "on_preaccept", _Recorder.on_preaccept),
     (accept, "on_commit", _Recorder.on_commit),
     (accept, "evidence", _Recorder.evidence),
@@ -361,6 +422,6 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (recover, "on_waiting", _Recorder.announce),  # `protocol` has its own name for the messages of other replicas
     (Recoverer, "_weigh", _Recorder.weigh),
     (Checkpoints, "_recall_low_watermark", _Recorder.recall_floor),
-    (GarbageCollector, "forget", _Recorder.garbage_collect),
+    (GarbageCollector, "garbage_collect", _Recorder.garbage_collect),
 )
 """The owner and the name of each wrapped function, with its wrapper."""

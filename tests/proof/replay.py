@@ -27,6 +27,7 @@ from epaxos.protocols.epaxos.messages import (
 )
 from epaxos.protocols.epaxos.recovery.validate import DECISIVE
 from epaxos.protocols.epaxos.state import Phase
+from epaxos.protocols.epaxos.witnesses import witnesses
 from tests.proof.events import Call, Collection, Event, Output, Promise, Record, Start, Step, Submission, Validation
 from tests.proof.interpreter import NOP, Interpreter, Refused, Value
 from tests.proof.sizes import violated_sizes
@@ -43,13 +44,21 @@ def replay(record: Record) -> Counter[str]:
 
 
 def _check_durability(record: Record) -> None:
-    """Raise Refused if something about an instance leaves a replica before its steps on that instance are durable."""
+    """Raise Refused if something about an instance leaves a replica before its steps on that instance are durable.
+
+    A PreAccept may rest on a durable limit instead (E1).
+    """
     needed: dict[ReplicaId, Counter[InstanceId]] = {}
+    reserved: dict[InstanceId, int] = {}
     for event in record.events:
+        if isinstance(event, Submission):
+            reserved[event.id] = event.reserved
         if isinstance(event, Start):
             needed[event.replica] = Counter()
         elif not isinstance(event, Output):
             needed[event.replica][event.id] = max(needed[event.replica][event.id], event.mark)
+        elif isinstance(event.what, PreAccept) and event.durable >= reserved[event.id]:
+            continue
         elif event.durable < needed[event.replica][event.id]:
             what = type(event.what).__name__
             raise Refused(f"replica {event.replica}, {event.id}: {what} leaves before its step is durable (I14)")
@@ -82,6 +91,8 @@ def _first_state(record: Record, events: list[Event]) -> Interpreter:
         "immediate": lambda x: plans[x].kind == IMMEDIATE,
         "unanimous": lambda x: plans[x].kind == UNANIMOUS,
         "names_core": lambda x: plans[x].kind == IMMEDIATE and bool(plans[x].oq),
+        "witnesses": lambda x: frozenset(witnesses(record.n, x.lane, plans[x].oq)),
+        "outdated": lambda x, b: False,
         "order_quorum": lambda x: frozenset(members(plans[x].oq)) or core,
     }
     return Interpreter(record.n, core, given)
@@ -113,7 +124,7 @@ class _Replay:
             case Step():
                 self._do(*event.calls)
             case Submission():
-                self._do(("submit", event.id))
+                self._do((event.action, event.id))
             case Validation():
                 self._validate(event)
             case Collection():

@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
+from epaxos.protocols.epaxos import coordinator
 from epaxos.protocols.epaxos.messages import ValidatePart
-from epaxos.protocols.epaxos.state import Instance, Phase, State
 from tests.proof import mutants
 from tests.proof.interpreter import Refused
 from tests.proof.logic import Logic
@@ -38,13 +38,8 @@ def test_random_walks_follow_the_specification(n: int, count: int) -> None:
 
 
 def test_a_fast_decision_that_is_not_synced_is_noticed_without_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    save = State.save
-
-    def lazily_if_decided(state: State, instance: Instance, *, urgent: bool = True) -> int:
-        return save(state, instance, urgent=urgent and instance.phase is not Phase.COM)
-
-    monkeypatch.setattr(State, "save", lazily_if_decided)
-    with pytest.raises(Refused, match="Decide leaves before its step is durable"):
+    monkeypatch.setattr(coordinator, "is_witnessed", lambda *_: True)
+    with pytest.raises(Refused, match="durable or witnessed"):
         replay_scenario("s26-reads-of-two-keys")
 
 

@@ -40,11 +40,11 @@ def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:
 
 
 def with_low_watermark(state: State, dep: Vector, lane: Lane) -> Vector:
-    """Return the answer `dep` to a PreAccept, joined with the low watermark of the last checkpoint.
+    """Return the answer `dep` to a PreAccept, joined with the low watermark (D6) and the reserved slots (E3).
 
     The entry of the id's own `lane` stays as its coordinator set it (D2).
     """
-    joined = join(dep, state.low_watermark)
+    joined = join(join(dep, state.low_watermark), state.reserved)
     return dep if joined is dep else (*joined[:lane], dep[lane], *joined[lane + 1 :])
 
 

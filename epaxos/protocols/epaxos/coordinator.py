@@ -1,8 +1,9 @@
 """The coordinator: it submits batches, runs the fast and the slow path, and resubmits a batch that became a NOP.
 
-`protocol` calls it for the instances of this replica's own lane. An instance is durable before its PreAccept leaves
-(S38), and a fast decision is durable before it is announced or executed. Only the incarnation that submitted an
-instance acts for its ballot 0 (S18). docs/explanation/protocol.md has the reasons.
+`protocol` calls it for the instances of this replica's own lane. A PreAccept leaves once its record is durable or its
+slot is reserved (`reservation`). A fast decision is announced and executed once it is durable or witnessed
+(`witnesses`). Only the incarnation that submitted an instance acts for its ballot 0 (S18). docs/explanation/protocol.md
+has the reasons.
 """
 
 from __future__ import annotations
@@ -21,9 +22,11 @@ from epaxos.protocols.epaxos.contention import UNTIMED, Contention
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, Plan, bitmap, members
 from epaxos.protocols.epaxos.lateness import Lateness
 from epaxos.protocols.epaxos.messages import SHORT_ACCEPT_SINCE, PreAccept, PreAcceptOK
+from epaxos.protocols.epaxos.reservation import Reservation
 from epaxos.protocols.epaxos.state import Instance, Leading, Own, Phase, State
 from epaxos.protocols.epaxos.thrift import Thrift
-from epaxos.protocols.interface import NOTHING, ClearTimer, Credit, Scheduled, SetTimer, Settle
+from epaxos.protocols.epaxos.witnesses import is_witnessed, witnesses
+from epaxos.protocols.interface import NEWEST, NOTHING, ClearTimer, Credit, Scheduled, SetTimer, Settle
 
 HOLD_US: Final = 10_000_000
 """The longest time for which a replica that catches up starts no new instances."""
@@ -40,6 +43,7 @@ class Coordinator:
         self.state = state
         self.contention = Contention(state)
         self.lateness = Lateness(state)
+        self.reservation = Reservation(state)
         self.next_slot = 1
         self.scheduled = 0
         self.fast = 0
@@ -64,6 +68,7 @@ class Coordinator:
     def copy(self, state: State) -> Coordinator:
         """Return an independent copy that works on `state`. Measurements start anew."""
         clone = Coordinator(state)
+        clone.reservation.covered = self.reservation.covered
         clone.next_slot, clone.open = self.next_slot, self.open.copy()
         clone.fast, clone.slow, clone.resubmitted = self.fast, self.slow, self.resubmitted
         clone._unexecuted, clone._granted, clone._held_us = self._unexecuted.copy(), self._granted, self._held_us
@@ -114,7 +119,7 @@ class Coordinator:
         self._submit(batch, deadline_us, self.contention.plan(batch))
 
     def _submit(self, batch: Batch, deadline_us: int, plan: Plan) -> None:
-        """Start a new instance for `batch`. It is logged before it is sent (S38)."""
+        """Start a new instance for `batch`. This replica's own answer counts only once its record is durable."""
         state = self.state
         id_ = self._fresh_id()
         self._unexecuted.add(id_)
@@ -130,14 +135,16 @@ class Coordinator:
         else:
             message = leading.unsent = self._schedule(id_, batch, plan)
         self.contention.saw(message)
+        leading.after = self.reservation.cover(id_.slot)
         write_seq = state.save(instance)
         state.due.append((write_seq, id_, Own.ACK, 0))
         if plan.kind == IMMEDIATE:
-            state.send(self._addressees(leading), message)
+            state.send(self._addressees(leading), message, leading.after)
 
     def _init_dep(self, batch: Batch, registered: Vector) -> Vector:
-        """Return `initDep`: the registered conflicts, joined with the unregistered ones (L1) and the floor (D6)."""
-        return join(join(registered, self.state.unregistered.conflicts(batch)), self.state.low_watermark)
+        """Return `initDep`: all known conflicts (L1), the low watermark (D6) and the unused slots (E3, E4)."""
+        state = self.state
+        return join(join(registered, state.unregistered.conflicts(batch)), join(state.low_watermark, state.unused))
 
     def _schedule(self, id_: InstanceId, batch: Batch, plan: Plan) -> PreAccept:
         """Return the PreAccept of a scheduled batch. Only later ones of this lane know of it until its time (L1)."""
@@ -168,11 +175,12 @@ class Coordinator:
     def _addressees(self, leading: Leading) -> tuple[ReplicaId, ...]:
         """Return the peers that get a new PreAccept. A lone one among near peers goes to a fast quorum only (thrifty).
 
-        The others save a sync, and learn the batch from its Commit.
+        The others save a sync, and learn the batch from its Commit. A witness is preferred, since its answer saves
+        the coordinator a sync.
         """
         state = self.state
         if len(self.open) == 1 and not leading.plan.oq and not self.contention.overlaps:
-            leading.skipped = self._thrift.skipped(state.quorums.fast - 1)
+            leading.skipped = self._thrift.skipped(state.quorums.fast - 1, witnesses(state.n, state.me, 0))
         return state.others_than(leading.skipped)
 
     def _fresh_id(self) -> InstanceId:
@@ -200,7 +208,8 @@ class Coordinator:
                 self._announce(instance, leading, message)
         elif leading is not None and instance.ack_dep is not None:
             leading.acks[self.state.me] = instance.ack_dep
-            leading.sent_us = self.state.now.mono_us  # the gate has held PreAccept back until now
+            if leading.after == NEWEST:  # the gate has held PreAccept back until now
+                leading.sent_us = self.state.now.mono_us
             self._check(instance, leading)
 
     def on_preaccept_ok(self, peer: ReplicaId, message: PreAcceptOK) -> Instance | None:
@@ -232,6 +241,8 @@ class Coordinator:
         trip to the nearest majority. Waiting for replicas farther away would only be slower.
         """
         state = self.state
+        if leading.is_withheld and is_witnessed(state, instance, leading):
+            state.reveal(instance)
         if instance.phase is not Phase.PRE or not leading.lead0 or instance.bal or state.me not in leading.acks:
             return
         quorums = state.quorums
@@ -244,7 +255,7 @@ class Coordinator:
             is_heard &= len(core) >= quorums.f
             is_backed = sum(dep == instance.init_dep for dep in core) >= quorums.f
         if is_backed and agree >= quorums.fast:
-            self._decide_fast(instance)
+            self._decide_fast(instance, leading)
         elif acks >= quorums.slow and (is_heard or acks - agree > quorums.e or leading.hurry):
             self._go_slow(instance, leading)
         elif acks >= quorums.slow and not leading.timed:
@@ -260,9 +271,10 @@ class Coordinator:
         farthest = max([farthest, *core[: self.state.quorums.f]])
         return max(self.state.now.mono_us, leading.sent_us + farthest + farthest // 4) + 1_000
 
-    def _decide_fast(self, instance: Instance) -> None:
+    def _decide_fast(self, instance: Instance, leading: Leading) -> None:
         assert instance.batch is not None and instance.init_dep is not None
-        self.state.commit(instance, instance.batch, instance.init_dep, fast=True)
+        withheld = not is_witnessed(self.state, instance, leading)
+        self.state.commit(instance, instance.batch, instance.init_dep, withheld=withheld)
         self.spread(instance, piggybacked=True)
         self.settled(instance, fast=True)
 
@@ -362,7 +374,7 @@ class Coordinator:
             instance = state.live[id_]
             leading = instance.lead
             if leading is not None and leading.skipped and leading.lead0 and instance.phase is Phase.PRE:
-                state.send(leading.skipped, self._preaccept(instance))
+                state.send(leading.skipped, self._preaccept(instance), leading.after)
                 self._thrift.overdue(state.others_than({*leading.skipped, *leading.acks}))
                 leading.skipped = ()
 

@@ -23,6 +23,8 @@ def digest(state: State, lead: Coordinator, recovery: Recoverer) -> bytes:
         state.executed.state(),
         state.highest,
         state.low_watermark,
+        state.unused,
+        [(slot, max(0, write_seq - state.durable)) for slot, write_seq in lead.reservation.covered],
         state.collected,
         state.compacted,
         sorted(state.peers.suspected),
@@ -40,7 +42,8 @@ def _instance(instance: Instance) -> tuple[object, ...]:
     batch = None if instance.batch is None else instance.batch.data
     registered = instance.init_dep is not None
     if instance.phase is Phase.COM:
-        return tuple(instance.id), instance.nop, instance.dep, batch, registered, instance.executed
+        acks = sorted(instance.lead.acks.items()) if instance.lead and instance.lead.is_withheld else None
+        return tuple(instance.id), instance.nop, instance.dep, batch, registered, instance.executed, acks
     votes = sorted((value, sorted(voters)) for value, voters in instance.votes.items())
     roles = (_leading(instance.lead), _recovery(instance.recovery), _scheduled(instance))
     return tuple(instance.id), *instance.durable_state(), batch, instance.learned, instance.stored_batch, votes, roles
@@ -65,15 +68,18 @@ def _recovery(recovery: Recovery | None) -> tuple[object, ...] | None:
     read = recovery.quorum if recovery.stage is not Stage.EVIDENCE else frozenset()
     replies = sorted((peer, _reply(reply)) for peer, reply in recovery.replies.items() if peer not in read)
     seen = (recovery.ballot, recovery.stage.name)
+    agreed = sorted(
+        peer for peer in read if (one := recovery.replies[peer]).phase == Phase.PRE and one.dep == one.init_dep
+    )
     validated = sorted((peer, answer.code, answer.invalid) for peer, answer in recovery.validated.items())
     match recovery.stage:
         case Stage.EVIDENCE:
             return *seen, recovery.is_extended, replies, recovery.is_early, validated
         case Stage.VALIDATION:
-            return *seen, sorted(read), recovery.k, recovery.candidate, replies, validated
+            return *seen, sorted(read), agreed, recovery.k, recovery.candidate, replies, validated
         case Stage.COMPETITORS:
             against = sorted(recovery.against.items()), sorted(recovery.scheduled), recovery.is_partial
-            return *seen, sorted(read), recovery.k, recovery.candidate, replies, against
+            return *seen, sorted(read), agreed, recovery.k, recovery.candidate, replies, against
         case Stage.VOTES:
             return seen
 

@@ -4,6 +4,7 @@
 their effects to it:
 
 - `coordinator` submits this replica's batches, and runs the fast and the slow path.
+- `reservation` and `witnesses` spare it the sync before PreAccept, and the sync of a fast decision.
 - `accept` and `vote` answer other coordinators, and count votes.
 - `scheduled`, `contention`, `lateness` and `cores` handle batches on hot keys.
 - `recovery/` finishes the instances of a coordinator that has failed.
@@ -139,7 +140,8 @@ class EPaxos(Protocol):
     def _start(self, event: Start) -> None:
         """Restore the state from the log, and continue the own lane.
 
-        Unexecuted decisions are decided again. Own instances that the last incarnation left undecided are recovered.
+        Unexecuted decisions are decided again. Own instances that the last incarnation left undecided are recovered,
+        and so are the slots that it reserved.
         """
         state = self.state
         self.collector.restore()
@@ -159,6 +161,9 @@ class EPaxos(Protocol):
                 state.know(instance, instance.batch)
             if instance.id.lane == state.me:
                 unfinished.append(instance)
+        reserved = self.lead.reservation.restore()
+        own += [instance.id for instance in reserved]
+        unfinished += reserved
         if event.incarnation > 1:  # with an empty log too: others may have started many instances in the meantime
             self.query.returned()
         self._hold()
@@ -276,7 +281,7 @@ class EPaxos(Protocol):
             self._tick_at(sooner_us)
 
     def _durable(self, event: Durable) -> None:
-        """Count this replica's own answers, votes and joins that are now on disk."""
+        """Count this replica's own answers, votes and joins that are now on disk, and reveal its fast decisions."""
         state = self.state
         state.durable = event.mark
         state.disk.on_durable(event.mark, state.now.mono_us)
@@ -289,6 +294,8 @@ class EPaxos(Protocol):
                 self.lead.own_ack_durable(instance)
             elif own is Own.ANSWER:
                 scheduled.own_answer_durable(state, instance)
+            elif own is Own.DECISION:
+                state.reveal(instance)
             elif own is Own.JOIN:
                 self.recovery.own_join_durable(instance, ballot)
             elif own is Own.VALIDATION:

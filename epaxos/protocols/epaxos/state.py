@@ -20,7 +20,19 @@ import cbor2
 from epaxos import cbor
 from epaxos.accel import quick
 from epaxos.command import NOP, Batch, Payload
-from epaxos.ids import EPOCH, MAX_SLOT, Ballot, Frontier, InstanceId, ReplicaId, Vector, Watermarks, join, zero
+from epaxos.ids import (
+    EPOCH,
+    MAX_SLOT,
+    Ballot,
+    Frontier,
+    InstanceId,
+    ReplicaId,
+    Vector,
+    Watermarks,
+    join,
+    with_slot,
+    zero,
+)
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.deps import ConflictIndex
 from epaxos.protocols.epaxos.disk import SaveTimes
@@ -67,6 +79,7 @@ class Own(enum.Enum):
     VOTE = "AcceptOK"
     JOIN = "RecoverOK"
     VALIDATION = "ValidateOK"
+    DECISION = "Commit"
 
 
 @quick
@@ -81,6 +94,10 @@ class Leading:
     """The PreAccept of a scheduled instance, until its record is durable."""
     ahead_us: int = 0
     """The time from the sending of a scheduled instance to its `process_at`."""
+    after: int = NEWEST
+    """The `after` of an immediate PreAccept: the `write_seq` of a limit, if its own record need not be durable (E1)."""
+    is_withheld: bool = False
+    """True while a fast decision waits for its record or for its witnesses (F2)."""
     skipped: tuple[ReplicaId, ...] = ()
     """The peers to which a thrifty PreAccept has not gone."""
     resent: int = 0
@@ -267,7 +284,7 @@ class Instance:
 # Key: one letter, then epoch u32, lane u16, slot u64, big-endian, so that a lane's slots are one range.
 #   i…  the instance: CBOR [version, phase, bal, abal, nop, dep, initDep, ackDep, kind, oq, 0, tried]
 #   c…  its batch, as received; written once
-# `forget` has one more record.
+# `garbage` and `reservation` have one more record each.
 
 
 _KEY: Final = struct.Struct(">cIHQ")
@@ -344,9 +361,11 @@ class State:
         "overlap_us",
         "peers",
         "quorums",
+        "reserved",
         "retry_us",
         "rng",
         "unregistered",
+        "unused",
         "window",
         "write_seq",
         "zero",
@@ -389,6 +408,13 @@ class State:
         """For each lane, the highest slot heard of."""
         self.low_watermark = self.zero
         """The low watermark of the newest checkpoint that has executed here."""
+        self.reserved = self.zero
+        """The own slots that an earlier incarnation may have sent and lost. Answers to PreAccept name them (E3)."""
+        self.unused = self.zero
+        """The slots that every `initDep` names: `reserved`, and each other lane's highest NOP without a batch (E4).
+
+        A restarted peer names its reserved slots in every answer, and would agree with no `initDep` that lacks them.
+        """
         self.collected = self.zero
         """For each lane, the slot up to which instances have executed and are garbage-collected. See `forget`."""
         self.compacted = self.zero
@@ -417,6 +443,7 @@ class State:
         clone.live = {id_: instance.copy() for id_, instance in self.live.items()}
         clone.decided, clone.executed, clone.highest = self.decided.copy(), self.executed.copy(), self.highest[:]
         clone.low_watermark, clone.collected, clone.compacted = self.low_watermark, self.collected, self.compacted
+        clone.reserved, clone.unused = self.reserved, self.unused
         clone.peers, clone.facts = self.peers.copy(), self.facts.copy()
         clone.write_seq, clone.durable, clone.now = self.write_seq, self.durable, self.now
         clone.core, clone.held = self.core, self.held.copy()
@@ -587,11 +614,11 @@ class State:
         if instance.recovery is not None and instance.recovery.ballot < ballot:
             instance.recovery = None
 
-    def commit(self, instance: Instance, payload: Payload, dep: Vector, *, fast: bool = False) -> None:
-        """Decide an instance. The decision is durable first only at the coordinator of a fast one.
+    def commit(self, instance: Instance, payload: Payload, dep: Vector, *, withheld: bool = False) -> None:
+        """Decide an instance. A `withheld` decision is synced, and reaches the executor only through `reveal`.
 
-        Recovery concludes from "the coordinator answered and had not committed" that there was no fast decision. Any
-        other decision can be learned again from votes or answers on disk, so nothing waits for its record.
+        That is for a fast decision that lacks a witness (F2). Any other decision can be learned again from the votes or
+        answers on disk, so nothing waits for its record.
         """
         instance.phase = Phase.COM
         instance.nop = payload is NOP
@@ -605,12 +632,27 @@ class State:
         self.changed_ids.append(instance.id)
         self.held.pop(instance.id, None)
         self.decided.add(instance.id.lane, instance.id.slot)
-        self.save(instance, urgent=fast)
-        self.effects.append(Decide(id=instance.id, payload=payload, order=dep, after=NEWEST if fast else NOTHING))
+        write_seq = self.save(instance, urgent=withheld)
+        if withheld:
+            assert instance.lead is not None
+            instance.lead.is_withheld = True
+            self.due.append((write_seq, instance.id, Own.DECISION, 0))
+        else:
+            self.effects.append(Decide(id=instance.id, payload=payload, order=dep, after=NOTHING))
+
+    def reveal(self, instance: Instance) -> None:
+        """Hand a withheld decision to the executor, unless that is done. It must be durable or witnessed by now."""
+        if instance.lead is not None and instance.lead.is_withheld:
+            assert instance.batch is not None
+            instance.lead.is_withheld = False
+            self.effects.append(Decide(id=instance.id, payload=instance.batch, order=instance.dep, after=NOTHING))
 
     def _note_unregistered(self, instance: Instance) -> None:
+        """Have later `initDep`s name a decided instance that is not registered here (L1, E4)."""
         if instance.init_dep is None and instance.batch is not None and not instance.nop:
             self.unregistered.register(instance.id, instance.batch)
+        elif instance.batch is None and instance.id.lane != self.me:
+            self.unused = join(self.unused, with_slot(self.zero, instance.id.lane, instance.id.slot))
 
     def send_commit(
         self, peers: tuple[ReplicaId, ...], instance: Instance, *, short: bool = False, piggybacked: bool = False

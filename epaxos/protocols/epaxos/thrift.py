@@ -18,6 +18,8 @@ THRIFT_US: Final = 10_000
 """After this time a thrifty request goes to the other peers too."""
 GENEROUS_US: Final = 1_000_000
 """The time for which every request goes to all peers, after a thrifty one was overdue."""
+PREFERENCE_US: Final = 1_000
+"""How much longer the round trip to a preferred peer may be. Its answer saves a sync, which takes about this long."""
 
 
 class Thrift:
@@ -30,7 +32,7 @@ class Thrift:
         self._laggards: frozenset[ReplicaId] = frozenset()
         """The peers that did not answer the last overdue request in time. They are chosen last."""
 
-    def skipped(self, needed: int) -> tuple[ReplicaId, ...]:
+    def skipped(self, needed: int, preferred: tuple[ReplicaId, ...] = ()) -> tuple[ReplicaId, ...]:
         """Return the peers that a request for `needed` answers skips. If there are any, the timer is set."""
         state, peers = self._state, self._state.peers
         if len(peers.near) <= needed or state.now.mono_us < self._generous_until_us:
@@ -38,7 +40,9 @@ class Thrift:
         if state.now.version < SCHEDULED_SINCE:
             return ()
         state.effects.append(SetTimer(timer=self._timer, at_us=state.now.mono_us + THRIFT_US))
-        return state.others_than(sorted(peers.near, key=lambda p: (p in self._laggards, peers.rtt_us[p]))[:needed])
+        rtt_us, laggards = peers.rtt_us, self._laggards
+        ranked = sorted(peers.near, key=lambda p: (p in laggards, rtt_us[p] - PREFERENCE_US * (p in preferred)))
+        return state.others_than(ranked[:needed])
 
     def overdue(self, laggards: Iterable[ReplicaId]) -> None:
         """Record that these peers were asked and have not answered in time, and suspend thrift for `GENEROUS_US`."""

@@ -70,12 +70,15 @@ class ExecutingSite(Site):
         moments: Moments,
         core: int = 0,
         limits: InternalLimits = INTERNAL_LIMITS,
+        is_near: bool = False,
     ) -> None:
         """All replicas of a walk have the same `moments`."""
         self._moments = moments
         self.fetched = 0
         """The states that it has fetched from others."""
-        super().__init__(me, n, slow_disk=slow_disk, mortal=True, asked=False, core=core, limits=limits)
+        super().__init__(
+            me, n, slow_disk=slow_disk, mortal=True, asked=False, core=core, limits=limits, is_near=is_near
+        )
 
     def _start(self) -> Start:
         self.executor = GraphExecutor(self.n)

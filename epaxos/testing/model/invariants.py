@@ -103,6 +103,8 @@ def check_restart(site: Site, said: Iterable[What]) -> None:
         state = site.protocol.state
         if state.is_compacted(id_):
             continue  # it never answers about this one again
+        if isinstance(what, PreAccept) and not what.kind and id_.slot <= state.reserved[id_.lane]:
+            continue  # E1
         instance = state.get(id_) or Instance(id_)
         if instance.phase is not Phase.COM and not _borne_out(instance, what):
             raise Broken("I14", f"replica {site.me} has said {what} and comes back with {instance.durable_state()}")
@@ -122,8 +124,8 @@ def _borne_out(instance: Instance, what: What) -> bool:
             return instance.init_dep is not None
         case PreAcceptOK():
             return instance.ack_dep == what.dep
-        case FastCommit():
-            return False
+        case FastCommit():  # F2: if the witnesses do not hold the decision, a recovery breaks I8
+            return instance.ack_dep == what.dep
         case _:
             return True
 

@@ -2,7 +2,8 @@
 
 A walk with a little of everything meets some bugs only once in millions of walks. So a walk has a temper. One in five
 is a mix. Three look for the situations in which recoveries have been got wrong most often, and one has checkpoints.
-Walks with scheduled instances have one more. `STANDOFF` is never drawn: the number of a walk selects it.
+Walks with scheduled instances have one more. `STANDOFF` and `AMNESIA` are never drawn: the number of a walk selects
+them.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ class WalkProfile:
     one_victim: float = 0.5
     """The chance that all recoveries are of one lane."""
     crash: float = 0.0
+    crashes: tuple[int, ...] = ()
+    """The number of crashes that hit coordinators one after the other, in place of `crash`. All disks are slow then."""
     fatal: tuple[type[Message], ...] = ()
     """A replica that crashes does so right behind its first message of a type drawn from these, unless it
     did before."""
@@ -217,6 +220,29 @@ STANDOFF: Final = WalkProfile(
 )
 """Recoveries wait for competitors, until a decision (W1, W2), more evidence (W3) or a new ballot (W6) ends the wait."""
 
+AMNESIA: Final = WalkProfile(
+    name="amnesia",
+    losses={
+        PreAccept: (0.0, 0.3, 0.6),
+        PreAcceptOK: (0.0, 0.0, 0.3),
+        Accept: (0.0, 0.7, 1.0),
+        AcceptOK: (0.0, 0.7),
+        Commit: (1.0,),
+        Recover: (0.3, 0.6, 1.0),
+    },
+    lates={PreAccept: (0.0, 0.5)},
+    commands=(2,),
+    more=0.3,
+    recoveries=(1, 2, 3),
+    one_victim=0.0,
+    crashes=(1, 1, 2, 3),
+    fatal=(PreAccept, PreAccept, Commit),
+    silence=0.2,
+    alone=(0.05, 0.2),
+    eager=(0.9, 0.3),
+)
+"""Coordinators lose the record of what they have just sent or decided (E1, F2)."""
+
 PROFILES: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
 
 
@@ -224,5 +250,7 @@ def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False
     """Return the temper of a walk: the one of this name, or a random one."""
     if name == STANDOFF.name:
         return STANDOFF
+    if name == AMNESIA.name:
+        return AMNESIA
     profiles = (*PROFILES, DISORDER, DISORDER, DISORDER) if has_kinds else PROFILES
     return rng.choice([profile for profile in profiles if name in (None, profile.name)])

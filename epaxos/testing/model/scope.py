@@ -39,6 +39,8 @@ class Scope:
     """The number of crashes with a restart. A crash without one is a replica to which nothing happens any more."""
     slow_disk: bool = False
     """True if each save reaches the disk by its own event. Otherwise urgent ones do so within the step."""
+    is_near: bool = False
+    """True if a PreAccept leaves before its record is durable, so that a crash may lose the record (E1)."""
     is_lean: bool = False
     """True if answers arrive only after the registration and in the order of the lanes, and votes only at a replica
     that has voted at their ballot. Earlier ones are merely stored, and multiply the states. Nacks are lost: with one
@@ -163,7 +165,33 @@ _ALL: Final = (
         commands=_TWO,
         restarts=1,
         slow_disk=True,
+        is_near=True,
         depth=14,
+    ),
+    Scope(
+        name="early-one",
+        story="one command that is sent before it is durable, one recovery and one crash with a restart",
+        commands=((0, "k"),),
+        recoveries=1,
+        restarts=1,
+        is_near=True,
+        is_lean=True,
+    ),
+    Scope(
+        name="early",
+        story="two conflicting commands in two lanes that are sent before they are durable, one crash with a restart",
+        commands=_TWO,
+        restarts=1,
+        is_near=True,
+        is_lean=True,
+    ),
+    Scope(
+        name="early-same-lane",
+        story="two conflicting commands in one lane that are sent before they are durable, one crash with a restart",
+        commands=_SAME,
+        restarts=1,
+        is_near=True,
+        is_lean=True,
     ),
     _pair(Plan(VOTED, _BC), Plan()),
     _pair(Plan(VOTED, _AC), Plan(VOTED, _BC)),

@@ -39,8 +39,9 @@ from epaxos.protocols.interface import (
     Timer,
     Wake,
 )
+from epaxos.storage.identity import NEWEST_VERSION
 
-NOW: Final = Now(0, 0)
+NOW: Final = Now(0, 0, version=NEWEST_VERSION)
 WINDOW: Final = 64
 OUTSIDE: Final = -1
 """The target of marks, which no replica receives."""
@@ -151,6 +152,7 @@ class Site:
         "core",
         "durable",
         "held",
+        "is_near",
         "limits",
         "log",
         "me",
@@ -173,12 +175,15 @@ class Site:
         asked: bool,
         core: int = 0,
         limits: InternalLimits = INTERNAL_LIMITS,
+        is_near: bool = False,
     ) -> None:
         self.me = me
         self.n = n
         self.core = core
         self.limits = limits
         self.slow_disk = slow_disk
+        self.is_near = is_near
+        """True if a PreAccept leaves before its record is durable (E1). Even a quick disk then takes one more event."""
         self.mortal = mortal
         """True if it may still crash. Otherwise its disk is never read."""
         self.asked = asked
@@ -191,6 +196,8 @@ class Site:
         self.protocol = EPaxos(config, _NoChance(), self.log)
         self.protocol.state.index = PyConflictIndex(self.n)  # this twin is smaller while it is nearly empty
         self.protocol.state.core = self.core
+        if self.is_near:  # a fast quorum and no more, so that no PreAccept is thrifty
+            self.protocol.state.peers.near = self.protocol.state.others[: self.protocol.state.quorums.fast - 1]
         self.saves: tuple[Save, ...] = ()
         """The saves that are not on disk, oldest first."""
         self.held: tuple[tuple[int, ReplicaId, What], ...] = ()
@@ -234,6 +241,9 @@ class Site:
             case Submit(batch, plan):
                 self.protocol.lead.contention.forced = plan
                 effects = self.protocol.step(NOW, Propose(batch=batch, deadline_us=0))
+                if self.is_near and not self.slow_disk:
+                    said = [one for effect in effects for one in self._effect(effect)]
+                    return said + self._release(self.urgent - 1)
             case Deliver(source, message):
                 effects = self.protocol.step(NOW, Receive(peer=source, message=message))
             case Fire(timer):
@@ -313,13 +323,17 @@ class Site:
                 self.log.records.pop(key, None)
 
     def _sync(self, upto: int) -> list[Said]:
+        return self._release(upto) + self._carry_out(self.protocol.step(NOW, Durable(mark=upto)))
+
+    def _release(self, upto: int) -> list[Said]:
+        """Store the saves up to a sequence number, and return what has waited for them."""
         done = tuple(save for save in self.saves if save.write_seq <= upto)
         self._store(done)
         self.saves = self.saves[len(done) :]
         self.durable = upto
         said: list[Said] = [(target, what) for write_seq, target, what in self.held if write_seq <= upto]
         self.held = tuple(one for one in self.held if one[0] > upto)
-        return said + self._carry_out(self.protocol.step(NOW, Durable(mark=upto)))
+        return said
 
     # -- timers
 

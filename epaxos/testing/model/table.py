@@ -10,6 +10,7 @@ import gc
 from typing import Final, NamedTuple
 
 from epaxos.ids import ReplicaId
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.messages import AcceptOK, Nack, PreAcceptOK
@@ -20,6 +21,8 @@ from epaxos.testing.model.scope import Scope
 from epaxos.testing.model.site import Deliver, Event, Fire, Recover, Site, Sync, What
 
 _STEPS_A_COLLECTION: Final = 64
+_LIMITS: Final = INTERNAL_LIMITS._replace(reserved_slots=0)
+"""Only slots in use are reserved. Each further one would be one more instance after a restart."""
 NOWHERE: Final = -1
 """The local state after a step that broke a law."""
 
@@ -60,9 +63,17 @@ class Table:
         scope = self.scope
         if scope.checkpoints:
             return self._number(HoldingSite(me, scope.n))
-        return self._number(
-            Site(me, scope.n, slow_disk=scope.slow_disk, mortal=scope.restarts > 0, asked=True, core=scope.core)
+        site = Site(
+            me,
+            scope.n,
+            slow_disk=scope.slow_disk,
+            mortal=scope.restarts > 0,
+            asked=True,
+            core=scope.core,
+            limits=_LIMITS,
+            is_near=scope.is_near,
         )
+        return self._number(site)
 
     def deliver(self, local: int, flight: int) -> Step:
         """Deliver the message with that number to its target."""
@@ -88,7 +99,7 @@ class Table:
         if found is None:
             site = self.sites[local]
             alone: list[Event] = [Fire(timer) for timer in sorted(site.timers, key=repr)]
-            if site.slow_disk and site.saves:
+            if site.saves and (site.slow_disk or site.urgent > site.durable):
                 alone.append(Sync())
             ids = site.protocol.recoverable()
             early = [Recover(id_, early=True) for id_ in ids if site.protocol.may_validate_early(id_)]

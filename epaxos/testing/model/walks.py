@@ -1,7 +1,7 @@
 """Random walks through worlds that are too large to visit: five or seven replicas, two to four commands.
 
-A walk has two parts. The first has a limited number of events: commands, up to three recoveries, up to one crash with a
-restart, replicas that fall silent, disks that take their time, and messages that are lost, late or repeated, at rates
+A walk has two parts. The first has a limited number of events: commands, up to three recoveries, up to three restarts,
+replicas that fall silent, disks that take their time, and messages that are lost, late or repeated, at rates
 that the walk drew for each kind. Few decisions arrive and recoveries are many, since a bug in them shows only where
 several meet. In the second part a quorum survives, and one of its members recovers everything undecided. That must end,
 and the result must agree with what any replica, silent ones included, has decided and executed before.
@@ -27,7 +27,7 @@ from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bit
 from epaxos.protocols.epaxos.state import Phase
 from epaxos.testing.model.executing import ExecutingSite, Moments
 from epaxos.testing.model.invariants import Broken, Facts, Judge, check_restart
-from epaxos.testing.model.rates import DISORDER, STANDOFF, draw
+from epaxos.testing.model.rates import AMNESIA, DISORDER, STANDOFF, draw
 from epaxos.testing.model.scope import CHECKPOINT, Scope
 from epaxos.testing.model.site import Crash, Deliver, Event, Fire, Move, Recover, Resend, Submit, Sync, What
 from epaxos.testing.sim.workers import workers
@@ -42,14 +42,19 @@ _MOVES_MAX: Final = 400
 _ROUNDS: Final = 12
 """The most rounds of recoveries in the second part."""
 _SETTLING_MAX: Final = 1_000
-_STANDOFFS: Final = 8
-"""One of this many walks is a standoff, unless a temper is given."""
+_CYCLE: Final = 16
+_SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 11: AMNESIA.name, 14: STANDOFF.name}
+"""The tempers of the walks with these places in each cycle, unless a temper is given. Only odd ones have kinds."""
+_RESERVED_SLOTS: Final = (0, 2)
+"""The values of `InternalLimits.reserved_slots`. Each reserved slot is one more instance after a restart."""
 _CORES: Final = 0.85
 """The chance of a core, in a walk with scheduled instances."""
 _EARLY: Final = 0.6
 """The chance that a recovering member sends Validate with Recover, if it may (K7)."""
 _SLOW_DISKS: Final = 0.25
 """The chance that saves reach the disks by events of their own. Otherwise urgent ones do so at once."""
+_NEAR: Final = 0.5
+"""The chance that a PreAccept leaves before its record is durable (E1), if the disks are slow."""
 _SYNC_COMES: Final = 0.5
 """The chance, before each move, that one of the waiting saves reaches its disk, if the disks are slow."""
 _LATE_COMES: Final = 0.04
@@ -59,8 +64,8 @@ _LATE_COMES: Final = 0.04
 def walking_scope(n: int) -> Scope:
     """Return a scope in which every replica may submit, on a shared key or on one of its own."""
     commands = [(lane, key) for lane in range(n) for key in (*("k",) * SUBMITS_MAX, f"own{lane}", CHECKPOINT)]
-    story = f"walks: {n} replicas, 2 to 4 commands, up to 3 recoveries and 1 restart"
-    return Scope(name=f"walks-{n}", story=story, commands=tuple(commands), n=n, recoveries=3, restarts=1)
+    story = f"walks: {n} replicas, 2 to 4 commands, up to 3 recoveries and 3 restarts"
+    return Scope(name=f"walks-{n}", story=story, commands=tuple(commands), n=n, recoveries=3, restarts=3)
 
 
 @dataclass(slots=True)
@@ -174,13 +179,16 @@ class Walk:
         moments: Moments = {}
         self.has_kinds = walker.profile == DISORDER.name or (bool(number % 2) and not walker.is_classic)
         self.core = self._majority() if self.has_kinds and rng.random() < _CORES else 0
-        is_standoff = walker.profile is None and number % _STANDOFFS == _STANDOFFS - 2  # an even one, without kinds
-        self.profile = profile = draw(rng, STANDOFF.name if is_standoff else walker.profile, has_kinds=self.has_kinds)
-        limits = INTERNAL_LIMITS
+        self.profile = profile = draw(rng, walker.profile or _SELECTED.get(number % _CYCLE), has_kinds=self.has_kinds)
+        self.slow_disk |= bool(profile.crashes)
+        is_near = bool(profile.crashes) or (self.slow_disk and rng.random() < _NEAR)
+        limits = INTERNAL_LIMITS._replace(reserved_slots=rng.choice(_RESERVED_SLOTS)) if is_near else INTERNAL_LIMITS
         if profile.competitors:
             limits = limits._replace(competitors=rng.choice(profile.competitors))
         self.sites = [
-            ExecutingSite(i, self.n, slow_disk=self.slow_disk, moments=moments, core=self.core, limits=limits)
+            ExecutingSite(
+                i, self.n, slow_disk=self.slow_disk, moments=moments, core=self.core, limits=limits, is_near=is_near
+            )
             for i in range(self.n)
         ]
         self.way: list[Move] = []
@@ -195,6 +203,10 @@ class Walk:
         """`crashing` dies behind its first message of this type."""
         self.submits = self._plan()
         self.coordinators = [lane for lane, _ in self.submits]
+        self.crashes = rng.choices(self.coordinators, k=rng.choice(profile.crashes)) if profile.crashes else []
+        """The replicas that crash after `crashing`, the last one first."""
+        if self.crashes:
+            self.crashing = self.crashes.pop()
         self.victim = self.coordinators[0] if rng.random() < profile.one_victim else None
         """The lane whose ids are recovered, if it is always the same."""
         self.silences = {
@@ -290,7 +302,7 @@ class Walk:
             self._take(*rng.choice(timers))
         elif self.recoveries and draw < 0.9:
             self._recover()
-        elif self.crashing is not None and draw < 0.95:
+        elif self.crashing is not None and draw < 0.95 and not (self.profile.crashes and self.submits):
             self._crash(self.crashing)
         else:
             return bool(self.submits or timers or self.recoveries)
@@ -316,6 +328,8 @@ class Walk:
 
     def _crash(self, who: int) -> None:
         self.crashing = None
+        if self.crashes:
+            self.crashing, self.fatal = self.crashes.pop(), self.rng.choice(self.profile.fatal)
         self.restarted += 1
         self._take(who, Crash(self.rng.randint(0, len(self.sites[who].saves))))
         if self.inside:

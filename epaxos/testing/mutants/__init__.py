@@ -6,6 +6,7 @@ the bug. A few show outside too rarely, and the registry names them.
 
 Each protocol has a module of its bugs. `recovery.py` holds those that die in the walks of the model, `scheduled.py`
 those of hot keys, `engine.py`, `reads.py`, `leases.py` and `sessions.py` those in what all protocols run on.
+`syncs.py` has the bugs of reserved slots and witnesses.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from epaxos.testing.mutants.reads import READS
 from epaxos.testing.mutants.recovery import RECOVERY
 from epaxos.testing.mutants.scheduled import SCHEDULED
 from epaxos.testing.mutants.sessions import SESSIONS
+from epaxos.testing.mutants.syncs import SYNCS
 from epaxos.testing.mutants.vr import VR
 from epaxos.testing.mutants.zab import ZAB
 
@@ -50,6 +52,7 @@ MUTANTS: Final[tuple[Mutant, ...]] = (
     *EPAXOS,
     *RECOVERY,
     *SCHEDULED,
+    *SYNCS,
     *ENGINE,
     *READS,
     *LEASES,

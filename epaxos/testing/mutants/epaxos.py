@@ -26,11 +26,11 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="send-before-logging",
-        story="PreAccept leaves before the coordinator's own record is durable, and is forgotten in a crash (S38)",
+        story="PreAccept leaves before its record or a limit is durable, and is forgotten in a crash (S38)",
         edits=(
             (
                 _EPAXOS + "coordinator",
-                "state.send(self._addressees(leading), message)",
+                "state.send(self._addressees(leading), message, leading.after)",
                 "state.send(self._addressees(leading), message, 0)",
             ),
         ),
@@ -98,10 +98,9 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="forgotten-fast-commit",
-        story="a fast commit is told before it is durable at its coordinator (B9, S17)",
+        story="a fast commit is told before it is durable at its coordinator, and without its witnesses (B9, S17)",
         edits=(
-            (_EPAXOS + "state", "self.save(instance, urgent=fast)", "self.save(instance, urgent=False)"),
-            (_EPAXOS + "state", "after=NEWEST if fast else NOTHING", "after=NOTHING"),
+            (_EPAXOS + "coordinator", "withheld = not is_witnessed(self.state, instance, leading)", "withheld = False"),
         ),
         quick=True,
     ),

@@ -183,8 +183,8 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             ),
             (
                 _EPAXOS + "coordinator",
-                "self.state.commit(instance, instance.batch, instance.init_dep, fast=True)",
-                "self.state.commit(instance, instance.batch, instance.lead.equal, fast=True)",
+                "self.state.commit(instance, instance.batch, instance.init_dep, withheld=withheld)",
+                "self.state.commit(instance, instance.batch, instance.lead.equal, withheld=withheld)",
             ),
         ),
         where="walks",
@@ -195,12 +195,12 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 _EPAXOS + "state",
-                "        self.decided.add(instance.id.lane, instance.id.slot)\n        self.save",
+                "        self.decided.add(instance.id.lane, instance.id.slot)\n",
                 "        self.index = type(self.index)(self.n)\n"
                 "        for i in self.live.values():\n"
                 "            if i.init_dep is not None and i.batch and (i.nop or i.phase is not Phase.COM):\n"
                 "                self.index.register(i.id, i.batch)\n"
-                "        self.decided.add(instance.id.lane, instance.id.slot)\n        self.save",
+                "        self.decided.add(instance.id.lane, instance.id.slot)\n",
             ),
         ),
         where="walks",

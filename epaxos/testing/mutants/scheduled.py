@@ -44,7 +44,11 @@ SCHEDULED: Final[tuple[Mutant, ...]] = (
     _hot(
         "r2-for-the-core",
         "R2 is applied to a unanimous instance (K2)",
-        ("recovery.verdict", "if kind == UNANIMOUS:  # K2", "if False:  # K2"),
+        (
+            "recovery.verdict",
+            "if kind == UNANIMOUS:  # K2",
+            "if kind == UNANIMOUS and id_.lane in replies:\n        return NOP, state.zero\n    if False:  # K2",
+        ),
     ),
     _hot(
         "outsiders-answer",

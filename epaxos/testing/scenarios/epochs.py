@@ -1,4 +1,4 @@
-"""The commands of scenario files that start learners, change the configuration, and show epochs."""
+"""The commands of scenario files that start learners, change the configuration or the version, and show epochs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from typing import Final
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import pack_stop
 from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.submission import Version
+from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
 from epaxos.testing.byhand import FOREVER_US, LETTERS
-from epaxos.testing.scenarios.arguments import ScenarioError, Usage, Verb, Words, duration_us
+from epaxos.testing.scenarios.arguments import ScenarioError, Usage, Verb, Words, duration_us, number
 from epaxos.testing.scenarios.narrator import Narrator
 
 
@@ -78,6 +80,15 @@ def _show(narrator: Narrator, words: Words) -> Iterator[str]:
             )
 
 
+def _version(narrator: Narrator, words: Words) -> Iterator[str]:
+    sites = words.replicas()
+    version = number("the version", words.take("a cluster version"), FIRST_VERSION, NEWEST_VERSION)
+    for site in sites:
+        narrator.cluster.versions[site] = version
+        if narrator.cluster.sites[site].up:
+            yield from narrator.event(partial(narrator.cluster.turn, site, Version(version)))
+
+
 VERBS: Final = {
     "join": Verb(
         Usage("join SITE [from=SITE]", "a spare replica starts as a learner, perhaps with one source", ("from",)), _join
@@ -90,6 +101,10 @@ VERBS: Final = {
             ("protocol", "timeout", "asked"),
         ),
         _change,
+    ),
+    "version": Verb(
+        Usage("version SITES N", "these replicas use cluster version N from now on; all begin with the newest"),
+        _version,
     ),
     "report": Verb(Usage("report FROM->TO", "replicas tell others their fitness, as with a ping"), _report),
     "exhaust": Verb(Usage("exhaust SITE", "SITE reaches its own memory limit"), _exhaust),

@@ -135,6 +135,7 @@ _SMALL: Final[dict[str, tuple[int, ...]]] = {
     "return_leases": (1, 2),
     "return_epoch_us": (1, 100_000),
     "unexecuted_writes": (2, 8),
+    "reserved_slots": (0, 2, 3),
     "recover_slots": (1, 2),
     "competitors": (1, 1, 2),
     "gap_ids": (2, 4),

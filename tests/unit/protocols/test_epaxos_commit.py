@@ -139,10 +139,10 @@ def test_seven_replicas_go_slow_at_once_when_fast_is_impossible() -> None:
     assert len(cluster.pick(Accept, source=0)) == 6, "three mismatches are more than e = 2"
 
 
-def test_a_fast_commit_is_durable_before_anyone_hears_it() -> None:
+def test_a_fast_commit_without_its_witness_is_durable_before_anyone_hears_it() -> None:
     cluster = ByHand(3)
     waiter = cluster.submit(0, set_("k", "v"))
-    cluster.pass_on(PreAccept)
+    cluster.pass_on(PreAccept, target=2)
     cluster.hold_disk.add(0)
     cluster.pass_on(PreAcceptOK)
     cluster.turn(0, Receive(peer=1, message=CommitQuery(epoch=0, ranges=(SlotRange(0, 1, 1),))))

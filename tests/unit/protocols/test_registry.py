@@ -7,6 +7,7 @@ from itertools import combinations
 import pytest
 
 from epaxos.messages import FIRST_HINT, TABLE, Message, message
+from epaxos.protocols.interface import Rtt
 from epaxos.protocols.registry import PROTOCOLS, ProtocolSpec, all_messages
 from epaxos.storage.prefixes import PREFIXES
 from epaxos.storage.records import END_OF_KEYS
@@ -32,7 +33,8 @@ def test_a_code_that_is_taken_is_refused() -> None:
 @pytest.mark.parametrize("spec", PROTOCOLS.values(), ids=list(PROTOCOLS))
 def test_every_record_has_a_prefix_that_is_listed_once(spec: ProtocolSpec) -> None:
     assert not spec.prefixes.keys() & PREFIXES.keys()
-    cluster = ByHand(1, protocol=spec.name, checkpoint_bytes=200, log_bytes=0)
+    cluster = ByHand(3, protocol=spec.name, preferred=0, checkpoint_bytes=200, log_bytes=0)
+    cluster.turn(0, Rtt(peer=1, rtt_us=200))  # EPaxos reserves slots only among near peers
     for _ in range(12):
         cluster.submit(0, append("k", "x"))
         cluster.heal()

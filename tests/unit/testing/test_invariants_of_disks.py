@@ -129,15 +129,16 @@ def test_a_vote_for_something_else_does_not_count(three: Three) -> None:
         three.decide(NOP)
 
 
-def test_a_fast_decision_needs_the_record_of_its_coordinator(three: Three) -> None:
+def test_a_fast_decision_needs_the_record_of_its_coordinator_or_its_witness(three: Three) -> None:
     three.preaccept(0)
-    three.preaccept(1)
-    with pytest.raises(Violation, match="its coordinator lacks the decision"):
+    three.preaccept(2)
+    with pytest.raises(Violation, match="not all witnesses do, and that of its coordinator lacks the decision"):
         three.decide(batch(1))
-    fast = Three()
-    fast.preaccept(0, Phase.COM)
-    fast.preaccept(1)
-    fast.decide(batch(1))
+    for phase, peer in ((Phase.COM, 2), (Phase.PRE, 1)):
+        fast = Three()
+        fast.preaccept(0, phase)
+        fast.preaccept(peer)
+        fast.decide(batch(1))
 
 
 def test_a_fast_decision_needs_a_fast_quorum_that_agrees(three: Three) -> None:

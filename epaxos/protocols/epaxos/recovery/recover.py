@@ -269,7 +269,8 @@ class Recoverer:
         assert recovery.candidate is not None
         if recovery.candidate.kind != IMMEDIATE:  # K4: W3 counts the coordinator, which may not have registered it
             return
-        message = Waiting(id=instance.id, k=recovery.k, dep=recovery.candidate.dep)
+        others = recovery.k - (instance.id.lane in recovery.quorum)  # F4: a coordinator in Q has agreed, or F3 applied
+        message = Waiting(id=instance.id, k=others, dep=recovery.candidate.dep)
         on_waiting(self.state, message)
         self.state.send(self.state.others, message)
 

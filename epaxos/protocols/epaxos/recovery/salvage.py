@@ -15,7 +15,17 @@ from epaxos.protocols.interface import Evidence, Salvaged
 
 
 def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
-    """Yield a decision for every unexecuted id that a record names or depends on. An unknown id becomes a NOP."""
+    """Yield a decision for every unexecuted id that a record names or depends on. An unknown id becomes a NOP.
+
+    A survivor's own slot without a batch is not missing. It was reserved (E2), and no client was answered for it.
+    """
+    lanes = {state.me for state in states}
+    for guess in _guesses(states, executed):
+        is_unused = guess.evidence is Evidence.MISSING and guess.id.lane in lanes
+        yield guess._replace(evidence=Evidence.COMMITTED) if is_unused else guess
+
+
+def _guesses(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
     copies: dict[InstanceId, list[Instance]] = {}
     for state in states:
         for instance in _unexecuted(state, executed):

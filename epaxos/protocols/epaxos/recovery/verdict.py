@@ -11,6 +11,7 @@ from epaxos.ids import InstanceId, ReplicaId, Vector, covers
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, members
 from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.state import Phase, Recovery, State
+from epaxos.protocols.epaxos.witnesses import is_never_fast
 
 Verdict = tuple[Payload, Vector]
 
@@ -25,7 +26,7 @@ def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, Recove
         return NOP, state.zero
     if kind == UNANIMOUS:  # K2: any replica may have decided it, so the coordinator's answer shows nothing
         return None
-    if id_.lane in replies:  # R2: the coordinator had not committed, so no fast decision exists or ever will
+    if is_never_fast(state, id_, replies):  # R2
         return NOP, state.zero
     return None
 
@@ -122,6 +123,4 @@ def _from_late_answers(state: State, id_: InstanceId, recovery: Recovery) -> Ver
             continue
         if reply.phase == Phase.ACC:
             return _vote_of(reply)
-        if peer == id_.lane:
-            return NOP, state.zero
-    return None
+    return (NOP, state.zero) if is_never_fast(state, id_, recovery.replies) else None

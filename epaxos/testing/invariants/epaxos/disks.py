@@ -8,6 +8,7 @@ from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import InstanceId
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, members
 from epaxos.protocols.epaxos.state import Instance, Phase
+from epaxos.protocols.epaxos.witnesses import witnesses
 from epaxos.protocols.interface import LogView, Order
 from epaxos.quorums import quorums
 from epaxos.testing.invariants.common.disks import OnDisks
@@ -16,7 +17,7 @@ from epaxos.testing.invariants.epaxos.stored import has_batch, stored
 
 class VotesOnDisks(OnDisks):
     """A decision needs the votes of a slow quorum, equal answers of the whole core (K1), or a fast quorum with f
-    members of the core (K5) and the commit record of the coordinator."""
+    members of the core (K5) and either the commit record of the coordinator or the answers of all witnesses (F2)."""
 
     def lacks(self, disks: Sequence[LogView], id_: InstanceId, payload: Payload, order: Order) -> str | None:
         sizes = quorums(len(disks))
@@ -38,10 +39,13 @@ class VotesOnDisks(OnDisks):
         agree = sum(record is not None and record.ack_dep == record.init_dep == order for record in records)
         leader = records[id_.lane]
         committed = leader is not None and leader.phase is Phase.COM
-        if payload is not NOP and agree >= sizes.fast and committed:
+        seen = [records[witness] for witness in witnesses(len(disks), id_.lane, oq)]
+        witnessed = all(record is not None and record.ack_dep == order for record in seen)
+        if payload is not NOP and agree >= sizes.fast and (committed or witnessed):
             return None
         return (
             f"{votes} disks hold a vote for it, {agree} agree at ballot 0,"
+            f" {'all' if witnessed else 'not all'} witnesses do,"
             f" and that of its coordinator {'holds' if committed else 'lacks'} the decision"
         )
 

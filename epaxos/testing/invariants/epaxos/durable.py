@@ -18,6 +18,7 @@ from epaxos.protocols.epaxos.messages import (
     ValidateOK,
     ValidatePart,
 )
+from epaxos.protocols.epaxos.reservation import stored_limit
 from epaxos.protocols.epaxos.state import Instance, Phase, record_key
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.common.disks import DurableWords
@@ -25,7 +26,7 @@ from epaxos.testing.invariants.epaxos.stored import stored
 
 
 class DurableInstances(DurableWords):
-    """Every request and answer rests on the record of its instance."""
+    """Every request and answer rests on the record of its instance. An immediate PreAccept may rest on a limit (E1)."""
 
     messages = (PreAccept, PreAcceptOK, Accept, AcceptOK, Recover, RecoverOK, Validate, ValidateOK, ValidatePart)
 
@@ -34,6 +35,8 @@ class DurableInstances(DurableWords):
         if not replicas or not peers:
             return
         disk = replicas[incarnation.replica].disk
+        if isinstance(message, PreAccept) and message.kind == IMMEDIATE and message.id.slot <= stored_limit(disk):
+            return
         record = stored(disk, _about(message), len(replicas))
         if record is None or not (record.phase is Phase.COM or _supports(record, message)):
             raise self.no(f"{incarnation} sends {message}, and its disk does not hold what that rests on")

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from operator import gt
 
 from epaxos.command import Batch
-from epaxos.ids import MAX_SLOT, InstanceId, ReplicaId, Vector
+from epaxos.ids import MAX_SLOT, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, RecoverOK, Validate, ValidateOK, ValidatePart
 from epaxos.protocols.epaxos.state import record_key
@@ -39,7 +38,11 @@ class RegisteredForEver(Invariant):
         """By replica and key: the commands that touch the key, and those that write it."""
         self._submitted: dict[tuple[ReplicaId, bytes], list[int]] = {}
         """By lane and key: the last slot that touches the key, and the last that writes it."""
+        self._init_deps: dict[InstanceId, Vector] = {}
+        """The `initDep` of each immediate instance."""
         self._answered: set[tuple[ReplicaId, InstanceId]] = set()
+        self._known: set[tuple[ReplicaId, InstanceId]] = set()
+        """Each replica with each id that it has registered."""
         self._found: dict[ReplicaId, LogView] = {}
         """The disk of each replica as its present life found it."""
 
@@ -57,6 +60,7 @@ class RegisteredForEver(Invariant):
             self._know(message.id, message.payload)
             self._own_lane(incarnation, message.id, message.init_dep)
             if not message.kind and (incarnation.replica, message.id) not in self._answered:
+                self._init_deps[message.id] = message.init_dep
                 self._answer(incarnation, message.id, message.init_dep, message.init_dep)
         elif isinstance(message, Validate):
             self._know(message.id, message.payload)
@@ -88,18 +92,34 @@ class RegisteredForEver(Invariant):
         registered = self._registered[replica]
         for key, writes in self._touches[id_].items():
             slots = registered.get(key)
-            if slots is not None and any(map(gt, slots[not writes], named)) and not self._is_old(replica, id_):
+            if slots and self._lacks(replica, id_, slots[not writes], named) and not self._is_old(replica, id_):
                 known = slots[not writes][: len(dep)]
                 raise self.no(
                     f"{incarnation} answers {dep} about {id_}, and has registered commands on {key!r} up to {known}"
                 )
         self._register(replica, id_)
 
+    def _lacks(self, replica: ReplicaId, id_: InstanceId, slots: Slots, named: Vector) -> bool:
+        """True if an answer lacks one of the registered `slots`.
+
+        An own PreAccept may have overtaken the answer, which waited for the disk (E1). Its `initDep` then names `id_`.
+        """
+        if any(slots[lane] > slot for lane, slot in enumerate(named) if lane != replica):
+            return True
+        own = (InstanceId(id_.epoch, slot, replica) for slot in range(named[replica] + 1, slots[replica] + 1))
+        rivals = (one for one in own if one != id_ and (replica, one) in self._known and self._conflict(one, id_))
+        return any(one not in self._init_deps or not covers(self._init_deps[one], id_) for one in rivals)
+
+    def _conflict(self, one: InstanceId, other: InstanceId) -> bool:
+        others = self._touches[other]
+        return any(key in others and (writes or others[key]) for key, writes in self._touches[one].items())
+
     def _is_old(self, replica: ReplicaId, id_: InstanceId) -> bool:
         found = self._found.get(replica)
         return found is not None and found.get(record_key(b"i", id_)) is not None
 
     def _register(self, replica: ReplicaId, id_: InstanceId) -> None:
+        self._known.add((replica, id_))
         registered = self._registered[replica]
         for key, writes in self._touches[id_].items():
             slots = registered.get(key)

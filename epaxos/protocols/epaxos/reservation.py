@@ -1,0 +1,91 @@
+"""The reservation of slots, which lets a PreAccept leave while its record is being synced (E1 … E3).
+
+A crash can then lose the record of an instance that peers have heard of. So the coordinator keeps a durable *limit* a
+few slots ahead of its lane, and sends no PreAccept beyond it. The next incarnation treats every slot up to the limit as
+used by a command that conflicts with everything: it recovers these slots, and names them in all its answers.
+
+`coordinator` calls `cover` for each new instance, and `protocol` calls `restore` at the start.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import cbor2
+
+from epaxos import cbor
+from epaxos.ids import EPOCH, InstanceId, with_slot
+from epaxos.protocols.epaxos.state import Instance, State
+from epaxos.protocols.interface import NEVER, NEWEST, LogView, Save
+from epaxos.storage.damage import newer
+
+KEY: Final = b"l"
+"""The key of the record CBOR [version, limit]. No PreAccept above the limit has left without a record of its own."""
+VERSION: Final = 1
+RESERVED_SINCE: Final = 4
+"""The cluster version from which on slots are reserved. An earlier release would ignore the limit."""
+
+
+def stored_limit(log: LogView) -> int:
+    """Return the durable limit, or 0 without one. Raises StorageError for a record of another version."""
+    value = log.get(KEY)
+    if value is None:
+        return 0
+    version, *fields = cbor2.loads(value)
+    if version != VERSION:
+        raise newer("the record of reserved slots", version, VERSION)
+    limit: int = fields[0]
+    return limit
+
+
+class Reservation:
+    """The limit of this replica's own lane."""
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self.covered: tuple[tuple[int, int], ...] = ()
+        """For each limit that new slots may still rely on, oldest first: its last usable slot and its `write_seq`."""
+
+    def cover(self, slot: int) -> int:
+        """Reserve the slot of a new instance, before that is saved. Return the `after` of its PreAccept (E1).
+
+        Once this incarnation has saved a limit, the limit stays ahead of all its slots, whenever they are sent.
+        """
+        state, is_early = self.state, self._sends_early()
+        if not is_early and not self.covered:
+            return NEWEST
+        if not self.covered or self.covered[-1][0] < slot + state.limits.reserved_slots // 2:
+            self._extend(slot)
+        while self.covered[0][0] < slot:
+            self.covered = self.covered[1:]
+        return self.covered[0][1] if is_early else NEWEST
+
+    def _sends_early(self) -> bool:
+        """True if a fast quorum is near, and the own disk does not hang.
+
+        Among distant replicas the sync is a small part of the round trip, and not worth the recoveries after a restart.
+        With a hung disk the peers would wait for an instance that its coordinator cannot finish.
+        """
+        state = self.state
+        is_near = 0 < state.quorums.fast - 1 <= len(state.peers.near)
+        return is_near and state.now.version >= RESERVED_SINCE and not state.disk.is_slow(NEVER, state.now.mono_us)
+
+    def _extend(self, slot: int) -> None:
+        """Save a new limit. No command gets its last slot, so a restart makes that a NOP, which peers name (E4)."""
+        state = self.state
+        limit = slot + state.limits.reserved_slots
+        state.write_seq += 1
+        state.effects.append(Save(puts=((KEY, cbor.dumps([VERSION, limit])),), write_seq=state.write_seq))
+        self.covered = *self.covered, (max(slot, limit - 1), state.write_seq)
+
+    def restore(self) -> list[Instance]:
+        """Name all slots up to the durable limit from now on (E3), and return those that have no record (E2).
+
+        Call it after `State.restore`, and before the lane continues.
+        """
+        state = self.state
+        limit = stored_limit(state.log)
+        state.reserved = with_slot(state.zero, state.me, limit)
+        state.unused = with_slot(state.unused, state.me, limit)
+        ids = [InstanceId(EPOCH, slot, state.me) for slot in range(state.decided.low[state.me] + 1, limit + 1)]
+        return [state.touch(id_) for id_ in ids if id_ not in state.decided and id_ not in state.live]
