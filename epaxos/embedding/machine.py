@@ -82,7 +82,7 @@ class ObjectMachine(DescribedMachine):
             return raised(error, self._dumps(is_legacy), is_legacy=is_legacy)
         try:
             return cbor.dumps(result) if type(result) in SIMPLE else self._dumps(is_legacy)(result)
-        except (TypeError, ValueError, AttributeError) as error:
+        except Exception as error:  # noqa: BLE001  # a converter is code of the program, and no state depends on this
             failure = TypeError(f"{method} was applied, but has no result: {error}")
             return raised(failure, self._dumps(is_legacy), is_legacy=True)
 

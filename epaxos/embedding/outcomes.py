@@ -29,7 +29,6 @@ NESTING_MAX: Final = 4
 """The deepest nesting of causes and groups that an outcome keeps."""
 _RAISED: Final = 26
 _RAISE: Final = opcode.opmap["RAISE_VARARGS"]
-_UNENCODABLE: Final = (TypeError, ValueError, AttributeError)
 
 
 def is_host_failure(error: BaseException) -> bool:
@@ -63,7 +62,7 @@ def _content(error: BaseException, dumps: Callable[[Any], bytes], nesting: int) 
         attributes["__notes__"] = [*attributes.get("__notes__", ()), "\n".join(("The replica raised it at:", *frames))]
     try:
         fields = dumps([args, attributes])
-    except _UNENCODABLE:
+    except Exception:  # noqa: BLE001  # a converter is code of the program
         kept = {name: _or_text(value, dumps) for name, value in attributes.items()}
         fields = dumps([tuple(_or_text(each, dumps) for each in args), kept])
     if not nesting:
@@ -89,7 +88,7 @@ def _or_text(value: Any, dumps: Callable[[Any], bytes]) -> Any:
     """Return a value that can be encoded, or else its text. The default text has an address, which is left out."""
     try:
         dumps(value)
-    except _UNENCODABLE:
+    except Exception:  # noqa: BLE001  # as in `_content`
         return _text(value).replace(f" at {id(value):#x}", "")
     return value
 

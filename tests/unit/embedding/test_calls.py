@@ -211,6 +211,18 @@ def test_an_exception_arrives_whole():
     assert f'"{__file__}", line {caused.__code__.co_firstlineno + 4}' in note
 
 
+def test_a_converter_that_raises_for_an_outcome_stops_no_replica():
+    class Paths(epaxos.Replicated, converters={PurePosixPath: (lambda path: {}[str(path)], PurePosixPath)}):
+        @epaxos.writes
+        def find(self, fails):
+            return throw(Missing(404, PurePosixPath("/a"))) if fails else PurePosixPath("/a")
+
+    with pytest.raises(TypeError, match="find was applied, but has no result"):
+        Site(Paths)("find", False)
+    with pytest.raises(Missing, match="404 at /a"):
+        Site(Paths)("find", True)
+
+
 def test_without_a_header_an_exception_has_the_three_items_that_the_release_before_reads():
     (outcome,) = cbor2.loads(ObjectMachine(Faulty).apply(cbor2.dumps([["write", ["caused"]]])))
     assert len(outcome.value) == 3
