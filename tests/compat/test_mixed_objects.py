@@ -48,7 +48,7 @@ class Replica:
 def call_and_compare(replicas, prefix):
     """Make calls with every type of value at every replica, and have the states compared at a checkpoint."""
     for name, replica in replicas.items():
-        replica(f"[getattr(shop, n)(*a, **k) for n, a, k in list(_calls('{prefix}{name}'))[:-1]]")
+        replica(f"[getattr(shop, n)(*a, **k) for n, a, k in list(calls('{prefix}{name}'))[:-1]]")
         assert replica("shop.pay('unknown')") == "UnknownOrder"
     before = max(int(replica("replica.status()['checkpoints']['executed']")) for replica in replicas.values())
     replicas["VA"](f"shop.ignore(bytes({FILLER_BYTES}))")
