@@ -260,11 +260,17 @@ def write_then_read(s: Leased) -> None:
     _pipelined(s, write, s.get(C, connection_id=CONNECTION))
 
 
+def _write_before_the_next_quorum(s: Leased) -> None:
+    """Begin a write that C has not seen yet, and that is decided before the next message of C arrives."""
+    for peer in (A, B):
+        s.network.clog(C, peer, s.now_us + 100_000)
+    s.set(A)
+
+
 @scenario()
 def two_reads_of_a_connection(s: Leased) -> None:
-    """The first read also has a key that is not leased. A write arrives while it is on its way."""
-    s.set(A)
-    s.wait(2)
+    """The first read also has a key that is not leased."""
+    _write_before_the_next_quorum(s)
     first = s.get(C, b"k", b"x", connection_id=CONNECTION)
     s.tick()
     s.tick()
@@ -287,8 +293,7 @@ class _Both:
 
 @scenario()
 def two_reads_of_a_submission(s: Leased) -> None:
-    s.set(A)
-    s.wait(2)
+    _write_before_the_next_quorum(s)
     calls = []
     for keys in ((b"k", b"x"), (b"k",)):
         calls.append(Call(s, C, Form(mget(keys), "mget", tuple(Part(key, "get") for key in keys), True)))

@@ -30,11 +30,11 @@ def _words() -> Iterator[str]:
 @cache
 def cited() -> set[str]:
     """Return the ids that the code cites."""
-    return {id_ for text in _words() for id_ in re.findall(r"\b([BDEFIKLRSVW]\d{1,2})\b", text)}
+    return {id_ for text in _words() for id_ in re.findall(r"\b([BDEFIKLRSVW]\d{1,2}|L[CHSW]\d)\b", text)}
 
 
 def test_each_cited_rule_has_a_row_and_each_row_is_cited() -> None:
-    rows = re.findall(r"^\| ([A-Z]\d+) \|", RULES, re.MULTILINE)
+    rows = re.findall(r"^\| ([A-Z]+\d+) \|", RULES, re.MULTILINE)
     assert sorted(rows) == sorted(id_ for id_ in cited() if not id_.startswith("S"))
 
 
@@ -47,6 +47,7 @@ def test_the_files_and_mutants_that_rules_name_exist() -> None:
     folders = (
         "",
         "epaxos/protocols/epaxos",
+        "epaxos/engine/leases",
         "epaxos/testing/invariants/common",
         "epaxos/testing/invariants/epaxos",
         "epaxos/testing/model",
