@@ -78,7 +78,7 @@ def _working(console: Console) -> Iterator[Progress]:
         console.progress_done()
 
 
-def take(config: Config, target: Path | Pipe, at: str | None, console: Console, *, stale: bool) -> None:
+def take(config: Config, target: Path | Pipe, at: str | None, console: Console, *, stale: bool = False) -> None:
     """Run `epaxos backup`. If the backup takes standard output, the result goes to standard error."""
     with _working(console) as progress:
         summary = trio.run(_take, config, target, at, stale, progress)
