@@ -1,11 +1,12 @@
-"""Real power cuts: a machine with five replicas on its disk stops at once, again and again.
+"""Real power cuts: a machine with a cluster on its disk stops at once, again and again.
 
 The machine is a user-mode Linux, a whole kernel that runs as an ordinary process. Its root is the file system of this
 machine, and its own disk is an ext4 in an image file. After SIGKILL its memory is gone, with all data that it had not
 written to the disk. `kill -9` of a replica does not test that, since the kernel below keeps its data.
 
-Answers to clients leave the machine at once, by its console. After each cut the machine boots from the image, the
-replicas start on the data that the disk kept, and every counter is read at each of them.
+Answers to clients leave the machine at once, by its console. After each cut the machine boots from the image. Every
+counter is then read three ways: from the backup that `recover` makes of a majority of the directories, from that
+majority while it runs alone, and at each replica once all have started.
 
 The control run has a store that leaves out every sync. It must lose data, or the test would prove nothing.
 """
@@ -20,6 +21,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -48,7 +50,7 @@ Progress = Callable[[str], None]
 
 INIT: Final = """
 mount -t ext4 /dev/ubda {mount} || echo "{word} broken the disk cannot be mounted"
-exec {python} -m epaxos.bench.faults.powercut_guest {mount} {logs} {mode}
+exec {python} -m epaxos.bench.faults.powercut_guest {mount} {logs} {replicas} {cuts} {mode}
 """
 
 
@@ -61,6 +63,7 @@ class PowercutOptions:
     """The settings of the test with power cuts."""
 
     cuts: Annotated[int, Flag("Number of power cuts.", click.IntRange(1, 1_000))] = 20
+    replicas: Annotated[int, Flag("Size of the cluster.", click.IntRange(1, len(SITES)))] = len(SITES)
     control: Annotated[bool, Flag("Also run a store that never syncs.", name="--control/--no-control")] = True
     seed: Annotated[int, Flag("Seed of the times of the cuts.")] = 1
 
@@ -69,6 +72,7 @@ class PowercutOptions:
 class Outcome:
     """The outcome of one image. An increment is acknowledged when its answer has left the machine."""
 
+    replicas: int = len(SITES)
     cuts: int = 0
     acknowledged: Counter[str] = field(default_factory=Counter)
     """Key -> increments answered."""
@@ -88,12 +92,17 @@ class Outcome:
                 self.lost.append(f"cut {self.cuts}: {key} was {number} before")
             self.numbers.add(number)
 
+    def judge_part(self, how: str, sites: str, key: str, number: int) -> None:
+        """Check a value that a majority has given. It may lack an increment that was never acknowledged."""
+        if number < (least := self.highest.get(key, 0)):
+            self.lost.append(f"cut {self.cuts}: {how} {sites}: {key} is {number}, and {least} was acknowledged")
+
     def judge(self, values: dict[str, dict[str, int]]) -> None:
         """Check the values after a cut, given as key -> site -> value."""
         for key, by_site in values.items():
             least = self.highest.get(key, 0)
             found = sorted(set(by_site.values()))
-            if len(by_site) != len(SITES) or len(found) != 1:
+            if len(by_site) != self.replicas or len(found) != 1:
                 self.lost.append(f"cut {self.cuts}: {key} is {by_site}")
             elif found[0] < least:
                 self.lost.append(f"cut {self.cuts}: {key} is {found[0]}, and {least} was acknowledged")
@@ -125,16 +134,18 @@ def check() -> None:
 async def run_powercut(options: PowercutOptions, progress: Progress = lambda text: None) -> PowercutResult:
     """Run all cuts. Raises ConfigError if a program is missing, and PowercutError."""
     check()
-    synced = await _cut(options.cuts, True, Random(options.seed), progress)
-    control = await _cut(CONTROL_CUTS, False, Random(options.seed), progress) if options.control else None
+    synced = await _cut(options.replicas, options.cuts, True, Random(options.seed), progress)
+    control = None
+    if options.control:
+        control = await _cut(options.replicas, CONTROL_CUTS, False, Random(options.seed), progress)
     return PowercutResult(options=options, synced=synced, control=control)
 
 
-async def _cut(cuts: int, synced: bool, rng: Random, progress: Progress) -> Outcome:
+async def _cut(replicas: int, cuts: int, synced: bool, rng: Random, progress: Progress) -> Outcome:
     """Boot, read, load and cut `cuts` times on one image, then read once more."""
-    outcome = Outcome()
+    outcome = Outcome(replicas=replicas)
     with TemporaryDirectory(prefix="epaxos-powercut-") as name:
-        guest = Machine(Path(name), synced=synced)
+        guest = Machine(Path(name), replicas, synced=synced)
         for number in range(cuts + 1):
             last = number == cuts
             heard = sum(outcome.acknowledged.values())
@@ -157,11 +168,13 @@ async def _life(guest: Machine, outcome: Outcome, loaded_s: float | None) -> Non
     values: dict[str, dict[str, int]] = {}
     with trio.CancelScope() as scope:
         scope.deadline = trio.current_time() + READY_WITHIN_S
-        async with aclosing(guest.run()) as lines:
+        async with aclosing(guest.run(outcome.cuts)) as lines:
             loaded = False
             async for what, *words in lines:
                 if what == "value":
                     values.setdefault(words[1], {})[words[0]] = int(words[2])
+                elif what in ("recover", "majority"):
+                    outcome.judge_part(what, words[0], words[1], int(words[2]))
                 elif what == "loading":
                     outcome.judge(values)
                     if loaded_s is None:
@@ -183,7 +196,7 @@ async def _life(guest: Machine, outcome: Outcome, loaded_s: float | None) -> Non
 class Machine:
     """A user-mode Linux with an image of a disk, both in `directory`."""
 
-    def __init__(self, directory: Path, *, synced: bool) -> None:
+    def __init__(self, directory: Path, replicas: int, *, synced: bool) -> None:
         self.is_cut = False
         self._directory = directory
         self._image = directory / "disk.img"
@@ -196,17 +209,19 @@ class Machine:
         with self._image.open("wb") as image:
             image.truncate(IMAGE_BYTES)
         subprocess.run([FORMAT, "-q", "-F", str(self._image)], check=True, capture_output=True)
-        lines = INIT.format(
+        self._script = partial(
+            INIT.format,
+            replicas=replicas,
             mount=mount,
             logs=directory,
             word=WORD,
             python=sys.executable,
             mode="synced" if synced else "unsynced",
         )
-        machine.write_init(self._init, lines)
 
-    async def run(self) -> AsyncGenerator[list[str], None]:
-        """Boot, and yield the words of each line with a report, until the power is cut."""
+    async def run(self, cuts: int) -> AsyncGenerator[list[str], None]:
+        """Boot after that many cuts, and yield the words of each line with a report, until the power is cut."""
+        machine.write_init(self._init, self._script(cuts=cuts))
         self.is_cut, self._cut_at_s, self._said = False, None, []
         process = self._process = machine.start(
             self._init,
@@ -271,7 +286,7 @@ def as_table(result: PowercutResult) -> str:
     if result.control is not None:
         rows.append(_row("without syncs", result.control))
     lines = [
-        f"the power of a machine with {len(SITES)} replicas is cut {result.synced.cuts} times under load,"
+        f"the power of a machine with {result.options.replicas} replicas is cut {result.synced.cuts} times under load,"
         f" seed {result.options.seed}",
         "(user-mode Linux, ext4 on an image file, LMDB)",
         "",
@@ -308,7 +323,7 @@ def to_json(result: PowercutResult) -> dict[str, Any]:
 @click.command()
 @flags_of(PowercutOptions)
 def powercut(**chosen: Any) -> PowercutOptions:
-    """Cut the power of a machine with five replicas under load, and check that nothing acknowledged is lost.
+    """Cut the power of a machine with a cluster under load, and check that nothing acknowledged is lost.
 
     The machine is a user-mode Linux with a disk in an image file (Debian: apt-get install user-mode-linux).
 

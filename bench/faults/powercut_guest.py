@@ -1,7 +1,9 @@
-"""The inside of a machine whose power is cut: five replicas on its disk, and clients that report every answer.
+"""The inside of a machine whose power is cut: replicas on its disk, and clients that report every answer.
 
 The init script of `powercut` runs this as the machine's only program. It writes these lines to the console:
 
+    recover SITES KEY NUMBER  the value of a counter in the backup that `recover` makes of a majority of the directories
+    majority SITES KEY NUMBER the value while only that majority runs; it is another one at each boot
     value SITE KEY NUMBER     the value of a counter at a replica, as soon as all replicas serve
     loading                   all values are reported, and the clients begin
     ack KEY NUMBER            an increment was answered with this number
@@ -13,7 +15,7 @@ from __future__ import annotations
 import os
 import runpy
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -21,12 +23,22 @@ from typing import Any, Final
 import lmdb
 import trio
 
+from epaxos.backup.file import quiet
+from epaxos.backup.load import apply
+from epaxos.backup.recover import recovered
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
+from epaxos.command import LAST_VERSION, READ, Batch, Entry
+from epaxos.config import Config
+from epaxos.ids import BatchNumber
+from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.machine import Kv
+from epaxos.packing import pack_commands
 from epaxos.storage import wal_file
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.terminal.pidfd import pidfd_open
 
 SITES: Final = ("A", "B", "C", "D", "E")
+"""The names of the replicas. A smaller cluster has the first ones."""
 SHARED: Final = "shared"
 OWN_EACH: Final = 2
 """The number of clients at each site that increment a key of their own. One more increments the shared key."""
@@ -37,9 +49,9 @@ WORD: Final = "powercut"
 """The first word of every report."""
 
 
-def keys() -> dict[str, list[str]]:
+def keys(sites: Sequence[str]) -> dict[str, list[str]]:
     """Return site -> the keys that its clients increment."""
-    return {site: [*(f"own:{site}:{client}" for client in range(OWN_EACH)), SHARED] for site in SITES}
+    return {site: [*(f"own:{site}:{client}" for client in range(OWN_EACH)), SHARED] for site in sites}
 
 
 def say(*words: object) -> None:
@@ -47,26 +59,54 @@ def say(*words: object) -> None:
     os.write(1, f"{WORD} {' '.join(map(str, words))}\n".encode())
 
 
-def main(disk: Path, logs: Path, *, synced: bool) -> None:
-    """Start the replicas on `disk`, report their values, and load them until the power is cut."""
-    config = disk / "cluster.toml"
-    config.write_text(_config_text(), encoding="utf-8")
-    children = {_fork(site, disk, logs, config, synced): site for site in SITES}
-    trio.run(_drive, children)
+def majority(sites: Sequence[str], cuts: int) -> list[str]:
+    """Return the replicas that start first after that many cuts. A new cluster is founded by all."""
+    size = len(sites) // 2 + 1 if cuts else len(sites)
+    return sorted(sites[(cuts + at) % len(sites)] for at in range(size))
 
 
-def _config_text() -> str:
+def main(disk: Path, logs: Path, replicas: int, cuts: int, *, synced: bool) -> None:
+    """Start the replicas on `disk`, a majority first. Report their values, and load them until the power is cut."""
+    sites, config = SITES[:replicas], disk / "cluster.toml"
+    config.write_text(_config_text(sites), encoding="utf-8")
+    first = majority(sites, cuts)
+    if cuts:
+        _recover(disk, first, _counters(sites), Config.load(config).secret)
+    starts = {site: os.eventfd(site in first) for site in sites}
+    children = {_fork(site, disk, logs, config, starts[site], synced): site for site in sites}
+    trio.run(_drive, children, first, starts)
+
+
+def _counters(sites: Sequence[str]) -> list[str]:
+    return list(dict.fromkeys(key for of_site in keys(sites).values() for key in of_site))
+
+
+def _recover(disk: Path, sites: Sequence[str], counters: Sequence[str], secret: bytes) -> None:
+    """Report the counters in the backup that the directories of these stopped replicas give."""
+    with recovered([disk / site for site in sites], quiet) as (backup, _):
+        apply(backup, machine := Kv())
+    for key in counters:
+        packed = pack_commands(secret, [(Entry(Op.GET, READ, key.encode(), b""),)])
+        (reply,) = machine.apply_batch(Batch.of(BatchNumber(0, 0, 0), packed, version=LAST_VERSION), (1,))
+        say("recover", "".join(sites), key, int(reply.split(b"\r\n")[1] or 0))
+
+
+def _config_text(sites: Sequence[str]) -> str:
     lines = ['cluster = "powercut"']
-    for at, site in enumerate(SITES):
+    for at, site in enumerate(sites):
         peer, client = PORT + 2 * at, PORT + 2 * at + 1
         lines += ["[[replica]]", f'name = "{site}"', f'peer = "127.0.0.1:{peer}"', f'client = "127.0.0.1:{client}"']
     return "\n".join(lines) + "\n"
 
 
-def _fork(site: str, disk: Path, logs: Path, config: Path, synced: bool) -> int:
-    """Start a replica as `python -m epaxos` does, in a fork whose syncs can be removed. Return its process id."""
+def _fork(site: str, disk: Path, logs: Path, config: Path, start: int, synced: bool) -> int:
+    """Start a replica as `python -m epaxos` does, in a fork whose syncs can be removed. Return its process id.
+
+    The fork waits until the eventfd `start` is set.
+    """
     child = os.fork()
     if not child:
+        os.eventfd_read(start)
         log = os.open(logs / f"{site}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.dup2(log, 1)
         os.dup2(log, 2)
@@ -93,21 +133,31 @@ def _forget_syncs() -> None:
 # --------------------------------------------------------------------------------------------------------- the clients
 
 
-async def _drive(children: dict[int, str]) -> None:
+async def _drive(children: dict[int, str], first: Sequence[str], starts: dict[str, int]) -> None:
+    sites = list(starts)
     async with trio.open_nursery() as nursery:
         for child, site in children.items():
             nursery.start_soon(_watch, child, site)
-        for site in SITES:
+        for site in first:
             await _until_it_serves(site)
-        every = [key for site in SITES for key in keys()[site]]
-        for site in SITES:
-            async with RespConnection(await _connect(site)) as connection:
-                for key in dict.fromkeys(every):
-                    say("value", site, key, int(await connection.call("GET", key) or 0))
+        await _report(first[0], _counters(sites), "majority", "".join(first))
+        for site in sites:
+            os.eventfd_write(starts[site], 1)
+        for site in sites:
+            await _until_it_serves(site)
+        for site in sites:
+            await _report(site, _counters(sites), "value", site)
         say("loading")
-        for site in SITES:
-            for key in keys()[site]:
+        for site, of_site in keys(sites).items():
+            for key in of_site:
                 nursery.start_soon(_client, site, key)
+
+
+async def _report(site: str, counters: Sequence[str], *words: str) -> None:
+    """Read the counters at a replica, and report each after these words."""
+    async with RespConnection(await _connect(site)) as connection:
+        for key in counters:
+            say(*words, key, int(await connection.call("GET", key) or 0))
 
 
 async def _watch(child: int, site: str) -> None:
@@ -132,9 +182,11 @@ async def _again(action: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _until_it_serves(site: str) -> None:
+    """Wait for a command that conflicts with all, so that the increments which the replica recovers are decided."""
+
     async def ask() -> None:
         async with RespConnection(await _connect(site)) as connection:
-            await connection.call("GET", SHARED)
+            await connection.call("DBSIZE")
 
     await _again(ask)
 
@@ -151,4 +203,4 @@ async def _client(site: str, key: str) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]), synced=sys.argv[3] == "synced")
+    main(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), synced=sys.argv[5] == "synced")

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from epaxos.bench.__main__ import bench
 from epaxos.bench.faults import powercut
 from epaxos.bench.faults.powercut import Outcome, PowercutOptions, PowercutResult
-from epaxos.bench.faults.powercut_guest import SHARED, SITES, keys
+from epaxos.bench.faults.powercut_guest import SHARED, SITES, keys, majority
 from epaxos.errors import ConfigError
 
 
@@ -48,6 +48,19 @@ def test_replicas_that_differ_or_say_nothing_have_lost_something() -> None:
     assert len(outcome.lost) == 2
 
 
+def test_a_majority_and_its_recovery_must_have_what_was_acknowledged() -> None:
+    outcome = Outcome()
+    outcome.ack("k", 2)
+    outcome.judge_part("majority", "AB", "k", 3)
+    outcome.judge_part("recover", "AB", "k", 1)
+    outcome.judge(everywhere(k=2))
+    assert outcome.lost == ["cut 0: recover AB: k is 1, and 2 was acknowledged"]
+
+
+def test_all_replicas_found_the_cluster_and_each_majority_of_three_starts_first_in_turn() -> None:
+    assert ["".join(majority(SITES[:3], cuts)) for cuts in range(4)] == ["ABC", "BC", "AC", "AB"]
+
+
 def test_a_number_given_twice_to_the_key_that_all_share_is_a_lost_increment() -> None:
     outcome = Outcome()
     for number in (1, 2, 2):
@@ -64,8 +77,8 @@ def test_a_control_that_loses_nothing_proves_nothing() -> None:
 
 
 def test_every_site_has_clients_of_its_own_key_and_of_the_shared_one() -> None:
-    assert set(keys()) == set(SITES)
-    assert all(SHARED in of_site and len(of_site) == len(set(of_site)) >= 2 for of_site in keys().values())
+    assert set(keys(SITES)) == set(SITES)
+    assert all(SHARED in of_site and len(of_site) == len(set(of_site)) >= 2 for of_site in keys(SITES).values())
 
 
 def test_without_its_programs_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
