@@ -26,7 +26,8 @@ from epaxos.engine.snapshot.verdicts import VERDICTS
 from epaxos.engine.submission import Change
 from epaxos.kv.machine import Kv
 from epaxos.messages import Kept
-from epaxos.protocols.epaxos.messages import PreAccept
+from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK
+from epaxos.protocols.interface import Rtt
 from epaxos.quorums import commit_options
 from epaxos.storage.identity import Owner, PeerRecord
 from epaxos.storage.interface import WriteBatch
@@ -90,6 +91,18 @@ def recovered(cluster: ByHand, names: str) -> dict[str, Any]:
     saved, sound = (b"".join(each.save()) for each in (machine, cluster.sites[0].machine))
     state = "sound" if saved == sound else "damaged" if b"damaged" in saved else "behind"
     return backup.summary() | recovery.report() | {"state": state}
+
+
+@pytest.mark.parametrize("names", ["A", "B", "AB", "AC", "BC"])
+def test_a_write_whose_decision_no_disk_holds_is_recovered_and_reserved_slots_are_no_losses(names: str) -> None:
+    cluster = ByHand(3)
+    cluster.turn(0, Rtt(peer=1, rtt_us=200))
+    waiter = cluster.submit(0, set_("k", "v"))
+    cluster.pass_on(PreAccept, target=1)
+    cluster.pass_on(PreAcceptOK)
+    assert waiter.replies == [b"+OK\r\n"]
+    report = recovered(stopped(cluster), names)
+    assert (report["state"], report["complete"], report["missing_batches"]) == ("sound", len(names) > 1, 0)
 
 
 def fields(report: dict[str, Any], names: str) -> list[Any]:

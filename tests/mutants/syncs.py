@@ -136,6 +136,18 @@ _BUGS: Final = {
             ("thrift", "PREFERENCE_US * (p in preferred)", "0"),
         ),
     ],
+    "s72-a-witness-that-was-late": [
+        (
+            "a-late-witness-is-never-asked",
+            "after one stall of the witness, every lone write pays a second sync (F2)",
+            ("thrift", ", *laggards.intersection(preferred)", ""),
+        ),
+        (
+            "a-laggard-for-ever",
+            "a punctual answer does not end the suspicion of a witness (F2)",
+            ("thrift", "self._laggards -= {peer}", "pass"),
+        ),
+    ],
 }
 """File -> (name, story, (module, right text, wrong text))."""
 

@@ -44,6 +44,8 @@ PROFILES: Final[Mapping[str, str]] = {"a-state-without-its-decisions": "aged"}
 
 _REASONS: Final = {
     "It omits a step or a message. That harms progress only, and the specification demands no step.": (
+        "a-laggard-for-ever",
+        "a-late-witness-is-never-asked",
         "a-thrifty-read-for-ever",
         "adopted-in-silence",
         "answered-in-vain",

@@ -222,6 +222,7 @@ class Coordinator:
             instance.lead.holders.add(peer)
             if instance.lead.plan.kind == IMMEDIATE:
                 instance.lead.acks[peer] = message.dep
+                self._thrift.on_answer(peer, instance.lead.sent_us)
                 self._check(instance, instance.lead)
                 return None
             self.contention.arrived(peer, instance.lead.ahead_us + message.late_by)

@@ -33,7 +33,10 @@ class Thrift:
         """The peers that did not answer the last overdue request in time. They are chosen last."""
 
     def skipped(self, needed: int, preferred: tuple[ReplicaId, ...] = ()) -> tuple[ReplicaId, ...]:
-        """Return the peers that a request for `needed` answers skips. If there are any, the timer is set."""
+        """Return the peers that a request for `needed` answers skips. If there are any, the timer is set.
+
+        A preferred laggard is asked in addition, until it is punctual. Otherwise one stall would exclude it for good.
+        """
         state, peers = self._state, self._state.peers
         if len(peers.near) <= needed or state.now.mono_us < self._generous_until_us:
             return ()
@@ -42,7 +45,12 @@ class Thrift:
         state.effects.append(SetTimer(timer=self._timer, at_us=state.now.mono_us + THRIFT_US))
         rtt_us, laggards = peers.rtt_us, self._laggards
         ranked = sorted(peers.near, key=lambda p: (p in laggards, rtt_us[p] - PREFERENCE_US * (p in preferred)))
-        return state.others_than(ranked[:needed])
+        return state.others_than({*ranked[:needed], *laggards.intersection(preferred)})
+
+    def on_answer(self, peer: ReplicaId, sent_us: int) -> None:
+        """Stop treating a peer as a laggard if it has answered in time a request that left at `sent_us`."""
+        if peer in self._laggards and self._state.now.mono_us - sent_us < THRIFT_US:
+            self._laggards -= {peer}
 
     def overdue(self, laggards: Iterable[ReplicaId]) -> None:
         """Record that these peers were asked and have not answered in time, and suspend thrift for `GENEROUS_US`."""

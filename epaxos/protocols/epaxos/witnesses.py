@@ -34,8 +34,11 @@ def witnesses(n: int, lane: Lane, oq: int) -> tuple[ReplicaId, ...]:
 
 
 def is_witnessed(state: State, instance: Instance, leading: Leading) -> bool:
-    """True if the fast decision of an own instance may be revealed before its record is durable (F2)."""
-    if state.now.version < WITNESSED_SINCE:
+    """True if the fast decision of an own instance may be revealed before its record is durable (F2).
+
+    A sole replica always syncs its decisions. Its state then has every acknowledged write as soon as it starts.
+    """
+    if state.now.version < WITNESSED_SINCE or not state.others:
         return False
     return all(leading.acks.get(witness) == instance.init_dep for witness in witnesses(state.n, state.me, instance.oq))
 
