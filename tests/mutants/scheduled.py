@@ -157,7 +157,7 @@ _BUGS: Final = {
             "`tried` is the last candidate, not the minimum of all (K3)",
             ("recovery.validate", "tuple(map(min, dep, instance.tried or dep))", "dep"),
         ),
-        ("tried-and-not-saved", "`tried` is not in the record (K3)", ("state", "0, instance.tried)", "0, ())")),
+        ("tried-and-not-saved", "`tried` is not in the record (K3)", ("instance", "0, instance.tried)", "0, ())")),
     ],
     "h19-a-competitor-behind": [
         (

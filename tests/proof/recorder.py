@@ -26,11 +26,12 @@ from epaxos.messages import Message
 from epaxos.protocols.epaxos import accept, reservation, scheduled, vote
 from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.garbage import GarbageCollector
+from epaxos.protocols.epaxos.instance import Instance, Phase, Recovery, Stage, encode_record, record_key
 from epaxos.protocols.epaxos.kinds import Plan
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
 from epaxos.protocols.epaxos.recovery import recover, validate
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
-from epaxos.protocols.epaxos.state import Instance, Phase, Recovery, Stage, State, encode_record, record_key
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NEVER, NEWEST, Decide, Order, Save
 from tests.proof.events import Call, Collection, Event, Output, Promise, Record, Start, Step, Submission, Validation
 from tests.proof.interpreter import NOP, Value

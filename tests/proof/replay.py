@@ -13,6 +13,7 @@ from epaxos.command import HEADER
 from epaxos.engine.epochs.position import is_checkpoint
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.packing import conflicting
+from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, members
 from epaxos.protocols.epaxos.messages import (
     Accept,
@@ -26,7 +27,6 @@ from epaxos.protocols.epaxos.messages import (
     Waiting,
 )
 from epaxos.protocols.epaxos.recovery.validate import DECISIVE
-from epaxos.protocols.epaxos.state import Phase
 from epaxos.protocols.epaxos.witnesses import witnesses
 from tests.proof.events import Call, Collection, Event, Output, Promise, Record, Start, Step, Submission, Validation
 from tests.proof.interpreter import NOP, Interpreter, Refused, Value

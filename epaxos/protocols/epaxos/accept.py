@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from epaxos.command import NOP
 from epaxos.ids import InstanceId, Lane, ReplicaId, Vector, ballot_owner, join
+from epaxos.protocols.epaxos.instance import Instance, Phase
 from epaxos.protocols.epaxos.messages import Commit, Nack, PreAccept, PreAcceptOK, Recover, RecoverOK
-from epaxos.protocols.epaxos.state import Instance, Phase, State
+from epaxos.protocols.epaxos.state import State
 
 
 def on_preaccept(state: State, peer: ReplicaId, message: PreAccept) -> None:

@@ -19,11 +19,12 @@ from epaxos.errors import Rejected
 from epaxos.ids import EPOCH, BatchNumber, InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import scheduled, vote
 from epaxos.protocols.epaxos.contention import UNTIMED, Contention
+from epaxos.protocols.epaxos.instance import Instance, Leading, Own, Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, Plan, bitmap, members
 from epaxos.protocols.epaxos.lateness import Lateness
 from epaxos.protocols.epaxos.messages import SHORT_ACCEPT_SINCE, PreAccept, PreAcceptOK
 from epaxos.protocols.epaxos.reservation import Reservation
-from epaxos.protocols.epaxos.state import Instance, Leading, Own, Phase, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.epaxos.thrift import Thrift
 from epaxos.protocols.epaxos.witnesses import is_witnessed, witnesses
 from epaxos.protocols.interface import NEWEST, NOTHING, ClearTimer, Credit, Scheduled, SetTimer, Settle

@@ -10,10 +10,11 @@ from __future__ import annotations
 import hashlib
 
 from epaxos.protocols.epaxos.coordinator import Coordinator
+from epaxos.protocols.epaxos.instance import Instance, Leading, Phase, Recovery, Stage
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import RecoverOK
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
-from epaxos.protocols.epaxos.state import Instance, Leading, Phase, Recovery, Stage, State
+from epaxos.protocols.epaxos.state import State
 
 
 def digest(state: State, lead: Coordinator, recovery: Recoverer) -> bytes:

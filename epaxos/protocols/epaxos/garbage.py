@@ -25,8 +25,9 @@ import cbor2
 from epaxos import cbor
 from epaxos.command import Batch
 from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
+from epaxos.protocols.epaxos.instance import Instance, Phase, record_key
 from epaxos.protocols.epaxos.messages import Recover
-from epaxos.protocols.epaxos.state import Instance, Phase, State, record_key
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import Save
 from epaxos.storage.damage import newer
 

@@ -20,9 +20,10 @@ from typing import Final
 from epaxos.ids import EPOCH, InstanceId, ReplicaId
 from epaxos.messages import MAX_RANGES
 from epaxos.protocols.epaxos.catchup import ranges
+from epaxos.protocols.epaxos.instance import Instance, Phase
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import CommitQuery
-from epaxos.protocols.epaxos.state import Instance, Phase, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NEVER, NOTHING, SetTimer
 
 LATE: Final = "late"

@@ -30,6 +30,7 @@ from epaxos.protocols.epaxos.cores import Chooser
 from epaxos.protocols.epaxos.digest import digest
 from epaxos.protocols.epaxos.freshness import Freshness
 from epaxos.protocols.epaxos.garbage import GarbageCollector, without_compacted
+from epaxos.protocols.epaxos.instance import Instance, Own, Phase
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.lateness import LATE
 from epaxos.protocols.epaxos.messages import (
@@ -59,7 +60,7 @@ from epaxos.protocols.epaxos.recovery.recover import Recoverer, may_validate_ear
 from epaxos.protocols.epaxos.recovery.salvage import salvage
 from epaxos.protocols.epaxos.recovery.trigger import TURN, Trigger
 from epaxos.protocols.epaxos.recovery.validate import on_validate
-from epaxos.protocols.epaxos.state import Instance, Own, Phase, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import (
     NOTHING,
     Blocked,

@@ -13,8 +13,9 @@ from typing import Final
 from epaxos.ids import EPOCH, MAX_SLOT, InstanceId, Lane, ReplicaId
 from epaxos.messages import MAX_RANGES, SlotRange
 from epaxos.protocols.epaxos.catchup import CatchUp, ranges
+from epaxos.protocols.epaxos.instance import Instance
 from epaxos.protocols.epaxos.messages import CommitQuery
-from epaxos.protocols.epaxos.state import RESEND_DOUBLINGS_MAX, Instance, State
+from epaxos.protocols.epaxos.state import RESEND_DOUBLINGS_MAX, State
 from epaxos.protocols.interface import NOTHING
 
 ANSWER_AGAIN_US: Final = 1_000_000

@@ -15,7 +15,8 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.ids import EPOCH, InstanceId, with_slot
-from epaxos.protocols.epaxos.state import Instance, State
+from epaxos.protocols.epaxos.instance import Instance
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NEVER, NEWEST, LogView, Save
 from epaxos.storage.damage import newer
 

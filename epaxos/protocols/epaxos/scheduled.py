@@ -14,9 +14,10 @@ from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import vote
 from epaxos.protocols.epaxos.accept import with_low_watermark
+from epaxos.protocols.epaxos.instance import Held, Instance, Own, Phase
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK
-from epaxos.protocols.epaxos.state import Held, Instance, Own, Phase, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 
 HOLD: Final = "hold"

@@ -9,10 +9,10 @@ from typing import Any, Final
 from epaxos.command import Batch
 from epaxos.ids import InstanceId
 from epaxos.messages import KINDS, Message
+from epaxos.protocols.epaxos.instance import Instance, Phase, Recovery, Stage, decode_record, record_id
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.messages import CommitQuery, Recover
 from epaxos.protocols.epaxos.protocol import EPaxos
-from epaxos.protocols.epaxos.state import Instance, Phase, Recovery, Stage, decode_record, record_id
 from epaxos.protocols.interface import LogView, Protocol
 from epaxos.protocols.view import Action, Cell, Row, Words
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import Ballot, ReplicaId, Vector, ballot_owner
+from epaxos.protocols.epaxos.instance import Instance, Own, Phase
 from epaxos.protocols.epaxos.messages import Accept, AcceptOK, Nack
-from epaxos.protocols.epaxos.state import Instance, Own, Phase, State
+from epaxos.protocols.epaxos.state import State
 
 
 def owner(instance: Instance, ballot: Ballot, n: int) -> ReplicaId:

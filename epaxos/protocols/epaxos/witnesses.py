@@ -15,8 +15,9 @@ from functools import cache
 from typing import Final
 
 from epaxos.ids import InstanceId, Lane, ReplicaId
+from epaxos.protocols.epaxos.instance import Instance, Leading, Phase
 from epaxos.protocols.epaxos.messages import RecoverOK
-from epaxos.protocols.epaxos.state import Instance, Leading, Phase, State
+from epaxos.protocols.epaxos.state import State
 
 WITNESSED_SINCE: Final = 4
 """The cluster version from which on witnesses replace the sync of a fast decision. F3 and F4 hold below it too, since

@@ -13,7 +13,7 @@ from epaxos.engine.epochs.position import is_checkpoint, low_watermark_of
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.messages import Kept
-from epaxos.protocols.epaxos.state import Phase
+from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.interface import Checkpoint, GarbageCollect
 from epaxos.quorums import quorums
 from epaxos.testing.model.site import NOW, Deliver, Event, Said, Site

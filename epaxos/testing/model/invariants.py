@@ -14,6 +14,7 @@ from epaxos.command import NOP, Batch, Payload
 from epaxos.execution.graph import GraphExecutor
 from epaxos.ids import Ballot, InstanceId, Vector, covers
 from epaxos.messages import Kept
+from epaxos.protocols.epaxos.instance import Instance, Phase
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import (
     Accept,
@@ -25,7 +26,6 @@ from epaxos.protocols.epaxos.messages import (
     ValidateOK,
     Waiting,
 )
-from epaxos.protocols.epaxos.state import Instance, Phase
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.model.scope import Scope

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from epaxos.ids import ReplicaId
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
+from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.messages import AcceptOK, Nack, PreAcceptOK
-from epaxos.protocols.epaxos.state import Phase
 from epaxos.testing.model.holding import HoldingSite
 from epaxos.testing.model.invariants import Broken, check_step
 from epaxos.testing.model.scope import Scope

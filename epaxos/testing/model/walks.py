@@ -23,8 +23,8 @@ from epaxos.ids import InstanceId
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import messages
+from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bitmap
-from epaxos.protocols.epaxos.state import Phase
 from epaxos.testing.model.executing import ExecutingSite, Moments
 from epaxos.testing.model.invariants import Broken, Facts, Judge, check_restart
 from epaxos.testing.model.rates import AMNESIA, DISORDER, STANDOFF, draw

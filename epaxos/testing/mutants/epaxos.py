@@ -330,7 +330,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         story="the disk holds the ballot of the vote where the joined one belongs (B11)",
         edits=(
             (
-                _EPAXOS + "state",
+                _EPAXOS + "instance",
                 "return int(self.phase), self.bal, self.abal,",
                 "return int(self.phase), self.abal, self.abal,",
             ),

@@ -177,7 +177,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
                 "        agree = 1 + replies.count(leading.equal)\n",
             ),
             (
-                _EPAXOS + "state",
+                _EPAXOS + "instance",
                 "    hurry: bool = False\n",
                 "    hurry: bool = False\n    equal: Vector = ()\n",
             ),

@@ -10,6 +10,7 @@ from epaxos.command import NOP
 from epaxos.ids import InstanceId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Invalidator, SlotRange
+from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.epaxos.messages import (
     Accept,
     AcceptOK,
@@ -22,7 +23,6 @@ from epaxos.protocols.epaxos.messages import (
     Validate,
     ValidateOK,
 )
-from epaxos.protocols.epaxos.state import Phase
 from epaxos.protocols.interface import Receive
 from epaxos.protocols.leader.messages import TimeoutNow
 from epaxos.testing.byhand import ByHand, append, get, mset, set_

@@ -6,8 +6,9 @@ import pytest
 
 from epaxos.engine.submission import Version
 from epaxos.ids import InstanceId
+from epaxos.protocols.epaxos.instance import Instance
 from epaxos.protocols.epaxos.messages import ValidatePart
-from epaxos.protocols.epaxos.state import Instance, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import PeerDown, Receive
 from epaxos.testing.byhand import ByHand, Waiter, set_
 from tests.support.kv import command

@@ -6,7 +6,7 @@ import cbor2
 import pytest
 
 from epaxos.ids import InstanceId
-from epaxos.protocols.epaxos.state import RECORD_VERSION, Instance, Phase, decode_record, encode_record
+from epaxos.protocols.epaxos.instance import RECORD_VERSION, Instance, Phase, decode_record, encode_record
 
 A1 = InstanceId(0, 1, 0)
 

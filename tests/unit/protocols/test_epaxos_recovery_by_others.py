@@ -8,6 +8,7 @@ from __future__ import annotations
 from epaxos.command import NOP, Batch
 from epaxos.ids import InstanceId
 from epaxos.messages import Invalidator
+from epaxos.protocols.epaxos.instance import Instance, Stage
 from epaxos.protocols.epaxos.messages import (
     Commit,
     PreAccept,
@@ -19,7 +20,6 @@ from epaxos.protocols.epaxos.messages import (
     Waiting,
 )
 from epaxos.protocols.epaxos.recovery.validate import invalidators
-from epaxos.protocols.epaxos.state import Instance, Stage
 from epaxos.protocols.interface import PeerDown, Receive
 from epaxos.testing.byhand import RETRY_US, ByHand, append
 

@@ -13,8 +13,8 @@ from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector
 from epaxos.kv.keyspace.codes import Op
 from epaxos.messages import Message
 from epaxos.packing import pack_commands
+from epaxos.protocols.epaxos.instance import Instance, Phase, encode_record, record_key
 from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, PreAcceptOK, Recover, ValidateOK
-from epaxos.protocols.epaxos.state import Instance, Phase, encode_record, record_key
 from epaxos.protocols.leader.log import Entry as LogEntry, encode_entry, entry_key
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK, Vote
 from epaxos.protocols.raft.state import RECORD_VERSION, TERM_KEY, TERM_RECORD

@@ -17,11 +17,12 @@ from epaxos.ids import EPOCH, Ballot, InstanceId, Lane, ReplicaId, Vector, next_
 from epaxos.messages import SCHEDULED
 from epaxos.protocols.epaxos import vote
 from epaxos.protocols.epaxos.accept import evidence
+from epaxos.protocols.epaxos.instance import Instance, Own, Phase, Recovery, Stage
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import Nack, Recover, RecoverOK, Validate, ValidateOK, ValidatePart, Waiting
 from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.epaxos.recovery.validate import DECISIVE, validate
-from epaxos.protocols.epaxos.state import Instance, Own, Phase, Recovery, Stage, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 
 BACK_OFF_MAX: Final = 10

@@ -10,7 +10,8 @@ from functools import reduce
 
 from epaxos.command import NOP
 from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
-from epaxos.protocols.epaxos.state import Instance, Phase, State, record_id, record_key
+from epaxos.protocols.epaxos.instance import Instance, Phase, record_id, record_key
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import Evidence, Salvaged
 
 

@@ -15,9 +15,10 @@ from epaxos.command import HEADER, Batch
 from epaxos.ids import EPOCH, InstanceId, ReplicaId, Vector, ballot_owner, covers, join
 from epaxos.messages import AHEAD, COMMITTED, MAX_INVALID, SCHEDULED, UNDECIDED, Invalidator
 from epaxos.packing import conflicting
+from epaxos.protocols.epaxos.instance import Instance, Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import Nack, Validate, ValidateOK, ValidatePart
-from epaxos.protocols.epaxos.state import Instance, Phase, State
+from epaxos.protocols.epaxos.state import State
 
 DECISIVE: Final = (COMMITTED, AHEAD)
 """The standings of competitors that rule a candidate out."""

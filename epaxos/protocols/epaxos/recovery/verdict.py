@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import InstanceId, ReplicaId, Vector, covers
+from epaxos.protocols.epaxos.instance import Phase, Recovery
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, members
 from epaxos.protocols.epaxos.messages import RecoverOK
-from epaxos.protocols.epaxos.state import Phase, Recovery, State
+from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.epaxos.witnesses import is_never_fast
 
 Verdict = tuple[Payload, Vector]

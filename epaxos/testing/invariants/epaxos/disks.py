@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import InstanceId
+from epaxos.protocols.epaxos.instance import Instance, Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, members
-from epaxos.protocols.epaxos.state import Instance, Phase
 from epaxos.protocols.epaxos.witnesses import witnesses
 from epaxos.protocols.interface import LogView, Order
 from epaxos.quorums import quorums

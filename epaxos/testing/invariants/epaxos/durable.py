@@ -6,6 +6,7 @@ from typing import Any
 
 from epaxos.ids import InstanceId, ReplicaId, join
 from epaxos.messages import Message
+from epaxos.protocols.epaxos.instance import Instance, Phase, record_key
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS
 from epaxos.protocols.epaxos.messages import (
     Accept,
@@ -19,7 +20,6 @@ from epaxos.protocols.epaxos.messages import (
     ValidatePart,
 )
 from epaxos.protocols.epaxos.reservation import stored_limit
-from epaxos.protocols.epaxos.state import Instance, Phase, record_key
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.common.disks import DurableWords
 from epaxos.testing.invariants.epaxos.stored import stored

@@ -7,8 +7,8 @@ from collections import defaultdict
 from epaxos.command import Batch
 from epaxos.ids import MAX_SLOT, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Message
+from epaxos.protocols.epaxos.instance import record_key
 from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK, RecoverOK, Validate, ValidateOK, ValidatePart
-from epaxos.protocols.epaxos.state import record_key
 from epaxos.protocols.interface import LogView
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.testing.checkers.record import Incarnation, Record

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from epaxos.ids import InstanceId
-from epaxos.protocols.epaxos.state import Instance, decode_record, record_key
+from epaxos.protocols.epaxos.instance import Instance, decode_record, record_key
 from epaxos.protocols.interface import LogView
 
 
