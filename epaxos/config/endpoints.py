@@ -29,6 +29,8 @@ _NO_FILE: Final = 'cluster = "_"\n[[replica]]\nname = "_"\npeer = "_:0"\nclient 
 
 def client_config(config: Config | str | Path) -> Config:
     """Return a configuration as it is, or that of a file or of endpoints. A file that exists comes first."""
+    if isinstance(config, list | tuple):
+        raise TypeError("several endpoints are one string, between commas: ','.join(endpoints)")
     if isinstance(config, str) and _ADDRESS.fullmatch(config) and not os.path.exists(config):
         return of_endpoints(config)
     return Config.of(config)
@@ -37,7 +39,7 @@ def client_config(config: Config | str | Path) -> Config:
 def of_endpoints(text: str, overrides: Iterable[str] = ()) -> Config:
     """Return the configuration for these endpoints, with `key=value` overrides. Raises ConfigError.
 
-    The login and the TLS of a URL count for all endpoints, and take precedence over the overrides.
+    The login and the TLS of a URL count for all endpoints. Its password and files take precedence over the overrides.
     """
     base = Config.parse(_NO_FILE, source="the endpoints", overrides=overrides)
     addresses: dict[Address, None] = {}
@@ -86,4 +88,6 @@ def _split_url(text: str, base: Config) -> tuple[Address, LoginConfig, TlsConfig
         raise ValueError("certificates need the scheme rediss")
     password = Secret(unquote_to_bytes(url.password)) if url.password else base.login.password
     login = LoginConfig(user=unquote(url.username or "") or base.login.user, password=password)
+    if base.login.user and base.login.user != login.user:
+        raise ValueError("the URL names another user than --user")
     return Address.parse(str(Address(host, DEFAULT_PORT if port is None else port))), login, tls

@@ -70,13 +70,18 @@ def differences(old: Config, new: Config) -> list[str]:
     for name in before | after:
         if name not in before or name not in after:
             found.append(f"user {name} {'added' if name in after else 'removed'}")
-        elif what := _user_differences(before[name], after[name]):
-            found.append(f"{' and '.join(what)} of user {name}")
+        else:
+            found += _user_differences(before[name], after[name])
     return found
 
 
-def _user_differences(old: UserConfig, new: UserConfig) -> list[str]:
-    return _differing(old, new, "role prefixes") + ["passwords"] * (old.passwords != new.passwords)
+def _user_differences(old: UserConfig, new: UserConfig) -> Iterator[str]:
+    """New rights are spelled out: a file that was cut before `prefixes` is valid, and gives the user all keys."""
+    if _differing(old, new, "role prefixes"):
+        keys = ", ".join(repr(each.decode(errors="backslashreplace")) for each in new.prefixes) or "all keys"
+        yield f"user {new.name} now has the role {new.role} for {keys}"
+    if old.passwords != new.passwords:
+        yield f"passwords of user {new.name}"
 
 
 def _differing(old: Any, new: Any, names: str = "") -> list[str]:

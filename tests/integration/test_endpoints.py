@@ -46,6 +46,7 @@ async def test_a_client_logs_in_by_its_url_and_outlives_its_endpoint(world: Worl
     world.has_password = True
     await world.found(3)
     address = world.hosts[0].client
+    assert "another user" in await failure(world, 2, "get", "n", "--endpoint", f"redis://a:b@{address}", "--user", "c")
     with pytest.raises(ResponseError, match="WRONGPASS"):
         async with Client(f"redis://:guess@{address}") as kv:
             await kv.ping()
@@ -123,3 +124,5 @@ def test_a_file_whose_name_looks_like_an_address_stays_a_file(
         Client("missing.toml")
     with pytest.raises(ConfigError, match="nearest replica first"):
         Client("a:1", near="CA")
+    with pytest.raises(TypeError, match="between commas"):
+        Client(["a:1", "b:1"])

@@ -97,8 +97,12 @@ async def test_a_connection_ends_when_it_loses_a_right_and_gains_new_ones(world:
     await reload(world, "".join(before))
     assert await say(anonymous, "PING") == b""
     streams = [await connect(host, name) for name in "rpnw"]
-    await reload(world, user("r", "read") + user("p", more=wide) + user("n", more=narrow) + user("w", more=wide))
+    after = user("r", "read"), user("p", more=wide), user("n", more=narrow), user("w", more=wide)
+    await reload(world, "".join(after))
     assert [await say(each, "SET", "a:2", "v") for each in streams] == [b"", b"", b"", b"+OK\r\n"]
+    assert await reload(world, "".join(after[:2]) + user("n", "read", more=narrow) + user("w")) == [
+        "reloaded: user n now has the role read for 'a:1'; user w now has the role write for all keys"
+    ]
 
 
 @in_a_world
