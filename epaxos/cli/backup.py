@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
-from dataclasses import asdict
+from dataclasses import asdict, replace as replaced
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -30,6 +30,7 @@ from epaxos.client.handshake import Identity
 from epaxos.client.link import failure
 from epaxos.command import LAST_VERSION, Batch, writing
 from epaxos.config import Config
+from epaxos.config.cluster import derive_secret
 from epaxos.config.writing import has_comments, rewritten
 from epaxos.errors import ConfigError, Refused, Unknown
 from epaxos.ids import BatchNumber
@@ -38,6 +39,7 @@ from epaxos.kv.parse import items
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.table import TABLE
 from epaxos.packing import SECRET_BYTES, pack_commands
+from epaxos.peers.hello import fingerprint
 from epaxos.storage.identity import MACHINE_KEY_VALUE, takes_machine
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console, echo
 from epaxos.terminal.tables import Column, render
@@ -226,6 +228,8 @@ def restore_keys(source: Source, config: Config, console: Console, prefixes: Seq
     total = sum(counts.values())
     text = f"keys of the backup with that prefix: {total:,}; {', '.join(parts)}"
     console.result({"keys": total, **counts, "dry_run": chosen["dry_run"]}, text)
+    if chosen["replace"] and counts["existing"]:
+        console.warn("--replace never replaces a lock: a KEY and KEY:token stay if the latter holds a number")
     if refusal:
         console.warn(f"too large for the cluster, such as {refusal}. Raise that limit, and run this again")
     elif not total:
@@ -254,16 +258,20 @@ async def _restore_keys(
             raise ConfigError(f"{name}: is for the state machine {manifest.machine!r}, which has no keys to restore")
         if manifest.cluster != cluster and not force:
             raise ConfigError(f"{name}: taken from the cluster {manifest.cluster!r}, not {cluster!r}. --force takes it")
+        has_secret = not config.is_of_endpoints and config.secret != derive_secret(config.cluster)
+        if has_secret and manifest.secret != fingerprint(config.secret).hex() and not force:
+            raise ConfigError(f"{name}: taken from a cluster of this name with another secret. --force takes it")
         _warn(name, asdict(manifest), console)
         progress("loading the state")
         apply(backup, machine)
+    config = replaced(config, cluster=cluster)  # another endpoint may answer first now
     keys = KeyRestore(machine.store, tuple(map(os.fsencode, prefixes)), config, replace=replace)
     try:
         await keys.run(progress, dry_run)
     except BaseException:
         if not dry_run:
             done = f"{keys.counts.total():,} of {len(keys.names):,} keys"
-            console.warn(f"stopped after {done}. No key is half written, and the same command continues")
+            console.warn(f"stopped after {done}. No key is half written")
         raise
     return dict(keys.counts), keys.refusal
 

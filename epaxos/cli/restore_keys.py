@@ -1,8 +1,8 @@
 """`epaxos restore --prefix`: write keys of a backup into a running cluster, as any client could.
 
 Each key appears whole or not at all, so a second run continues where the first was interrupted. One script writes many
-small keys. A large key is built under a temporary name, which expires if the command is killed, and is then renamed.
-The scripts name their keys, so they conflict with no other commands.
+small keys, or one MSETNX if they are plain strings. A large key is built under a temporary name, which expires if the
+command is killed, and is then renamed. The scripts name their keys, so they conflict with no other commands.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, TypeVar
 import trio
 
 from epaxos.backup.file import Progress
-from epaxos.client import Client, Word
+from epaxos.client import Client, ResponseError, Word
 from epaxos.client.lock import TOKEN_SUFFIX
 from epaxos.config import Config
 from epaxos.config.security import PREFIX_BYTES_MAX
@@ -55,14 +55,6 @@ return written
 """Runs the `Write`s of each key, and counts the keys. It has a `_CALL` for each command that it needs."""
 _CALL: Final = "if name == {name!r} then redis.call({words}, key, unpack(ARGV, at + 2, last))\n"
 """A script that passed the name on as a variable would touch all keys."""
-_RENAME: Final = """
-if redis.call('PTTL', KEYS[1]) < 0 then return -1 end
-if ARGV[1] == 'keep' and redis.call('EXISTS', KEYS[2]) == 1 then return 0 end
-redis.call('RENAME', KEYS[1], KEYS[2])
-if ARGV[2] then redis.call('PEXPIREAT', KEYS[2], ARGV[2]) else redis.call('PERSIST', KEYS[2]) end
-return 1
-"""
-"""Gives a temporary key its name. One without a TTL was deleted while it was built, and has only a part."""
 
 
 class _Key(NamedTuple):
@@ -79,6 +71,7 @@ class KeyRestore:
 
     def __init__(self, store: Store, prefixes: tuple[bytes, ...], config: Config, *, replace: bool) -> None:
         self.names = [name for name in store.values if name.startswith(prefixes)]
+        self.names.sort(key=lambda name: not isinstance(store.values[name], bytes) or name in store.expires)
         self.counts = Counter(dict.fromkeys(OUTCOMES, 0))
         """The number of keys with each outcome so far."""
         self.refusal = ""
@@ -146,11 +139,11 @@ class KeyRestore:
     async def _send(self, keys: list[_Key], dry_run: bool) -> None:
         """Write keys and count their outcomes. If they are too large together, each is sent alone."""
         try:
-            if dry_run:
-                written = await self._count(keys)
+            if dry_run or keys[0].writes:
+                written = await (self._count(keys) if dry_run else self._write(keys))
+                self.counts.update(restored=written, existing=len(keys) - written)
             else:
-                written = await (self._write(keys) if keys[0].writes else self._write_large(keys[0]))
-            self.counts.update(restored=written, existing=len(keys) - written)
+                self.counts.update([await self._write_large(keys[0])])
         except Rejected as error:
             if error.reason != "too_large":
                 raise
@@ -162,7 +155,12 @@ class KeyRestore:
                 await self._send([key], dry_run)
 
     async def _write(self, keys: list[_Key]) -> int:
-        """Run the commands of the keys in one script, and return how many keys it wrote."""
+        """Run the commands of the keys in one step, and return how many keys it wrote."""
+        mode = keys[0].mode
+        if all(key.mode == mode and [write.name for write in key.writes] == ["SET"] for key in keys):
+            pairs = chain.from_iterable((key.name, *key.writes[0].arguments) for key in keys)
+            if await self._client.execute("MSETNX" if mode == "keep" else "MSET", *pairs):  # far cheaper than a script
+                return len(keys)
         arguments: list[Word] = []
         for key in keys:
             own: list[Word] = []
@@ -174,29 +172,49 @@ class KeyRestore:
         script = _WRITE.format(calls=calls)
         return int(await self._client.execute("EVAL", script, len(keys), *(key.name for key in keys), *arguments))
 
-    async def _write_large(self, key: _Key) -> int:
-        """Build a key under a temporary name, and rename it. Return 0 if it exists and is kept, otherwise 1."""
+    async def _write_large(self, key: _Key) -> str:
+        """Build a key under a temporary name, rename it, and return the outcome.
+
+        The rename is no script: that would copy the value to be able to undo itself, and fail for millions of elements.
+        """
         execute, expiry_ms = self._client.execute, self._store.expires.get(key.name)
         if await execute("EXISTS", key.name) and key.mode == "keep":
-            return 0
+            return "existing"
         temporary = _temporary_name(key.name)
         writes = writes_of(self._store.values[key.name], self._value_bytes)
+        deleted = Refused(f"the temporary key for {_shown(key.name)} was deleted while it was written")
         try:
             for number, part in enumerate(self._in_parts(writes, lambda write: _cost([write]))):
-                if len(part) == 1:  # it may leave no space for a script beside it
-                    await execute(*part[0].name.split(), temporary, *part[0].arguments)
-                else:
-                    await self._write([_Key(temporary, "continue", part)])
+                await self._extend(temporary, part)
                 if not await execute("PEXPIRE", temporary, TEMPORARY_TTL_MS, *(["XX"] if number else [])):
-                    break
-            else:
-                expiry = [] if expiry_ms is None else [expiry_ms]
-                if (written := await execute("EVAL", _RENAME, 2, temporary, key.name, key.mode, *expiry)) >= 0:
-                    return int(written)
-            raise Refused(f"the temporary key for {_shown(key.name)} was deleted while it was written")
+                    raise deleted  # a key without a TTL has only the last part
+            ending = ("PERSIST", temporary) if expiry_ms is None else ("PEXPIREAT", temporary, expiry_ms)
+            if not await execute(*ending):
+                raise deleted
+            try:
+                is_written = await execute("RENAMENX" if key.mode == "keep" else "RENAME", temporary, key.name)
+            except ResponseError as error:
+                if "no such key" not in str(error):
+                    raise
+                if expiry_ms is None or expiry_ms // 1_000 > int((await execute("TIME"))[0]):
+                    raise deleted from None
+                return "expired"
+            return "restored" if is_written else "existing"
         finally:
             with trio.move_on_after(CLEAN_UP_S, shield=True), suppress(EpaxosError):
                 await execute("DEL", temporary)
+
+    async def _extend(self, temporary: bytes, writes: list[Write]) -> None:
+        """Run commands on a temporary key: in one script, or singly if they are beyond the limits of scripts."""
+        if len(writes) > 1:  # a single one may leave no space for a script beside it
+            try:
+                await self._write([_Key(temporary, "continue", writes)])
+                return
+            except ResponseError as error:
+                if "the script was undone" not in str(error):
+                    raise
+        for write in writes:
+            await self._client.execute(*write.name.split(), temporary, *write.arguments)
 
 
 def _cost(writes: Sequence[Write] | None, key: bytes = b"") -> int:

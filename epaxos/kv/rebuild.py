@@ -74,8 +74,9 @@ def _stream_writes(stream: Stream) -> Iterator[Write]:
         for id_, (consumer, delivered_ms, deliveries) in group.pending.walk(0, MAX_ID):
             options = b"TIME", b"%d" % delivered_ms, b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID"
             yield Write("XCLAIM", (name, consumer, b"0", show(id_), *options))
-    yield from (Write("XDEL", (show(id_),)) for id_ in missing if id_ <= stream.deleted_id)
-    if missing:
+    if stream.deleted_id:
+        yield from (Write("XDEL", (show(id_),)) for id_ in missing)
+    elif missing:  # all were trimmed, and XSETID could not take back the id that an XDEL records
         yield Write("XTRIM", (b"MAXLEN", b"%d" % len(stream.entries)))
     deleted_id = show(min(stream.deleted_id, stream.last_id))
     yield Write("XSETID", (show(stream.last_id), b"ENTRIESADDED", b"%d" % stream.added, b"MAXDELETEDID", deleted_id))

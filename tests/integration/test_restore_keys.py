@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from unittest import mock
 
 import pytest
 import trio
 
 from epaxos import Client
 from epaxos.cli import restore_keys
+from epaxos.kv.lua import run as lua
 from epaxos.testing.operations.world import FILE, World
 from tests.support.world import OPS, events, failure, in_a_world, result, user
 
@@ -21,6 +23,8 @@ XGROUP CREATE a:stream g 0; XGROUP CREATE a:stream late $; XGROUP CREATECONSUMER
 XREADGROUP GROUP g ann COUNT 4 STREAMS a:stream >; XCLAIM a:stream g bob 0 3; XDEL a:stream 4; XTRIM a:stream MINID 2
 XADD a:trimmed 1 f 1; XADD a:trimmed 2 f 2; XGROUP CREATE a:trimmed g 0; XREADGROUP GROUP g ann STREAMS a:trimmed >
 XTRIM a:trimmed MAXLEN 1
+XADD a:reset 2 f 2; XADD a:reset 3 f 3; XGROUP CREATE a:reset g 0; XREADGROUP GROUP g ann STREAMS a:reset >
+XDEL a:reset 3; XSETID a:reset 3 MAXDELETEDID 1
 """
 READS = {
     b"string": "GET {}",
@@ -116,6 +120,102 @@ async def test_a_large_key_is_never_half_written(world: World, accident: str) ->
 
 
 @in_a_world
+async def test_a_key_may_be_too_large_for_a_script_to_undo(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv:
+        await kv.execute("RPUSH", "a:list", *range(1_000))
+        for number in range(1, 701):
+            await kv.execute("XADD", "a:stream", number, "f", "v")
+        before = await contents(kv)
+        await result(world, "backup", "b")
+        await kv.delete("a:stream")
+        with monkeypatch.context() as patch:
+            patch.setattr(lua, "BYTES", 32 * 600)  # a script can copy 600 elements, not four million
+            assert counts(await result(world, *RESTORE, "--replace")) == {"restored": 2}
+        assert await contents(kv) == before
+
+
+@in_a_world
+async def test_a_large_key_that_expires_meanwhile_replaces_nothing(world: World) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv:
+        await kv.execute("RPUSH", "a:list", *range(20_000))
+        await kv.execute("EXPIRE", "a:list", 60)
+        await result(world, "backup", "b")
+        await kv.set("a:list", "new")
+        write = restore_keys.KeyRestore._write
+
+        async def slowly(*arguments) -> int:
+            await trio.sleep(10)
+            return await write(*arguments)
+
+        with mock.patch.object(restore_keys.KeyRestore, "_write", slowly):
+            assert counts(await result(world, *RESTORE, "--replace")) == {"expired": 1}
+        assert await contents(kv) == {"a:list": (b"new", -1)}
+
+
+@in_a_world
+async def test_strings_need_no_script_unless_one_exists(world: World) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv:
+        await kv.mset({f"a:{number}": number for number in range(200)})
+        before = await contents(kv)
+        await result(world, "backup", "b")
+        await kv.delete(*before)
+        with mock.patch.object(restore_keys, "_WRITE", "no Lua"):
+            assert counts(await result(world, *RESTORE)) == {"restored": 200}
+            await kv.set("a:7", "new", ttl=100)
+            assert counts(await result(world, *RESTORE, "--replace")) == {"restored": 200}
+        assert await contents(kv) == before
+        await kv.delete(*before)
+        await kv.set("a:7", "new")
+        assert counts(await result(world, *RESTORE)) == {"restored": 199, "existing": 1}
+        assert await contents(kv) == before | {"a:7": (b"new", -1)}
+
+
+@in_a_world
+async def test_the_secret_tells_clusters_of_one_name_apart(world: World) -> None:
+    await world.found(1)
+    host = world.new_host()
+    text = world.config([host], "").replace('"shop"', '"other"')
+    host.file.write_text(f'secret = "of production"\n{text}')
+    world.start(host)
+    await trio.sleep(3)
+    async with Client(host.file) as kv:
+        await kv.set("a:1", "v")
+    await result(world, "backup", "b", "--config", host.file)
+    await result(world, *RESTORE, "--config", host.file)
+    await result(world, *RESTORE, "--endpoint", host.client)
+    file = world.new_path("client.toml")
+    file.write_text(text)
+    await result(world, *RESTORE, "--config", file)
+    file.write_text(f'secret = "of staging"\n{text}')
+    assert "another secret" in await failure(world, 2, *RESTORE, "--config", file)
+    await result(world, *RESTORE, "--config", file, "--force")
+
+
+@in_a_world
+async def test_keys_go_only_to_the_cluster_that_was_checked(world: World) -> None:
+    await world.found(1)
+    async with Client(FILE) as kv:
+        await kv.set("a:1", "v")
+    await result(world, "backup", "b")
+    other = world.new_host()
+    other.file.write_text(world.config([other], "").replace('"shop"', '"other"'))
+    world.start(other)
+    await trio.sleep(3)
+    run = restore_keys.KeyRestore.run
+
+    async def after_a_crash(*arguments) -> None:
+        world.kill(world.hosts[0])
+        await run(*arguments)
+
+    with mock.patch.object(restore_keys.KeyRestore, "run", after_a_crash):
+        await failure(world, 1, *RESTORE, "--endpoint", f"{world.hosts[0].client},{other.client}")
+    assert await result(world, "exists", "a:1", "--endpoint", other.client) == 0
+
+
+@in_a_world
 async def test_a_replica_may_die_meanwhile(world: World) -> None:
     await world.found(3)
     async with Client(FILE, "R2") as kv, trio.open_nursery() as nursery:
@@ -140,7 +240,8 @@ async def test_no_fencing_token_is_given_twice(world: World) -> None:
         async with kv.lock("a:lock", ttl=100):
             await result(world, "backup", "b")
         async with kv.lock("a:lock", holder="second") as held:
-            assert counts(await result(world, *RESTORE, "--replace")) == {"existing": 2}
+            process = await world.run(*RESTORE, "--replace")
+            assert counts(process.result) == {"existing": 2} and "never replaces a lock" in process.last_words
             assert (await kv.leader("a:lock"), int(await kv.get("a:lock:token"))) == (b"second", held.token)
 
 
