@@ -16,6 +16,7 @@ from epaxos.errors import EpaxosError, Rejected
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import opaque_command, opaque_query, outcomes_of
 from epaxos.membership.changes import Changes, Job
+from epaxos.membership.lease_change import LeaseChange, Prefixes, encoded
 from epaxos.membership.plan import TIMEOUT_S, Plan
 from epaxos.packing import pack_barrier
 from epaxos.sessions.session import Session, open_session
@@ -173,6 +174,7 @@ class Replica:
             "cluster": self.config.cluster,
             **membership.describe(),
             "change": "" if job is None else f"{job.plan}: {job.text}",
+            "local_reads": self._driver.engine.local_reads.status(),
             "not_serving_reason": membership.why_not_serving(),
         }
 
@@ -220,6 +222,30 @@ class Replica:
         """Let the cluster continue with another protocol, or another flexible quorum. Otherwise as `add_members`."""
         plan = Plan(protocol=str(protocol), quorum=commit_quorum)
         await self.changes.carry_out(Job(plan, TIMEOUT_S, dry_run=dry_run))
+
+    async def local_reads(
+        self,
+        prefixes: Prefixes,
+        *,
+        at: str | Iterable[str] = (),
+        lease_ms: int | None = None,
+        timeout_s: float = 30.0,
+        dry_run: bool = False,
+    ) -> None:
+        """Have the keys under these prefixes, and no others, read without a round trip. Reads stay linearizable.
+
+        `""` covers the whole state, and `[]` turns local reads off. `at` names the leaseholders, by default every
+        voter. Writes of these keys wait for the farthest holder, and for a dead one up to `lease_ms`.
+
+        **Safety then depends on the rates of clocks.** A virtual machine that is paused with its clocks stopped can
+        serve stale reads afterwards, unless its replica has a `clock_device`.
+
+        Call it at every start: an unchanged list returns at once. A change waits up to `timeout_s` for a quorum, and
+        for cluster version 4. Otherwise as `add_members`.
+        """
+        holders = (at,) if isinstance(at, str) else tuple(at)
+        wanted = LeaseChange(encoded(prefixes), holders=holders, lease_ms=lease_ms, removes_others=True)
+        await self.changes.declare_local_reads(wanted, timeout_s, dry_run=dry_run)
 
     async def settle(self) -> None:
         """Decide a change whose outcome was unknown: `members` then shows it, or it never happens."""

@@ -17,7 +17,9 @@ from epaxos.terminal.console import run_line
 
 SECTIONS: Final = {
     "Run a cluster": "demo config certs replica",
-    "Operate it": "status health top members protocol finish-upgrade backup restore recover inspect reset-state",
+    "Operate it": (
+        "status health top members protocol local-reads finish-upgrade backup restore recover inspect reset-state"
+    ),
     "Use its keys": "get set del exists incr decr incrby decrby append strlen mget mset do watch lock",
     "Plan and measure": "plan topology bench",
     "Test the protocols": "sim scenario model mutants",

@@ -18,6 +18,7 @@ from epaxos.client.route import WrongReplica
 from epaxos.config import Address, Config, nearest
 from epaxos.config.writing import has_comments, replica_tables, rewritten
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
+from epaxos.membership.lease_change import LeaseChange, shown
 from epaxos.membership.plan import UNDECIDED, Plan
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.terminal.console import Console
@@ -222,6 +223,11 @@ async def _proposer(config: Config, plan: Plan) -> View:
     """Return the view of the replica that is to make the change. Raises ConfigError for a wrong name."""
     before = await find(config, plan)
     plan.check(list(before.voters))
+    if plan.leases is not None:
+        plan.leases._replace(remove=(), holders=()).check((), None)  # an oversized change would not reach the replica
+        if "local_reads" not in before.said:
+            advice = "upgrade every replica, and run `epaxos finish-upgrade`"
+            raise Rejected("too_new", f"{before.own['name']} runs a release without local reads: {advice}")
     known = dict.fromkeys((*config.names, *(row["name"] for row in before.said["members"])))
     for name in plan.add:
         if name not in known:
@@ -230,8 +236,8 @@ async def _proposer(config: Config, plan: Plan) -> View:
     return before
 
 
-async def check(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
-    """Ask whether a plan would be carried out now, and change nothing. Raises ConfigError or Rejected if not."""
+async def try_out(config: Config, plan: Plan, timeout_s: float, console: Console) -> View:
+    """Return the members if a plan would be carried out now, and change nothing. Raises ConfigError or Rejected."""
     view = await _proposer(config, plan)
     name, words = view.own["name"], ("EPAXOS", "CHANGE", secrets.token_hex(8))
     try:
@@ -250,6 +256,12 @@ async def check(config: Config, plan: Plan, timeout_s: float, console: Console) 
     finally:
         console.progress_done()
     _raise_failure(job)
+    return view
+
+
+async def check(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
+    """Print the members that a plan would leave, and change nothing. Raises as `try_out`."""
+    view = await try_out(config, plan, timeout_s, console)
     voters = [each for each in view.voters if each not in plan.remove or each in plan.add]
     voters += [each for each in plan.add if each not in voters]
     protocol = plan.protocol or view.said["protocol"]
@@ -259,8 +271,8 @@ async def check(config: Config, plan: Plan, timeout_s: float, console: Console) 
     )
 
 
-async def change(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
-    """Carry out a plan, and print the new members. Raises ConfigError, Rejected, Unknown, and Abort for a signal."""
+async def carry_out(config: Config, plan: Plan, timeout_s: float, console: Console) -> tuple[View, View]:
+    """Return the members before and after a plan. Raises ConfigError, Rejected, Unknown, and Abort for a signal."""
     before = await _proposer(config, plan)
     order = _Order(config, plan, before, console)
     try:
@@ -270,6 +282,12 @@ async def change(config: Config, plan: Plan, timeout_s: float, console: Console)
             nursery.cancel_scope.cancel()
     finally:
         console.progress_done()
+    return before, after
+
+
+async def change(config: Config, plan: Plan, timeout_s: float, console: Console) -> None:
+    """Carry out a plan, and print the new members. Raises as `carry_out`."""
+    before, after = await carry_out(config, plan, timeout_s, console)
     console.result(after.said, table(after))
     if leaving := [name for name in plan.remove if before.voters[name]["up"]]:
         console.say(f"You can now stop the removed {' and '.join(leaving)}.")
@@ -336,6 +354,7 @@ class _Order:
             and not any(row["id"] in gone for row in voters.values())
             and plan.protocol in (None, view.said["protocol"])
             and plan.quorum in (None, view.said["quorums"]["commit"])
+            and (plan.leases is None or _has_leases(view, plan.leases))
         )
 
     async def until_signal(self, task_status: trio.TaskStatus[None]) -> None:
@@ -351,6 +370,17 @@ class _Order:
         self._console.progress_done()
         self._console.warn(f"interrupted. {text}")
         raise click.Abort
+
+
+def _has_leases(view: View, wanted: LeaseChange) -> bool:
+    """True if the lease table of a view shows the change."""
+    leases = view.said.get("local_reads") or {"prefixes": (), "lease_ms": None}
+    rows = {row["prefix"]: set() if row["all_voters"] else set(row["holders"]) for row in leases["prefixes"]}
+    return (
+        all(rows.get(shown(prefix)) == set(wanted.holders) for prefix in wanted.add)
+        and not any(shown(prefix) in rows for prefix in wanted.remove)
+        and wanted.lease_ms in (None, leases["lease_ms"])
+    )
 
 
 def _raise_failure(job: dict[str, Any]) -> None:

@@ -52,6 +52,12 @@ def source_of(path: str) -> Path | BinaryIO:
     return sys.stdin.buffer if path == "-" else Path(path)
 
 
+def refuse_group_options(context: click.Context) -> None:
+    """Raise UsageError if options stand before the subcommand of a group, where they would be ignored."""
+    if ParameterSource.COMMANDLINE in (context.get_parameter_source(str(each.name)) for each in context.command.params):
+        raise click.UsageError(f"options go after `{context.invoked_subcommand}`")
+
+
 def _remember_endpoints(context: click.Context, option: click.Parameter, endpoints: tuple[str, ...]) -> None:
     if "" in endpoints:
         raise click.BadParameter("it is empty")  # an unset shell variable must not select the cluster of the file
@@ -67,6 +73,11 @@ def _with_user(context: click.Context, option: click.Parameter, overrides: tuple
 
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON to stdout, and messages to stderr.")
+dry_run_option = click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Change nothing. Exit with 0 if the change would be made now, and otherwise with the cause.",
+)
 config_option = click.option(
     "--config",
     "config_path",

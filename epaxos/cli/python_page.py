@@ -23,7 +23,7 @@ _PUBLIC: Final[dict[type, frozenset[str]]] = {
             *("append", "barrier", "propose", "propose_many", "read", "session", "serve_forever"),
             *("backup", "cursor", "log", "log_id", "snapshot"),
             *("add_members", "members", "remove_members", "replace_member", "settle", "switch_protocol"),
-            *("cluster_version", "finish_upgrade", "prometheus", "reset_stats", "status"),
+            *("cluster_version", "finish_upgrade", "local_reads", "prometheus", "reset_stats", "status"),
         }
     ),
     Held: frozenset({"check", "is_lost"}),

@@ -8,7 +8,7 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -34,6 +34,7 @@ from epaxos.security.users import Users
 from epaxos.shell.driver import Driver
 from epaxos.shell.heap import MALLOC
 from epaxos.shell.incarnation import open_incarnation
+from epaxos.shell.leases import give_up_leases
 from epaxos.shell.memory import SURVEY_EVERY_S, SURVEY_SHARE
 from epaxos.shell.watchdog import Watchdog
 from epaxos.terminal.pidfd import pidfd_open
@@ -74,6 +75,7 @@ async def serve(
     data: Path,
     log: Log,
     matrix: str | None,
+    clock_device: Path | None = None,
     parent: int | None,
     read_again: Callable[[], Config],
 ) -> None:
@@ -85,10 +87,17 @@ async def serve(
     reloads = _Reloads(config, name, read_again, log)
     Users(config.password, config.users)  # a missing secret ends the start before the data is opened
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
-        nursery.start_soon(_until_signal, log, reloads.reload, nursery.cancel_scope)
+        serving: list[Driver] = []
+
+        async def stop() -> None:
+            for driver in tuple(serving):
+                await give_up_leases(driver)
+            nursery.cancel_scope.cancel()
+
+        nursery.start_soon(_until_signal, log, reloads.reload, stop)
         nursery.start_soon(_trim_heap)
         if parent is not None:
-            nursery.start_soon(_until_orphaned, parent, log, nursery.cancel_scope)
+            nursery.start_soon(_until_orphaned, parent, log, stop)
         subject = await stack.enter_async_context(serving_http(name, config.replica(name).http, log))
 
         def waiting(driver: Driver) -> AbstractContextManager[None]:
@@ -106,12 +115,15 @@ async def serve(
                     joining=joining,
                     waiting=waiting,
                     server=partial(serve_store, reloads.live),
+                    clock_device=clock_device,
                     delays_us=delays_us,
                 ) as driver,
                 AsyncExitStack() as at_end,
             ):
                 at_end.callback(watchdog.arm)
                 at_end.enter_context(subject.showing(Replica(driver)))
+                serving.append(driver)
+                at_end.callback(serving.clear)
                 await trio.sleep_forever()
 
         def release() -> None:
@@ -196,19 +208,19 @@ def _room_for_clients(config: Config, log: Log) -> int:
     return allowed - own
 
 
-async def _until_signal(log: Log, reload: Callable[[], None], scope: trio.CancelScope) -> None:
+async def _until_signal(log: Log, reload: Callable[[], None], stop: Callable[[], Awaitable[None]]) -> None:
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async for number in signals:
             if number == signal.SIGHUP:
                 reload()
                 continue
             log.event("stopping", signal.Signals(number).name)
-            scope.cancel()
+            await stop()
             return
 
 
-async def _until_orphaned(parent: int, log: Log, scope: trio.CancelScope) -> None:
-    """Cancel when the process `parent` has ended. A descriptor tells at once, and cannot mean another process."""
+async def _until_orphaned(parent: int, log: Log, stop: Callable[[], Awaitable[None]]) -> None:
+    """Stop when the process `parent` has ended. A descriptor tells at once, and cannot mean another process."""
     try:
         descriptor = pidfd_open(parent)
     except ProcessLookupError:
@@ -217,4 +229,4 @@ async def _until_orphaned(parent: int, log: Log, scope: trio.CancelScope) -> Non
         await trio.lowlevel.wait_readable(descriptor)
         os.close(descriptor)
     log.event("stopping", "the parent process is gone")
-    scope.cancel()
+    await stop()

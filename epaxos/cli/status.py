@@ -16,6 +16,7 @@ from epaxos.client.route import WrongReplica
 from epaxos.config import Address, Config, ReplicaConfig
 from epaxos.errors import ConfigError, EpaxosError, Rejected
 from epaxos.observe.health import Status, broken_links, defects, members, newest, why_not_ready
+from epaxos.observe.leases import lease_state, lease_troubles, local_share
 from epaxos.observe.metrics import fast_share
 from epaxos.storage.identity import FIRST_VERSION, JOINING_VERSION
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
@@ -213,6 +214,10 @@ def table(found: list[Status], names: Sequence[str]) -> str:
         columns.insert(2, Column("core", right=False))
         for row, core in zip(rows, cores, strict=True):
             row.insert(2, core or ABSENT)
+    if any(each.get("local_reads") for each in found):
+        columns += [Column("lease", right=False), Column("local\nreads")]
+        for row, each in zip(rows, (each for each in found if "error" not in each), strict=True):
+            row += [lease_state(each, found) or ABSENT, percent(local_share(each))]
     lines = [f"{each['name']}: {trouble}" for each in found for trouble in troubles(each, found)]
     return "\n".join([*([render(columns, rows)] if rows else []), *lines])
 
@@ -225,6 +230,7 @@ def troubles(status: Status, found: Sequence[Status]) -> Iterator[str]:
         yield f"it is a {status['role']}"
     yield from broken_links(status, found)
     yield from defects(status)
+    yield from lease_troubles(status, found)
     if late := [_lanes(status, ())[lane] for lane in status.get("detail", {}).get("late", ())]:
         yield f"its hot keys avoid {' and '.join(late)}, whose answers are late: check the disk, load and link there"
     ahead_us = status.get("clock_ahead_us") or 0

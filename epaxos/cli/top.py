@@ -22,6 +22,7 @@ from rich.text import Text
 from epaxos.cli.status import WATCH_EVERY_S, gather, troubles
 from epaxos.config import Config
 from epaxos.observe.health import Health, Status, why_not_ready
+from epaxos.observe.leases import lease_state, local_share
 from epaxos.observe.recent import RECENT_S
 from epaxos.quorums import quorums
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console, escaped
@@ -30,9 +31,9 @@ from epaxos.terminal.tables import ABSENT, ms, sparks
 TREND_SAMPLES: Final = 20
 PIPE_WIDTH: Final = 200
 _GAP: Final = 2
-_SPARE: Final = ("trend", "disk free", "limit", "disk", "memory", "lag", "fast", "p99", "optimum")
+_SPARE: Final = ("trend", "disk free", "limit", "disk", "memory", "lag", "lease", "fast", "local", "p99", "optimum")
 """The columns that a narrow terminal loses, in this order."""
-_LEFT: Final = ("replica", "state", "trend", "round trip")
+_LEFT: Final = ("replica", "state", "trend", "lease", "round trip")
 _COLOURS: Final = {"healthy": "green", "degraded": "yellow", "down": "red", "unknown": "yellow"}
 _PRESSURE: Final = ("", "yellow", "red")
 
@@ -129,7 +130,8 @@ class View:
             _text(time.strftime("%H:%M:%S\n"), "dim"),
         )
         yield Text("  ").join(head)
-        yield _table([_row(status, self._rates[status["name"]]) for status in found], _SPARE, options.max_width)
+        rows = [_row(status, self._rates[status["name"]]) | _leases(status, found) for status in found]
+        yield _table(rows, _SPARE, options.max_width)
         if lines := [f"{status['name']}: {trouble}" for status in found for trouble in troubles(status, found)]:
             yield _text("\n".join(["", *lines]), "yellow")
         if answered and len(found) > 1:
@@ -163,6 +165,15 @@ def _row(status: Status, rates: Sequence[float]) -> Row:
         "memory": Text(_size(memory.get("used_bytes")), _PRESSURE[memory.get("shortage", 0)]),
         "limit": Text(_size(memory.get("max_bytes") or None), "dim"),
     }
+
+
+def _leases(status: Status, found: Sequence[Status]) -> Row:
+    """Return the cells on local reads, or none without a lease table."""
+    state, share = lease_state(status, found), local_share(status)
+    if not state:
+        return {}
+    style = "green" if state == "leased" else "dim" if state in ("idle", "not holder") else "yellow"
+    return {"lease": _text(state, style), "local": Text(ABSENT if share is None else f"{share:.0%}")}
 
 
 def _round_trips(status: Status, names: Sequence[str]) -> Row:

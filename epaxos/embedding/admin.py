@@ -23,7 +23,8 @@ from epaxos.shell import admin
 from epaxos.shell.driver import Driver
 
 CONNECTIONS_MAX: Final = 64
-REQUEST_BYTES_MAX: Final = 1 << 14
+REQUEST_BYTES_MAX: Final = 1 << 16
+"""The longest command. The largest change of the local reads fits."""
 REQUEST_S: Final = 10.0
 """A connection is closed if it takes longer to send a command and read the reply."""
 

@@ -16,6 +16,7 @@ import trio
 
 from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.errors import EpaxosError, Rejected, Unknown
+from epaxos.membership.lease_change import Prefixes
 from epaxos.membership.plan import TIMEOUT_S
 from epaxos.replica import Replica
 from epaxos.runtime.bridge import Bridge
@@ -143,6 +144,19 @@ class SyncReplica:
     def switch_protocol(self, protocol: str, commit_quorum: int | None = None, *, dry_run: bool = False) -> None:
         """As `Replica.switch_protocol`."""
         return self._run(partial(self._replica.switch_protocol, dry_run=dry_run), protocol, commit_quorum)
+
+    def local_reads(
+        self,
+        prefixes: Prefixes,
+        *,
+        at: str | Iterable[str] = (),
+        lease_ms: int | None = None,
+        timeout_s: float = 30.0,
+        dry_run: bool = False,
+    ) -> None:
+        """As `Replica.local_reads`."""
+        call = partial(self._replica.local_reads, at=at, lease_ms=lease_ms, timeout_s=timeout_s, dry_run=dry_run)
+        return self._run(call, prefixes)
 
     def settle(self) -> None:
         """As `Replica.settle`."""

@@ -25,6 +25,7 @@ from epaxos.replica import Replica
 from epaxos.security.users import Users
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import open_incarnation
+from epaxos.shell.leases import give_up_leases
 from epaxos.storage.interface import Volume
 
 
@@ -54,6 +55,7 @@ def open_replica(
     read_replica: bool = False,
     source: str | None = None,
     ignore_snapshot: bool = False,
+    clock_device: str | Path | None = None,
     delays_us: Mapping[str, int] | None = None,
     log: Log | logging.Logger | None = None,
     network: Network | None = None,
@@ -71,6 +73,9 @@ def open_replica(
     With `join` an empty directory becomes a learner of a running cluster, and the block begins once `add_members` or
     `replace_member` has promoted it. A `read_replica` stays a learner: its block begins when it has caught up, and it
     serves only `log` and `snapshot`. `source` names the one replica that a learner copies from.
+
+    `clock_device` is a PTP device with the time of the host, such as `/dev/ptp0`. It keeps `local_reads` safe in a
+    virtual machine that may be paused.
 
     When the block ends, every waiting call has its outcome, acknowledged commands are on disk, and no task or thread is
     left.
@@ -105,12 +110,14 @@ def open_replica(
                     waiting=lambda driver: subject.showing(Replica(driver)),
                     server=serve_admin if admin else None,
                     ignore_snapshot=next(ignoring, False),
+                    clock_device=clock_device,
                     delays_us=delays_us,
                     network=network,
                     rng=rng,
                 )
 
             replica = await stack.enter_async_context(_running(machine, incarnation, events))
+            stack.push_async_callback(lambda: give_up_leases(replica.dispatcher.attached))
             with subject.showing(replica):
                 yield replica
 

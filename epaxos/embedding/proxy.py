@@ -81,6 +81,7 @@ def replicate(
     read_replica: bool = False,
     source: str | None = None,
     ignore_snapshot: bool = False,
+    clock_device: str | Path | None = None,
     log: Log | logging.Logger | None = None,
     network: Network | None = None,
 ) -> Opening[T, Proxy]:
@@ -113,6 +114,7 @@ def replicate(
             read_replica=read_replica,
             source=source,
             ignore_snapshot=ignore_snapshot,
+            clock_device=clock_device,
             log=log,
             network=network,
         ) as replica:

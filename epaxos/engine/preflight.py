@@ -182,7 +182,7 @@ class Preflight:
         before, after = self._peers.names_in(present), self._peers.names_in(following)
         new = {peer: name for peer, name in after.items() if peer not in before}
         has_same_voters = before.keys() == after.keys()
-        settles = has_same_voters and (following.protocol, following.options) == (present.protocol, present.options)
+        settles = has_same_voters and _choices(following) == _choices(present)
         if found := self.present_obstacle():
             return found
         unfit = {
@@ -330,6 +330,11 @@ class Preflight:
             return None
         remedy = "give all replicas the same, and restart those that change"
         return Obstacle(f"the settings of {name} and {self._own_name} differ in {', '.join(names)}: {remedy}")
+
+
+def _choices(configuration: Configuration) -> tuple[object, ...]:
+    """Return the fields that a Stop may change beside the voters. The return of a leaseholder changes none."""
+    return configuration.protocol, configuration.options, configuration.leases and configuration.leases.declared
 
 
 def _megabytes(size_bytes: int) -> int:

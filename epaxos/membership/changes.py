@@ -17,9 +17,11 @@ from typing import Any, Final
 import trio
 
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member
+from epaxos.engine.epochs.lease_table import LEASES_SINCE, shortest_lease_us
 from epaxos.engine.preflight import PATIENCE_S, Obstacle, needed
 from epaxos.engine.submission import Change
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
+from epaxos.membership.lease_change import LeaseChange
 from epaxos.membership.plan import UNDECIDED, Plan
 from epaxos.membership.role import LEARNER, READ_REPLICA, REMOVED, Membership
 from epaxos.peers.roster import Peer
@@ -41,6 +43,8 @@ LEASE_S: Final = 10.0
 """A job that no client has asked about for this long is given up, unless it has begun to drain or propose."""
 JOBS_KEPT: Final = 16
 """The most jobs that are remembered for polling. The oldest one that is not active is dropped first."""
+_PASSING: Final = ("busy", "deadline", "no_quorum", "too_new")
+"""The reasons of refusals that end by themselves while a cluster starts."""
 
 
 class Job:
@@ -103,7 +107,7 @@ class Job:
 
 
 class Changes:
-    """Runs the changes of members or protocol that operators request from this incarnation."""
+    """Runs the changes of members, protocol or local reads that operators request from this incarnation."""
 
     def __init__(self, membership: Membership, put: Callable[[Change], None]) -> None:
         self._membership = membership
@@ -165,6 +169,28 @@ class Changes:
             self.active = None
             self._membership.drain(())
 
+    async def declare_local_reads(self, wanted: LeaseChange, timeout_s: float, *, dry_run: bool) -> None:
+        """Carry out a change that a program asks for at every start, and so at several replicas at once.
+
+        A table that is in force needs no quorum. Otherwise the change is tried until `timeout_s` is over, since the
+        other replicas may still be starting. Raises as `carry_out`.
+        """
+        plan = Plan(leases=wanted)
+        deadline_s = Job(plan, timeout_s).deadline_s
+        while True:
+            known = self._roster.newest
+            if known is not None:
+                wanted.check(known.names, known.leases)
+                if wanted.is_in_force(known.leases):
+                    return None
+            try:
+                left_s = max(deadline_s - trio.current_time(), STEP_S)
+                return await self.carry_out(Job(plan, left_s, dry_run=dry_run))
+            except Rejected as error:
+                if dry_run or error.reason not in _PASSING or trio.current_time() >= deadline_s:
+                    raise
+            await trio.sleep(STEP_S)
+
     async def _change(self, job: Job) -> None:
         """Check, drain and propose, and repeat that until the job's own Stop ends the epoch.
 
@@ -172,6 +198,8 @@ class Changes:
         """
         await self._overcome(job, lambda: self._engine.preflight.own_obstacle(self._roster.me.name))
         job.plan.check(self._current.names)
+        if job.plan.leases is not None:
+            job.plan.leases.check(self._current.names, self._current.leases)
         changes = self._membership.changes
 
         def obstacle() -> Obstacle | None:
@@ -195,8 +223,10 @@ class Changes:
             await trio.sleep(STEP_S)
 
     def _is_in_force(self, plan: Plan) -> bool:
-        """True if a plan only asks for the present protocol and quorum."""
+        """True if a plan only asks for the present protocol and quorum, or for the present lease table."""
         current = self._current
+        if plan.leases is not None:
+            return plan.leases.is_in_force(current.leases)
         is_same_protocol = plan._replace(quorum=None) == Plan(protocol=current.protocol)
         return is_same_protocol and plan.options(current.n) in (None, current.options)
 
@@ -286,7 +316,31 @@ class Changes:
         for name in job.plan.add:
             if found := self._learner_obstacle(job, name):
                 return self._engine.preflight.present_obstacle() or found
-        return self._engine.preflight.obstacle(self._following(job.plan), job.asked_us)
+        following = self._following(job.plan)
+        found = None if job.plan.leases is None else self._lease_obstacle(following)
+        return found or self._engine.preflight.obstacle(following, job.asked_us)
+
+    def _lease_obstacle(self, following: Configuration) -> Obstacle | None:
+        """Return an obstacle if the cluster version has no leases, or if a new length of them is too short."""
+        table, before, rtt_us = following.leases, self._current.leases, self._longest_rtt_us
+        if table is None:
+            return None
+        if self._membership.rollback_check.version.number < LEASES_SINCE:
+            advice = "upgrade every replica, and run `epaxos finish-upgrade`"
+            return Obstacle(f"local reads need cluster version {LEASES_SINCE}: {advice}", "too_new")
+        if table.lease_us < shortest_lease_us(rtt_us) and (before is None or table.lease_us != before.lease_us):
+            text = (
+                f"a lease of {table.lease_us // 1_000} ms would lapse between two renewals, since a round trip takes "
+                f"up to {rtt_us / 1_000:.0f} ms: choose {shortest_lease_us(rtt_us) // 1_000} ms or more"
+            )
+            return Obstacle(text, "malformed")
+        return None
+
+    @property
+    def _longest_rtt_us(self) -> int:
+        """The longest round trip between any two voters, as far as they have reported it."""
+        reported = (peer.report.rtt_us for peer in self._roster.others() if peer.is_linked)
+        return max([self._roster.longest_rtt_us, *reported])
 
     def _candidates(self, plan: Plan, name: str) -> list[Peer]:
         """Return the learners that a name may mean. A repeated `replace` must not bring the old disk back."""
@@ -331,4 +385,7 @@ class Changes:
         for name in plan.add:
             peer = self._candidates(plan, name)[0]
             voters[name] = Member(NO_MEMBER, name, peer.disk, peer.report.peer, peer.report.client)
-        return current.successor(voters=voters.values(), protocol=plan.protocol, options=plan.options(len(voters)))
+        following = current.successor(voters=voters.values(), protocol=plan.protocol, options=plan.options(len(voters)))
+        if plan.leases is None:
+            return following
+        return following._replace(leases=plan.leases.applied_to(current.leases, self._longest_rtt_us))

@@ -1,4 +1,4 @@
-"""A change of the members or the protocol, as an operator asks for it.
+"""A change of the members, the protocol or the local reads, as an operator asks for it.
 
 The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as words, and `changes.py` carries it out.
 This module only parses and validates; it reads no state of the cluster.
@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from epaxos.config import nearest
 from epaxos.errors import ConfigError
+from epaxos.membership.lease_change import VERBS, LeaseChange
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS, commit_options
 
@@ -31,28 +32,38 @@ class Plan(NamedTuple):
     """The protocol to switch to, or None to keep the present one."""
     quorum: int | None = None
     """The commit quorum of that protocol, if it is flexible. None means a majority."""
+    leases: LeaseChange | None = None
+    """The change of the lease table, or None to keep it."""
 
     def __str__(self) -> str:
-        words = self.words()
-        return ", ".join(map(" ".join, zip(words[::2], words[1::2], strict=True))) or "settle"
+        words = self._replace(leases=None).words()
+        parts = [*map(" ".join, zip(words[::2], words[1::2], strict=True))]
+        return ", ".join(parts if self.leases is None else [*parts, str(self.leases)]) or "settle"
 
     def words(self) -> list[str]:
         """Return the plan as arguments of `EPAXOS CHANGE`."""
         pairs = [*(("remove", name) for name in self.remove), *(("add", name) for name in self.add)]
         pairs += [(verb, str(each)) for verb, each in (("protocol", self.protocol), ("quorum", self.quorum)) if each]
+        pairs += () if self.leases is None else self.leases.pairs()
         return [word for pair in pairs for word in pair]
 
     @classmethod
     def parse(cls, words: Sequence[str]) -> Plan:
         """Return the plan of `words`. Raises ConfigError."""
-        found: dict[str, tuple[str, ...]] = dict.fromkeys(cls._fields, ())
+        found: dict[str, tuple[str, ...]] = dict.fromkeys(("add", "remove", "protocol", "quorum", *VERBS), ())
         if len(words) % 2 or not all(word.lower() in found for word in words[::2]):
-            raise ConfigError("a change consists of ADD name, REMOVE name, PROTOCOL name and QUORUM size")
+            raise ConfigError(
+                "a change consists of ADD name, REMOVE name, PROTOCOL name and QUORUM size, "
+                "or of LEASE prefix, UNLEASE prefix, HOLDER name and LEASE-MS length"
+            )
         for verb, name in zip(words[::2], words[1::2], strict=True):
             found[verb.lower()] += (name,)
         protocol, size = ((None, *found[verb])[-1] for verb in ("protocol", "quorum"))
+        leases = LeaseChange.parse(found)
+        if leases is not None and (found["add"] or found["remove"] or protocol or size):
+            raise ConfigError("change the local reads apart from the members and the protocol")
         try:
-            return cls(found["add"], found["remove"], protocol, None if size is None else int(size))
+            return cls(found["add"], found["remove"], protocol, None if size is None else int(size), leases)
         except ValueError:
             raise ConfigError(f"a commit quorum is a number, not {size!r:.40}") from None
 

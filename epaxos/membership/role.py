@@ -250,7 +250,7 @@ class Membership:
         fields = {name: getattr(fitness, name) for name in _REPORTED}
         if not self.is_voter:
             fields["clock_ahead_us"] = self.engine.status()["clock_ahead_us"]
-        return report._replace(**fields)
+        return report._replace(**fields, rtt_us=self.roster.longest_rtt_us // 10_000 * 10_000)
 
     def fitness_of(self, peer: Peer) -> PeerFitness:
         """Return the last report of a peer as an input of the engine."""

@@ -32,6 +32,7 @@ INFO: Final = {
 """Normal operation."""
 
 ERROR: Final = {
+    "clock_device_failed",
     "clocks_stood_still",
     "disk_full",
     "fetch_failed",

@@ -109,6 +109,7 @@ class Metrics:
         peers: Mapping[str, Mapping[str, Any]] = status["peers"]
         disk: Mapping[str, int] = status["disk"]
         yield from _replica_families(status)
+        yield from _lease_families(status["local_reads"])
         yield _family(
             "epaxos_commands_total",
             "counter",
@@ -210,6 +211,26 @@ def _replica_families(status: Mapping[str, Any]) -> Iterator[Family]:
     )
     yield _family("epaxos_in_flight_batches", "gauge", "own undecided batches", [({}, status["in_flight"])])
 
+
+def _lease_families(leases: Mapping[str, Any] | None) -> Iterator[Family]:
+    """Yield the figures of local reads, or none without a lease table."""
+    if leases is None:
+        return
+    about = "1 for the state of this replica's read lease"
+    yield _family("epaxos_lease_state", "gauge", about, [({"state": leases["state"]}, 1)])
+    revoked = [({"holder": holder, "cause": cause}, 1) for holder, cause in leases["revoked"].items()]
+    yield _family("epaxos_lease_revoked", "gauge", "1 for each leaseholder that writes do not wait for", revoked)
+    for name, kind, about, key in _LEASES:
+        yield _family(name, kind, about, [({}, leases[key])])
+
+
+_LEASES: Final = (
+    ("epaxos_held_reads_total", "counter", "reads of keys whose prefix this replica holds", "held_reads"),
+    ("epaxos_local_reads_total", "counter", "reads answered at once under a read lease", "local_reads"),
+    ("epaxos_lease_waiting_writes", "gauge", "decided batches that wait for leaseholders", "waiting_writes"),
+    ("epaxos_lease_dirty_keys", "gauge", "held keys with a write in flight", "dirty_keys"),
+)
+"""Name, type, help, and key in the status of local reads."""
 
 _MEMORY: Final = {
     "used_bytes": "memory that counts against the limit",

@@ -56,6 +56,8 @@ class Report(NamedTuple):
     """The sender's responses to the challenges of its peers."""
     capabilities: bytes = b""
     """The commands that the sender's state machine can apply (`capabilities.py`). Empty if the machine does not say."""
+    rtt_us: int = 0
+    """The sender's longest round trip to a voter. It is rounded down to 10 ms, so that it seldom changes."""
 
     def encode(self) -> bytes:
         """Return the fields that differ from their defaults, as a CBOR map."""

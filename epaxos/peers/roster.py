@@ -212,6 +212,11 @@ class Roster:
         """Return the voters of the newest configuration, without this replica."""
         return [peer for peer in self.voters(self.newest) if peer is not self.me]
 
+    @property
+    def longest_rtt_us(self) -> int:
+        """The longest round trip from this replica to a linked voter, or 0 if none is known."""
+        return max((peer.rtt_us or 0 for peer in self.others() if peer.is_linked), default=0)
+
     def learners(self) -> list[Peer]:
         """Return the peers that have an inbound connection, and are not voters of the newest configuration."""
         voters = self.voters(self.newest)

@@ -94,7 +94,7 @@ def _change(request: Request) -> str:
         case [] | ["cancel"]:
             pass
         case _:
-            raise Refused("syntax error: `epaxos members` and `epaxos protocol` send this command")
+            raise Refused("syntax error: `epaxos members`, `protocol` and `local-reads` send this command")
     return json.dumps(request.replica.changes.poll(token, cancel=len(args) == 1))
 
 
@@ -115,7 +115,7 @@ COMMANDS: Final = {
     for each in (
         AdminCommand("backup", -3, "BEGIN, READ or END a backup, or report it DONE.", _backup, True),
         AdminCommand("finishupgrade", -2, "Enable this release, without the named members.", _finish_upgrade, True),
-        AdminCommand("change", -3, "Check, start, follow or cancel a change of members or protocol.", _change, True),
+        AdminCommand("change", -3, "Check, start, follow or cancel a change of the configuration.", _change, True),
         AdminCommand("members", 2, "The epoch, the protocol, the voters and the learners, as JSON.", _members),
         AdminCommand("metrics", 2, "Counters and latencies of this replica, for Prometheus.", _metrics),
         AdminCommand("status", 2, "Counters and watermarks of this replica, as JSON.", _status),

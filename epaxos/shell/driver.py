@@ -50,6 +50,7 @@ from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import NOBODY, Roster
 from epaxos.protocols.interface import NEVER, Durable, Now
 from epaxos.runtime.clock import WALL
+from epaxos.runtime.device_clock import DeviceClock
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.tls import Tls
 from epaxos.shell.coalescer import Coalescer
@@ -77,6 +78,7 @@ class Driver:
         "_backlog_percent",
         "_cluster_version",
         "_delivered",
+        "_device",
         "_durable",
         "_free_space",
         "_inbox",
@@ -125,6 +127,7 @@ class Driver:
         rng: random.Random,
         joining: Joining,
         ignore_snapshot: bool = False,
+        device: DeviceClock | None = None,
     ) -> None:
         self.name = name
         self.config = config
@@ -146,6 +149,7 @@ class Driver:
         self._open_to_peers(_rollback_check(hello, roster, mounted), joining, rng)
         self.readiness = Readiness(config, self.engine, self.membership, self.store, log)
         self._wall_us = WALL.get()
+        self._device = device
         self.clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
 
@@ -311,7 +315,10 @@ class Driver:
         ):  # each LMDB commit changes the free space, which is not worth a turn
             self._free_space = self.store.free_space
             inputs.insert(0, self._free_space)
-        turn = self.engine.turn(Now(began_us, self._wall_us()), inputs)
+        now = Now(began_us, self._wall_us())
+        if self._device is not None and self.engine.local_reads.current is not None:  # a device is slow to read
+            now = now._replace(device_us=self._device.now_us())
+        turn = self.engine.turn(now, inputs)
         self.coalescer.awaited_commands, self.is_busy = turn.awaited_commands, turn.awaited_commands > 0
         self._wake_us = wake_us = turn.wake_us
         self._rests_until_us = began_us + REST_US if wake_us is None or wake_us > began_us + REST_US else wake_us

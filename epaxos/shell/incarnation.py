@@ -9,7 +9,7 @@ from __future__ import annotations
 import platform
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import trio
@@ -22,6 +22,7 @@ from epaxos.net.tcp import Network, TcpNetwork, reserve
 from epaxos.observe.log import Log
 from epaxos.peers.hello import fingerprint
 from epaxos.peers.rollback_check import Joined
+from epaxos.runtime.device_clock import DeviceClock
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
 from epaxos.storage.identity import Owner
@@ -44,6 +45,7 @@ async def open_incarnation(
     waiting: Callable[[Driver], AbstractContextManager[object]],
     server: ClientServer | None,
     ignore_snapshot: bool = False,
+    clock_device: str | Path | None = None,
     delays_us: Mapping[str, int] | None = None,
     network: Network | None = None,
     rng: random.Random | None = None,
@@ -81,6 +83,7 @@ async def open_incarnation(
     has_served = False
     while not has_served:
         async with AsyncExitStack() as stack:
+            device = None if clock_device is None else stack.enter_context(closing(_device(clock_device, log)))
             mounted = stack.enter_context(volume.open(owner, map_bytes=config.limits.map_bytes))
             if server is not None:
                 listen = await stack.enter_async_context(reserve(own.client_listen or own.client, log))
@@ -95,6 +98,7 @@ async def open_incarnation(
                 log=log,
                 rng=rng or random.Random(),
                 ignore_snapshot=ignore_snapshot,
+                device=device,
             )
             try:
                 async with driver.running(), bare_nursery() as nursery:
@@ -116,6 +120,10 @@ async def open_incarnation(
 def log_restart(log: Log, error: StateFetched) -> None:
     """Tell the event log why a new incarnation begins."""
     log.event("joining" if isinstance(error, Joined) else "state_fetched", str(error))
+
+
+def _device(path: str | Path, log: Log) -> DeviceClock:
+    return DeviceClock(path, lambda cause: log.event("clock_device_failed", cause))
 
 
 def _machine_name(machine: StateMachine | BatchMachine) -> str:

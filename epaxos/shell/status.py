@@ -38,6 +38,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
         "clock_ahead_us": engine["clock_ahead_us"],
         "state_age_ms": driver.engine.state_age_ms(Now(driver.now_us(), wall_us())),
         "checkpoints": {**driver.engine.snapshots.status(), "pause_us_max": driver.metrics.pause_us_max},
+        "local_reads": driver.engine.local_reads.status(),
         "quorum": driver.readiness.has_quorum,
         "ready": not why_not,
         "not_ready_reason": why_not,

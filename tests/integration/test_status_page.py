@@ -42,6 +42,7 @@ async def test_fields_and_metrics(autojump_clock: MockClock, make_config: MakeCo
     for protocol in PROTOCOLS:
         async with running(replace(make_config(3), protocol=protocol)) as cluster:
             found |= {*fields(cluster.replicas["CA"].status())}
+            await cluster.replicas["CA"].local_reads("")
             metrics |= {*re.findall(r"^# TYPE (\w+)", cluster.replicas["CA"].prometheus(), re.MULTILINE)}
     assert cells(PAGE, 2) == found
     assert cells(PAGE, 3) | {"epaxos_events_total"} == metrics

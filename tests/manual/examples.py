@@ -42,6 +42,8 @@ NOT_RUN: Final = {
     "epaxos (members (add|remove|replace)|protocol|replica (SG |.*--(join|read-replica)))": (
         "it changes the cluster; tests/e2e/test_members.py runs these pages in their order"
     ),
+    "epaxos local-reads (add|remove)": "it changes the cluster; tests/e2e/test_local_reads.py runs the page in order",
+    "epaxos replica .*--clock-device": "it needs a PTP device; tests/integration/test_local_reads.py imitates one",
     "for name in ": "it restarts the replicas; tests/e2e/test_health.py runs it",
     "epaxos reset-state": "it needs a replica that has diverged, which the tests of divergence set up",
     r"epaxos (recover|restore) |gunzip |.*(restored\.toml|--from ca|(inspect|--from) shop\.backup)": (

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from epaxos.cli.options import client_options, config_with, json_option
+from epaxos.cli.options import client_options, config_with, dry_run_option, json_option, refuse_group_options
 from epaxos.membership.plan import TIMEOUT_S, Plan
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.terminal.amount import POSITIVE
@@ -21,11 +21,6 @@ timeout_option = click.option(
     show_default=True,
     metavar="SECONDS",
     help="How long to wait for learners to catch up.",
-)
-dry_run_option = click.option(
-    "--dry-run",
-    is_flag=True,
-    help="Change nothing. Exit with 0 if the change would be made now, and otherwise with the cause.",
 )
 
 
@@ -62,9 +57,7 @@ def members(context: click.Context, /, as_toml: bool, settle: bool, **options: A
     Example: epaxos members --toml
     """
     if context.invoked_subcommand is not None:
-        sources = (context.get_parameter_source(str(each.name)) for each in context.command.params)
-        if click.core.ParameterSource.COMMANDLINE in sources:
-            raise click.UsageError(f"options go after `{context.invoked_subcommand}`")
+        refuse_group_options(context)
     elif settle and as_toml:
         raise click.UsageError("choose one of --settle and --toml")
     elif settle:

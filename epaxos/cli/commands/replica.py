@@ -30,6 +30,12 @@ from epaxos.errors import ConfigError
 @click.option("--join", is_flag=True, help="On an empty directory: be a learner, until `epaxos members` promotes it.")
 @click.option("--read-replica", is_flag=True, help="Stay a learner, which never votes, and serve stale reads.")
 @click.option("--from", "source", metavar="NAME", help="As a learner: trust this replica, and copy only from it.")
+@click.option(
+    "--clock-device",
+    type=click.Path(path_type=Path, readable=False),
+    help="A PTP device with the host's time, such as /dev/ptp0. It keeps local reads safe if this virtual machine is "
+    "paused.",
+)
 @set_option
 @click.option(
     "--log",
@@ -55,6 +61,7 @@ def replica(
     join: bool,
     read_replica: bool,
     source: str | None,
+    clock_device: Path | None,
     overrides: Sequence[str],
     log_form: Literal["auto", "json", "text"],
     log_level: str | None,
@@ -92,7 +99,7 @@ def replica(
     watchdog, joining = Watchdog(), Joining(join, read_replica, source)
     run = partial(serve, watchdog, found, name, joining, read_again=partial(_read_again, config_path, overrides))
     with watchdog.watching():
-        host.run(partial(run, data=data, log=log, matrix=emulate, parent=parent))
+        host.run(partial(run, data=data, log=log, clock_device=clock_device, matrix=emulate, parent=parent))
 
 
 def _read_again(path: str, overrides: Sequence[str]) -> Config:
