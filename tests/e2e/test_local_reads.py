@@ -21,11 +21,10 @@ def test_the_page_turns_local_reads_on_and_a_stopped_holder_gives_up_its_lease(t
         assert "depend on the rates of clocks" in operator.follow("local-reads.md", "Turn it on")
         operator.replicas["VA"].terminate()
         assert operator.replicas["VA"].wait(WITHIN_S) == 0
-        assert "lease_given_up" in (tmp_path / "VA.log").read_text()
+        assert "no longer wait for VA: shutdown" in (tmp_path / "VA.log").read_text()
         until(lambda: "revoked" in operator.type("epaxos local-reads"))
         shown = json.loads(operator.type("epaxos local-reads --json"))
         assert {row["prefix"]: row["holders"] for row in shown["prefixes"]} == {
             "config:": ["CA", "VA", "IR"],
             "eu:": ["IR"],
         }
-        print(operator.type("epaxos local-reads"), operator.type("epaxos status"), operator.type("epaxos top --once"))
