@@ -106,7 +106,8 @@ class Caller:
         """Return the command for one attempt. Raises Rejected while the cluster time is unknown."""
         if not (time_ms := self._dispatcher.cluster_time_ms() or default_ms):
             raise Rejected("no_quorum", "no clocks of a majority are known: is a majority up? See `epaxos status`")
-        return command_of(calls, Header(time_ms, next(self._seeds).to_bytes(SEED_BYTES), keys, self.is_legacy()))
+        seed = next(self._seeds).to_bytes(SEED_BYTES)
+        return command_of(calls, Header(time_ms, seed, keys, self.is_legacy(), self._schema.signatures(calls)))
 
     async def _read(self, calls: Sequence[bytes], keys: list[bytes]) -> bytes:
         return await self.replica.read(self._command(calls, keys), reads=keys)

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, Self
 import cbor2
 
 from epaxos.embedding.commands import parse
-from epaxos.embedding.machine import decode
 from epaxos.embedding.outcomes import error_of
 from epaxos.embedding.proxy import Proxy, binding_of
 from epaxos.embedding.replicated import Replicated
@@ -53,7 +52,7 @@ def calls_of(cls: Callable[[], Replicated], entry: LogEntry) -> list[Call]:
 def _calls(schema: Schema, entry: LogEntry) -> list[Call]:
     calls = []
     for number, logged in enumerate(parse(entry.payload)[1]):
-        method, args, kwargs = decode(schema, logged)
+        method, args, kwargs = schema.decode(logged)
         bound = method.bind_logged(args, kwargs)
         bound.apply_defaults()
         calls.append(call := Call(f"{entry.id}.{number}", method.name, dict(bound.arguments)))

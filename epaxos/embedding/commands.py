@@ -9,7 +9,7 @@ version. That matters to a new cluster, which has the newest version only once a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import cbor2
@@ -19,6 +19,9 @@ from epaxos.accel import quick
 
 SEED_BYTES: Final = 16
 _TWO_ITEMS: Final = 0x82
+_EMPTY_TEXT: Final = 0x60
+_SHORT_TEXTS: Final = 24
+"""The first byte of a shorter text has its length."""
 
 
 @quick
@@ -33,12 +36,20 @@ class Header(NamedTuple):
     """The keys of all calls. Without any the command conflicts with every other."""
     is_legacy: bool
     """True if the cluster version is below 4, so that the reply and the snapshots must have the formats of 0.2.0."""
+    signatures: Mapping[str, bytes] = {}
+    """The proposer's signature of each method that writes (`signatures.py`), by the name that its calls carry."""
 
 
 def array_of(items: Sequence[bytes]) -> bytes:
     """Return the CBOR array of encoded items. Its head is the encoding of their number, with another major type."""
     count = cbor.dumps(len(items))
     return b"".join([bytes([0x80 | count[0]]), count[1:], *items])
+
+
+def name_in(call: bytes) -> str:
+    """Return the name of the method in an encoded call."""
+    length = call[1] - _EMPTY_TEXT
+    return call[2 : 2 + length].decode() if length < _SHORT_TEXTS else str(cbor2.loads(call[1:]))
 
 
 def command_of(calls: Sequence[bytes], header: Header) -> bytes:

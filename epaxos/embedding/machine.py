@@ -11,17 +11,18 @@ from epaxos import cbor
 from epaxos.embedding.commands import array_of, parse
 from epaxos.embedding.decided import RUNNING, Decided, KeyClock
 from epaxos.embedding.deploys import capabilities_of
-from epaxos.embedding.method import SIMPLE, Method
+from epaxos.embedding.method import SIMPLE
 from epaxos.embedding.outcomes import is_host_failure, raised
 from epaxos.embedding.replicated import Replicated, options_of
-from epaxos.embedding.schema import Schema, schema_of
+from epaxos.embedding.schema import schema_of
 from epaxos.embedding.state import ObjectState
-from epaxos.embedding.values import SCALARS
 from epaxos.errors import MachineError, Refused
 from epaxos.machines.interface import DescribedMachine
 
 SLOW_S: Final = 1.0
 """A command that runs for this long is reported. The replica answers neither calls nor peers meanwhile."""
+OVERFLOW: Final = "method_overflowed"
+"""The event after which the replicas compare their states at once."""
 _CONTAINERS: Final = (dict, list, set, deque, bytearray)
 
 
@@ -39,16 +40,22 @@ class ObjectMachine(DescribedMachine):
         """The number of commands that have run here, reads included."""
         self.warnings: dict[tuple[str, str], str] = {}
         """The text of each event that `supervision.py` has not logged yet, by the event's name and its methods."""
+        self._written: set[str] = set()
+        """The logged names of the methods that have written since the state was last saved."""
+        self._suspects: list[str] = []
+        """The methods that had written when the state first could not be saved."""
         vars(self).update(machine_name=self.stored.name, snapshot_version=self.stored.snapshot_version)
 
     def apply(self, command: bytes) -> bytes:
         header, calls = parse(command)
         if not calls:
             raise Refused("this replica runs a replicated object: call its methods instead of proposing bytes")
-        writes = method_of(self._schema, calls[0]).writes  # reads and writes share no command
+        writes = self._schema.method_of(calls[0]).writes  # reads and writes share no command
         is_legacy = header is None or header.is_legacy
         if writes and header is not None and not header.keys:
             self.clock.advance(0, ())
+        for name, signature in () if header is None else header.signatures.items():
+            self._check(name, signature, calls)
         outline = None if writes else _outline(self.state)
         self.commands += 1
         began_s, token = perf_counter(), RUNNING.set(Decided(header, self.clock, writes))
@@ -62,13 +69,20 @@ class ObjectMachine(DescribedMachine):
             text = f"ran for {took_s:.1f} s, in which the replica answered neither calls nor peers"
             self._warn("slow_method", calls, f"{text}: do long work outside of the method, or in several calls")
         if outline is not None and outline != _outline(self.state):
-            text = "changed the state at this replica only: change nothing there, or mark it with `@epaxos.writes`"
+            text = "changed the state, so replicas may differ: change nothing there, or mark it with `@epaxos.writes`"
             self._warn("read_changed_state", calls, text)
         return reply
 
+    def _check(self, name: str, signature: bytes, calls: list[list[Any]]) -> None:
+        """Raise MachineError if the calls of a method meant something else to their proposer."""
+        self._written.add(name)
+        if signature != self._schema.method_of([name]).encoded_signature:
+            for method, args, kwargs in (self._schema.decode(call) for call in calls if call[0] == name):
+                method.check_logged(signature, args, kwargs)
+
     def _call(self, call: list[Any], is_legacy: bool) -> bytes:
         """Run one call, and return its outcome. Raises MachineError if another replica may have another one."""
-        method, args, kwargs = decode(self._schema, call)
+        method, args, kwargs = self._schema.decode(call)
         try:
             result = method.function(self.state if method.part is None else method.part(self.state), *args, **kwargs)
         except BaseException as error:
@@ -77,6 +91,9 @@ class ObjectMachine(DescribedMachine):
                     raise
                 if method.writes:
                     raise MachineError(f"{method} raised {error!r}, which depends on the host") from error
+            if isinstance(error, RecursionError) and method.writes:
+                text = "overflowed the stack, and replicas may differ in its changes up to there: correct the method"
+                self._warn(OVERFLOW, [call], text)
             if isinstance(error, TypeError):
                 method.bind_logged(args, kwargs)
             return raised(error, self._dumps(is_legacy), is_legacy=is_legacy)
@@ -91,14 +108,21 @@ class ObjectMachine(DescribedMachine):
         return codec.dumps_legacy if is_legacy else codec.dumps
 
     def _warn(self, event: str, calls: list[list[Any]], text: str) -> None:
-        methods = " or ".join(sorted({str(method_of(self._schema, call)) for call in calls}))
+        methods = " or ".join(sorted({str(self._schema.method_of(call)) for call in calls}))
         self.warnings[event, methods] = f"{methods} {text}"
 
     def save(self) -> Iterable[bytes]:
         return self.frozen_view()
 
     def frozen_view(self) -> Iterable[bytes]:
-        return self.stored.freeze(self.clock.save())
+        try:
+            frozen = self.stored.freeze(self.clock.save())
+        except TypeError as error:
+            self._suspects = self._suspects or sorted({str(self._schema.logged[name]) for name in self._written})
+            origin = f". The last writes were by {' or '.join(self._suspects)}" if self._suspects else ""
+            raise TypeError(f"{error}{origin}") from None
+        self._written, self._suspects = set(), []
+        return frozen
 
     def load(self, chunks: Iterable[bytes]) -> None:
         self.clock = KeyClock(self.stored.load(chunks))
@@ -117,18 +141,3 @@ def _outline(state: Replicated) -> list[object]:
         else:
             outline.append(len(value) if isinstance(value, _CONTAINERS) else id(value))
     return outline
-
-
-def method_of(schema: Schema, call: list[Any]) -> Method:
-    """Return the method of a call in the log. Raises MachineError if the class lacks it."""
-    if (method := schema.logged.get(call[0])) is None:
-        raise MachineError(f"{schema.cls.__name__} has no method {call[0]!r} here: run the release that has it")
-    return method
-
-
-def decode(schema: Schema, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
-    """Return the method and the arguments of a call in the log. Raises MachineError or UnknownType."""
-    method, args = schema.logged.get(call[0]) or method_of(schema, call), call[1]
-    if not SCALARS.issuperset(map(type, args)):
-        args = schema.codec.restore(args)
-    return method, args, schema.codec.restore(call[2]) if len(call) > 2 else {}

@@ -14,8 +14,10 @@ from typing import Any, Final
 from uuid import UUID
 
 from epaxos import cbor
+from epaxos.embedding.annotations import hints_of
 from epaxos.embedding.replicated import Access
-from epaxos.embedding.values import SCALARS, Codec
+from epaxos.embedding.signatures import difference, encode_signature
+from epaxos.embedding.values import SCALARS, Codec, UnknownType
 from epaxos.errors import MachineError
 
 KEY_BYTES_MAX: Final = 256
@@ -24,6 +26,8 @@ KEYS_MAX: Final = 256
 """A call with more keys conflicts with every other."""
 SIMPLE: Final = SCALARS - {float}
 """The types whose only encoding is the canonical one, so that the compiled encoder can write them."""
+KEEP_CALLS: Final = "Nothing is lost: start the class that made the call, stop making such calls, and take a snapshot"
+"""The advice for a class that cannot apply its log."""
 
 
 class Method:
@@ -45,6 +49,7 @@ class Method:
         parameters = list(inspect.signature(function).parameters.values())[1:]
         self.signature = inspect.Signature(parameters)
         hints = hints_of(function)
+        self.encoded_signature = encode_signature(self.signature, hints, codec)
         self._classes = {
             each.name: (object,) if each.kind.name.startswith("VAR") else classes_of(hints.get(each.name, object))
             for each in parameters
@@ -69,7 +74,12 @@ class Method:
         try:
             return self.bind(args, kwargs)
         except TypeError as error:
-            raise MachineError(f"a call in the log does not fit {error}. Run the release that made the call") from None
+            raise MachineError(f"a call in the log does not fit {error}. {KEEP_CALLS}") from None
+
+    def check_logged(self, signature: bytes, args: list[Any], kwargs: dict[str, Any]) -> None:
+        """Raise MachineError if a call in the log meant something else to its proposer, which had that signature."""
+        if why := difference(signature, self.encoded_signature, args, kwargs, self._codec):
+            raise MachineError(f"a call in the log does not fit {self}, which {why}. {KEEP_CALLS}")
 
     def encode(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], is_legacy: bool = False
@@ -86,10 +96,19 @@ class Method:
         else:
             dumps = self._codec.dumps_legacy if is_legacy else self._codec.dumps
             data = dumps([self.logged_name, list(args), *([kwargs] if kwargs else [])])
+            if self._codec.has_converters:
+                self._check_inverses(data)
         keys: list[bytes] = []
         for place in self._places:
             _add_keys(values[place], keys, self._codec)
         return data, keys if len(keys) <= KEYS_MAX else []
+
+    def _check_inverses(self, data: bytes) -> None:
+        """Raise TypeError if a converter cannot restore an argument. No replica could apply that call."""
+        try:
+            self._codec.loads(data)
+        except UnknownType as error:
+            raise TypeError(f"{self}(): {error}") from None
 
     def _checked(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Return the value of each parameter. Raises TypeError if the arguments do not fit."""
@@ -124,13 +143,6 @@ def _add_keys(value: Any, keys: list[bytes], codec: Codec) -> None:
         raise TypeError(
             f"a key is a str, bytes, number, UUID, date, enum or a collection of them, not {type(value).__name__}"
         )
-
-
-def hints_of(owner: object) -> dict[str, Any]:
-    """Return the annotations of a function or class, or none if they cannot be evaluated at run time."""
-    with suppress(NameError, TypeError, AttributeError):
-        return typing.get_type_hints(owner)
-    return {}
 
 
 def classes_of(hint: Any) -> tuple[type, ...]:

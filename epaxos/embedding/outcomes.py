@@ -23,6 +23,8 @@ from epaxos.errors import Refused, Rejected, Unknown
 
 HOST_ERRORS: Final = (MemoryError, OSError, RecursionError, ImportError, SystemError, KeyboardInterrupt)
 """The classes of the exceptions by which a host fails. Another host may not raise them."""
+STACK_MIN: Final = 500
+"""A host whose stack has room for this many more frames is not to blame for a RecursionError."""
 FRAMES_MAX: Final = 20
 """The number of innermost frames that an outcome keeps."""
 NESTING_MAX: Final = 4
@@ -34,9 +36,12 @@ _RAISE: Final = opcode.opmap["RAISE_VARARGS"]
 def is_host_failure(error: BaseException) -> bool:
     """True if the interpreter or the standard library has raised one of `HOST_ERRORS`.
 
-    A `raise PermissionError` of the program is no failure: every replica reaches that statement.
+    A `raise PermissionError` of the program is no failure: every replica reaches that statement. Nor is endless
+    recursion, which overflows the stack of every host.
     """
     if not isinstance(error, HOST_ERRORS):
+        return False
+    if isinstance(error, RecursionError) and sys.getrecursionlimit() - _depth() >= STACK_MIN:
         return False
     innermost = error.__traceback__
     while innermost is not None and innermost.tb_next is not None:
@@ -45,6 +50,10 @@ def is_host_failure(error: BaseException) -> bool:
     frame = innermost.tb_frame
     is_library = frame.f_globals.get("__name__", "").partition(".")[0] in sys.stdlib_module_names
     return is_library or frame.f_code.co_code[innermost.tb_lasti] != _RAISE
+
+
+def _depth() -> int:
+    return sum(1 for _ in traceback.walk_stack(sys._getframe()))
 
 
 def raised(error: BaseException, dumps: Callable[[Any], bytes], *, is_legacy: bool) -> bytes:

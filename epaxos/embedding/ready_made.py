@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections import deque
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Final
 
 from epaxos.embedding.decided import now
 from epaxos.embedding.replicated import Replicated, reads, writes
+
+TTL_MAX_S: Final = 10**10
+"""The longest TTL of a lock, some 300 years. A `datetime` cannot hold every later expiry."""
 
 
 class ReplicatedDict(Replicated):
@@ -116,8 +119,8 @@ class ReplicatedLock(Replicated):
         A renewal keeps the token. Each new holder gets a higher one, also after the cluster was restored from a backup.
         Count `ttl_s` from before the call. Raises ValueError unless it is above 0.
         """
-        if not ttl_s > 0:
-            raise ValueError(f"ttl_s is a number of seconds above 0, not {ttl_s!r}")
+        if not 0 < ttl_s <= TTL_MAX_S:
+            raise ValueError(f"ttl_s is a number of seconds above 0 and up to {TTL_MAX_S:,}, not {ttl_s!r}")
         holder, expires = self.holder(name), now() + timedelta(seconds=ttl_s)
         if holder is None:
             self._tokens[name] = max(self._tokens.get(name, 0) + 1, round(now().timestamp() * 1000))

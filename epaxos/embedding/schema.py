@@ -7,15 +7,18 @@ import dis
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import CodeType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from epaxos.embedding.annotations import annotation_of, attribute_hints, hints_of
+from epaxos.embedding.commands import name_in
 from epaxos.embedding.encoding.forms import is_record, name_of
-from epaxos.embedding.method import Method, classes_of, hints_of
+from epaxos.embedding.method import KEEP_CALLS, Method
 from epaxos.embedding.replicated import Replicated, access_of, options_of
-from epaxos.embedding.values import Codec
+from epaxos.embedding.values import SCALARS, Codec, UnknownType
+from epaxos.errors import MachineError
 
 
 class Schema:
@@ -30,7 +33,9 @@ class Schema:
         self.attributes = {type(each): _attributes(each) for each in objects.values()}
         """For each class, the names of the attributes that it has or may assign."""
         options = [options_of(cls) for cls in self.attributes]
-        records = list(_records((each for cls in self.attributes for each in _candidates(cls)), set()))
+        declared = {cls: attribute_hints(cls) for cls in self.attributes}
+        candidates = [each for cls in self.attributes for each in _candidates(cls)]
+        records = list(_records((*candidates, *(hint for each in declared.values() for hint in each.values())), set()))
         converters = {kind: pair for each in reversed(options) for kind, pair in each.converters.items()}
         types = {name for kind in (*records, *converters) for name in _names(kind)}
         for cls, attributes in self.attributes.items():
@@ -38,13 +43,19 @@ class Schema:
         stored_as = {new: old for each in reversed(options) for new, old in each.stored_as.items() if new in types}
         self.codec = Codec(records, converters, stored_as)
         self.annotations = {
-            f"{form.name}.{field.name}": classes_of(hints[field.attribute])
+            f"{form.name}.{field.name}": annotation_of(hints[field.attribute], self.codec.forms)
             for kind, form in self.codec.forms.items()
             if form.fields and (hints := hints_of(kind))
             for field in form.fields
             if field.attribute in hints
+        } | {
+            f".{_stored_prefix(objects, path)}{options_of(type(each)).stored_as.get(name, name)}": annotation_of(
+                hint, self.codec.forms
+            )
+            for path, each in objects.items()
+            for name, hint in declared[type(each)].items()
         }
-        """The classes that the annotation of each field allows, by a stored name such as `Job.due`."""
+        """The annotations of fields and attributes, by stored names such as `Job.due` and `.jobs`."""
         self.methods = {
             (dotted := f"{path}.{name}" if path else name): Method(
                 dotted, _stored_prefix(objects, path) + name, function, access, self.codec
@@ -57,6 +68,29 @@ class Schema:
         """The methods by the names that their calls carry."""
         if not self.methods:
             raise TypeError(f"{self.cls.__name__} has no method with `@epaxos.writes` or `@epaxos.reads`")
+
+    def signatures(self, calls: Sequence[bytes]) -> dict[str, bytes]:
+        """Return `Header.signatures` for the encoded calls of one command."""
+        if not self.logged[name_in(calls[0])].writes:
+            return {}
+        return {name: self.logged[name].encoded_signature for name in map(name_in, calls)}
+
+    def method_of(self, call: list[Any]) -> Method:
+        """Return the method of a call in the log. Raises MachineError if the class lacks it."""
+        if (method := self.logged.get(call[0])) is None:
+            raise MachineError(f"{self.cls.__name__} has no method {call[0]!r}, which the log calls. {KEEP_CALLS}")
+        return method
+
+    def decode(self, call: list[Any]) -> tuple[Method, list[Any], dict[str, Any]]:
+        """Return the method and the arguments of a call in the log. Raises MachineError if the class lacks a part."""
+        method, args = self.logged.get(call[0]) or self.method_of(call), call[1]
+        try:
+            if not SCALARS.issuperset(map(type, args)):
+                args = self.codec.restore(args)
+            return method, args, self.codec.restore(call[2]) if len(call) > 2 else {}
+        except UnknownType as error:
+            advice = "Nothing is lost: start the class that made the call, or give this one `stored_as` for a rename"
+            raise MachineError(f"a call of {method} in the log does not fit the class: {error}. {advice}") from None
 
 
 _schemas: Final[WeakKeyDictionary[Callable[[], Replicated], Schema]] = WeakKeyDictionary()

@@ -1,6 +1,6 @@
 """The state of a replicated object, and its snapshots.
 
-The first chunk of a snapshot is `[format, [description, …], annotations of fields, extra]`. There is a description
+The first chunk of a snapshot is `[format, [description, …], annotations, extra]`. There is a description
 (`migration.Description`) of the object and of each replicated object among its attributes. One chunk follows for each
 attribute that they list. Below cluster version 4 a snapshot has only a chunk `[name, value]` for each attribute.
 
@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import cbor2
 
 from epaxos import cbor
+from epaxos.embedding.annotations import Annotation, misfit
 from epaxos.embedding.encoding.encoder import PyEncoder
 from epaxos.embedding.migration import Description, Loader, attribute_of, type_name
 from epaxos.embedding.replicated import Replicated, options_of
@@ -72,9 +73,6 @@ class ObjectState(Generic[T]):
         self.name = self.object.machine_name or type(self.object).__name__
         self.is_legacy = True
         """True until a write of cluster version 4 is applied. Snapshots have the format of 0.2.0 until then."""
-        self._annotations = {
-            name: sorted(each.__name__ for each in to) for name, to in self._schema.annotations.items()
-        }
         parts = self._parts(self.object)
         self._initial = {
             path: {name: (type_name(self._codec, parts[path].values[name]), each[name][1]) for name in each}
@@ -143,7 +141,7 @@ class ObjectState(Generic[T]):
             return FrozenChunks(list(self._legacy_chunks(parts[""])))
         encoded = self._encode(parts)
         descriptions = [self._describe(path, parts, encoded[path])._asdict() for path in parts]
-        chunks = [self._codec.dumps([VALUES_SINCE, descriptions, self._annotations, extra])]
+        chunks = [self._codec.dumps([VALUES_SINCE, descriptions, self._schema.annotations, extra])]
         chunks += [data for each in encoded.values() for data, _ in each.values()]
         digests = cbor.dumps([sorted(_digests(encoded).items()), self._codec.digest(extra)])
         return FrozenObject(chunks, hashlib.blake2b(digests, digest_size=16).digest(), self._layout)
@@ -192,10 +190,7 @@ class ObjectState(Generic[T]):
                     raise MachineError(f"the snapshot of {self.name} is from a later release of epaxos: run that one")
                 descriptions, annotations, extra = header
                 loader.load([Description(**each) for each in descriptions], map(cbor2.loads, chunks))
-            changed = [name for name, classes in self._annotations.items() if annotations.get(name, classes) != classes]
-            if changed or loader.needs_check:
-                allowed = {name: self._schema.annotations[name] for name in changed}
-                self._encode(self._parts(new), self._codec.checker(allowed))
+            self._check(new, annotations, needs_check=loader.needs_check)
         except (UnknownType, TypeError) as error:
             raise MachineError(
                 f"the snapshot does not fit the class {type(new).__name__}: {error}. Nothing is lost: start the class "
@@ -203,6 +198,17 @@ class ObjectState(Generic[T]):
             ) from None
         self.object, self.is_legacy = new, is_legacy
         return extra
+
+    def _check(self, new: T, stored: dict[str, Annotation], *, needs_check: bool) -> None:
+        """Raise UnknownType or TypeError if a loaded value does not fit a changed annotation, or cannot be saved."""
+        present, parts = self._schema.annotations, self._parts(new)
+        changed = {name: (stored[name], each) for name, each in present.items() if stored.get(name, each) != each}
+        if changed or needs_check:
+            self._encode(parts, self._codec.checker(changed))
+        for path, part in parts.items():
+            for name, value in part.values.items():
+                if (pair := changed.get(f"{path}.{name}")) and (why := misfit(value, *pair, self._codec.forms)):
+                    raise UnknownType(f"{part.place(name)} {why} in the snapshot")
 
 
 def _digests(encoded: _Encoded) -> dict[str, int]:

@@ -12,7 +12,8 @@ from typing import Any, Final, cast
 
 import trio
 
-from epaxos.embedding.machine import ObjectMachine
+from epaxos.embedding.machine import OVERFLOW, ObjectMachine
+from epaxos.embedding.values import VALUES_SINCE
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import Rejected, Unknown
 from epaxos.membership.role import VOTER
@@ -42,6 +43,9 @@ class Supervision:
         """The incarnation and its number of commands before the last checkpoint. A state that was loaded is new."""
         self._seen: tuple[int, int] | None = None
         """The incarnation and its number of commands at the last look."""
+        self._is_urgent = False
+        """True if a write has overflowed the stack since the last attempt at a checkpoint."""
+        self._has_logged_version = False
 
     async def run(self) -> None:
         """Look until cancelled."""
@@ -50,7 +54,8 @@ class Supervision:
                 self._log_warnings()
                 with suppress(Rejected, Unknown):  # the replica is loading a snapshot, or has lost its quorum
                     if self._is_due(self._replica.status()):
-                        self._checkpoint_s = trio.current_time()
+                        self._checkpoint_s, self._is_urgent = trio.current_time(), False
+                        self._log_version()
                         await self._replica.dispatcher.ask_packed(PACKED_CHECKPOINT)
                 await trio.sleep(LOOK_S)
         finally:
@@ -66,10 +71,22 @@ class Supervision:
         except Rejected:  # the replica is loading a snapshot
             return
         for subject, text in warnings.items():
+            self._is_urgent |= subject[0] == OVERFLOW
             if subject not in self._logged_s or now_s >= self._logged_s[subject] + REPEAT_S:
                 self._logged_s[subject] = now_s
                 self._replica.events.event(subject[0], text)
         warnings.clear()
+
+    def _log_version(self) -> None:
+        """Warn once if the cluster has served for a while below the version that guards the data of an object."""
+        if not self._has_logged_version and (version := self._replica.cluster_version) < VALUES_SINCE:
+            self._has_logged_version = True
+            self._replica.events.event(
+                "object_unguarded",
+                f"at cluster version {version}, replicas may not find that they have diverged, and a change of the "
+                "class may change the meaning of its data: start every voter once, or run `epaxos finish-upgrade`, "
+                "with `--without NAME` for one that stays down",
+            )
 
     def _is_due(self, status: dict[str, Any]) -> bool:
         before, self._seen = self._seen, (status["incarnation"], self._machine.commands)
@@ -79,6 +96,6 @@ class Supervision:
         voters = [name for name, _ in status["voters"]]
         if self._seen == self._compared or status["role"] != VOTER or not status["quorum"]:
             return False
-        wait_s = max(COMPARE_S, status["checkpoints"]["snapshot_bytes"] / BYTES_PER_S)
+        wait_s = max(0 if self._is_urgent else COMPARE_S, status["checkpoints"]["snapshot_bytes"] / BYTES_PER_S)
         rank = voters.index(status["name"]) if status["name"] in voters else 0
         return trio.current_time() >= self._checkpoint_s + wait_s + rank * STAGGER_S

@@ -15,6 +15,7 @@ from typing import Any, Final
 import cbor2
 
 from epaxos.accel import choose
+from epaxos.embedding.annotations import Annotation, misfit
 from epaxos.embedding.encoding.decoder import Decoder, StoredValue
 from epaxos.embedding.encoding.encoder import PyEncoder
 from epaxos.embedding.encoding.forms import (
@@ -56,6 +57,7 @@ class Codec:
     ) -> None:
         """Types are known by their stored names. Of two with one name the first counts."""
         converters, stored_as = converters or {}, stored_as or {}
+        self.has_converters = bool(converters)
         self.forms: dict[type, Form] = {}
         self._named: dict[tuple[int, str], Form] = {}
         legacy: dict[type, Form] = {}
@@ -100,16 +102,18 @@ class Codec:
         """Return a decoder for the values of one snapshot."""
         return Decoder(self._named, self.dumps, is_exact=is_exact)
 
-    def checker(self, allowed: Mapping[str, tuple[type, ...]]) -> PyEncoder:
-        """Return an encoder that raises UnknownType for a field, such as `Job.due`, whose class is not `allowed`."""
+    def checker(self, changed: Mapping[str, tuple[Annotation, Annotation]]) -> PyEncoder:
+        """Return an encoder that raises UnknownType for a field, such as `Job.due`, that is a `misfit`.
+
+        `changed` has the earlier and the present annotation of the fields to check.
+        """
 
         def checking(kind: type, form: Form) -> Form:
             def items(value: Any) -> Iterable[Any]:
                 for field in form.fields:
-                    item, classes = getattr(value, field.attribute), allowed.get(f"{form.name}.{field.name}", (object,))
-                    if not isinstance(item, classes):
-                        wanted, found = " or ".join(each.__name__ for each in classes), type(item).__name__
-                        raise UnknownType(f"{kind.__name__}.{field.attribute} is {wanted}, and {found} in the snapshot")
+                    annotations = changed.get(f"{form.name}.{field.name}")
+                    if annotations and (why := misfit(getattr(value, field.attribute), *annotations, self.forms)):
+                        raise UnknownType(f"{kind.__name__}.{field.attribute} {why} in the snapshot")
                 return form.items(value)
 
             return form._replace(items=items, fields=()) if form.fields else form

@@ -100,6 +100,10 @@ class Bank(epaxos.Replicated):
     def spoil(self):
         self.balances["x"] = object()
 
+    @epaxos.writes
+    def recurse(self):
+        self.recurse()
+
     @epaxos.reads
     def careless(self):
         self.balances[next(OUTSIDE)] = 0
@@ -185,6 +189,30 @@ async def test_an_idle_cluster_takes_no_checkpoints_and_a_read_is_a_reason_for_o
         await trio.sleep(3)
         assert "Bank.careless changed the state" in sites.events["CA"].getvalue()
         assert sites.status("VA")["checkpoints"]["differs_from"] == ["CA"]
+
+
+async def test_endless_recursion_stops_no_replica_and_has_the_states_compared(autojump_clock, world):
+    async with world() as sites:
+        bank = await sites.start(Bank)
+        with pytest.raises(RecursionError):
+            await bank.recurse()
+        await trio.sleep(3)
+        assert "method_overflowed" in sites.events["VA"].getvalue()
+        assert sites.status("VA")["checkpoints"]["executed"] == 1
+        await sites.stop("VA")
+        assert await (await sites.start(Bank, "VA")).add("ann", 1) == 1
+
+
+async def test_a_cluster_whose_third_voter_never_starts_warns_and_has_a_remedy(autojump_clock, world):
+    async with world() as sites:
+        bank = await sites.start(Bank, "CA", "VA")
+        await bank.add("ann", 1)
+        await trio.sleep(25)
+        assert not epaxos.replica_of(bank).finish_upgrade(without=["IR"])
+        await bank.diverge()
+        await trio.sleep(30)
+        assert sites.events["CA"].getvalue().count("object_unguarded") == 1
+        assert sites.status("CA")["checkpoints"]["differs_from"] == ["VA"]
 
 
 async def test_many_checkpoints_of_a_small_log_leave_few_positions(autojump_clock, world, monkeypatch):

@@ -127,7 +127,10 @@ class SnapshotTransfer:
         """Record that `replica` holds a snapshot. Then compact the log or begin a fetch, if that follows from it."""
         differ = self._checkpoints.on_held(replica, held)
         if differ:
-            detail = f"{differ} others have another state after {held.number} checkpoints"
+            detail = (
+                f"{differ} others have another state after {held.number} checkpoints: look for the use of a host's "
+                "clock or random numbers, for a key that a command does not name, or for a faulty migration"
+            )
             self._note(Note(event="states_differ", detail=detail, is_urgent=True))
         self._compact(now_us)
         self.seek(now_us)

@@ -75,7 +75,8 @@ def record(schema: Schema, calls: Callable[[Any, Random], object], seed: int, co
 
     def add(method: Method, /, *args: Any, **kwargs: Any) -> None:
         call, keys = method.encode(args, kwargs)
-        command = command_of([call], Header(next(times_ms), chance.randbytes(SEED_BYTES), keys, is_legacy=False))
+        header = Header(next(times_ms), chance.randbytes(SEED_BYTES), keys, False, schema.signatures([call]))
+        command = command_of([call], header)
         arguments = [*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())]
         recorded.append(Recorded(command, keys, method.writes, method.name, f"{method.name}({', '.join(arguments)})"))
 

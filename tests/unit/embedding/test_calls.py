@@ -1,12 +1,15 @@
 """Calls at one machine: time and chance, exceptions, warnings, capabilities, and the ready-made classes."""
 
+import enum
 import errno
+import inspect
 import json
 import random
+import re
 import sys
 import time
 import uuid
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime
 from pathlib import PurePosixPath
 
@@ -34,7 +37,9 @@ class Site:
         command = (
             array_of([call])
             if self.time_ms is None
-            else command_of([call], Header(self.time_ms, self.seed, keys, self.is_legacy))
+            else command_of(
+                [call], Header(self.time_ms, self.seed, keys, self.is_legacy, self.schema.signatures([call]))
+            )
         )
         return result_of(self.schema.codec, cbor2.loads(self.machine.apply(command))[0])
 
@@ -191,12 +196,47 @@ def test_an_exception_of_the_program_stops_no_replica(time_ms):
     assert not isinstance(caught("rejected", time_ms), epaxos.Rejected), "the call was applied"
 
 
-@pytest.mark.parametrize("fault", ["allocation", "file", "import", "stack"])
+@pytest.mark.parametrize("fault", ["allocation", "file", "import"])
 def test_a_failure_of_the_host_stops_a_write_and_fails_a_read(fault):
     error = caught(fault)
     assert type(error) is epaxos.MachineError and "Faulty.write raised" in str(error)
     with pytest.raises(type(error.__cause__)):
         Site(Faulty)("read", fault)
+
+
+def test_endless_recursion_stops_a_replica_only_if_its_host_leaves_little_stack(monkeypatch):
+    site = Site(Faulty)
+    with pytest.raises(RecursionError):
+        site("write", "stack")
+    assert list(site.machine.warnings) == [("method_overflowed", "Faulty.write")]
+    monkeypatch.setattr(sys, "getrecursionlimit", lambda: len(inspect.stack(0)) + 400)
+    assert type(caught("stack")) is epaxos.MachineError
+
+
+def test_an_argument_that_a_converter_cannot_restore_is_not_proposed():
+    class Paths(epaxos.Replicated, converters={PurePosixPath: (str, lambda text: PurePosixPath(text[1]))}):
+        @epaxos.writes
+        def add(self, path): ...
+
+    Site(Paths)("add", PurePosixPath("ab"))
+    with pytest.raises(TypeError, match=r"add\(\): the converter of PurePosixPath raised IndexError"):
+        Site(Paths)("add", PurePosixPath("a"))
+
+
+def test_a_state_that_cannot_be_saved_names_the_methods_that_wrote_last():
+    class Box(Stamps):
+        @epaxos.writes
+        def keep_an_object_under_a_long_name(self):
+            self.kept = object()
+
+    site = Site(Box)
+    site("write_all")
+    site.machine.save()
+    site("keep_an_object_under_a_long_name")
+    for _ in range(2):
+        with pytest.raises(TypeError, match=r"Box.kept: object cannot.* were by \S+keep_an_object_under_a_long_name$"):
+            site.machine.save()
+        site("write_all")
 
 
 def test_an_exception_arrives_whole():
@@ -255,8 +295,11 @@ def test_a_read_that_changes_the_state_and_a_slow_method_are_named(monkeypatch):
     assert list(site.machine.warnings) == [*changed, ("slow_method", "Tags.harmless")]
 
 
+Mode = enum.Enum("Mode", "ON OFF")
+
+
 def release(parameters):
-    namespace = {}
+    namespace = {"Mode": Mode}
     exec(f"def put(self, {parameters}): pass", namespace)
     return type("Box", (epaxos.Replicated,), {"put": epaxos.writes(namespace["put"])})
 
@@ -276,13 +319,41 @@ def release(parameters):
         ("a=1", "a=2", (), {}, "another default for `a`"),
         ("a=1", "a=2", (3,), {}, ""),
         ("*a, **k", "*a, b=1, **k", (1, 2), {"c": 3}, ""),
+        ("a=Mode.ON", "a=Mode.OFF", (), {}, "another default for `a`"),
+        ("a=(1,)", "a=(2,)", (), {}, "another default for `a`"),
+        ("a=Mode.ON", "a=Mode.ON, b=1", (), {}, ""),
+        ("a: int", "a: str", ("1",), {}, "another type for `a` (it is int, and str in the call)"),
+        ("b: int", "a", ("1",), {}, "another type for `b`"),
+        ("a: int", "a: int | str", (1,), {}, ""),
+        ("a: float", "a: int", (1,), {}, ""),
+        ("a: list[int]", "a: list[str]", (), {"a": ["1"]}, "another type"),
+        ("*a: int", "*a: str", ("1",), {}, "another type"),
+        ("**a: Mode", "**a: str", (), {"b": "ON"}, "another type"),
     ],
 )
-def test_a_call_must_mean_the_same_to_every_voter(theirs, own, args, kwargs, why):
+def test_a_call_must_mean_the_same_to_every_voter_and_in_every_replay(theirs, own, args, kwargs, why):
     schema = schema_of(release(own))
     call, _ = schema.methods["put"].encode(args, kwargs)
     found = obstacle(schema, call, {"VA": capabilities_of(schema_of(release(theirs)))})
     assert why in found and bool(found) == bool(why) == ("VA " in found)
+    site = Site(release(own))
+    site.machine = ObjectMachine(release(theirs))
+    if why:
+        with pytest.raises(epaxos.MachineError, match=rf"log does not fit put, .*{re.escape(why)}.*Nothing is lost"):
+            site("put", *args, **kwargs)
+    else:
+        site("put", *args, **kwargs)
+
+
+def test_a_value_in_the_log_that_does_not_fit_is_named_with_its_method():
+    def boxes(name):
+        put = epaxos.writes(lambda self, row: None)
+        return type("Box", (epaxos.Replicated,), {"Row": make_dataclass("Row", [name]), "put": put})
+
+    site = Site(old := boxes("who"))
+    site.machine = ObjectMachine(boxes("name"))
+    with pytest.raises(epaxos.MachineError, match=r"<lambda> in the log .*Row has no field 'who'.*stored_as"):
+        site("put", old.Row("ann"))
 
 
 @dataclass
@@ -359,7 +430,7 @@ def test_a_lock_expires_and_each_holder_has_a_higher_token():
     assert first < second < lock.at(1)("acquire", "job", "VA", 2)
     assert Site(epaxos.ReplicatedLock).at(9_000)("acquire", "job", "IR", 2) > second, "as after a restore"
     for ttl_s in (0, float("nan"), float("inf")):
-        with pytest.raises((ValueError, OverflowError)):
+        with pytest.raises(ValueError, match="ttl_s"):
             lock("acquire", "other", "CA", ttl_s)
     assert lock("holder", "other") is None
 

@@ -4,7 +4,10 @@ import enum
 import functools
 import re
 import threading
+from collections.abc import Mapping, Sequence
 from dataclasses import field, make_dataclass
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -110,6 +113,67 @@ def test_a_field_whose_annotation_has_changed_must_fit_it():
         loaded(rows(int)[1], snapshot)
     assert loaded(rows(int | str)[1], snapshot)["rows"][0].due == "5"
     assert loaded(rows(int, migrations=[to_numbers])[1], snapshot)["rows"][0].due == 5
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "value", "fits"),
+    [
+        (list[str], list[int], ["1"], False),
+        (list[str], list[int], [], True),
+        (list[str], list[str | None], ["1"], True),
+        (list[str], Sequence[int], ["1"], False),
+        (list[int], list[float], [1, True], True),
+        (list[int], list[bytes], ["it never did fit"], True),
+        (Any, list[int], ["1"], False),
+        (dict[str, int], Mapping[int, int], {"a": 1}, False),
+        (dict[str, set[int]], dict[str, set[str]], {"a": {1}}, False),
+        (tuple[str, int], tuple[int, str], ("a", 1), False),
+        (tuple[int, int], tuple[int, ...], (1, 2), True),
+        (tuple[int, ...], tuple[int], (1, 2), False),
+        (str | None, int | None, "a", False),
+    ],
+)
+def test_the_items_of_a_value_must_fit_a_changed_annotation(before, now, value, fits):
+    def in_attribute(hint):
+        return type("App", (release(held=lambda: None),), {"__annotations__": {"held": hint}}), value
+
+    def in_field(hint):
+        row = make_dataclass("Row", [("held", hint)])
+        return release(row, held=lambda: None), row(value)
+
+    for declared in in_attribute, in_field:
+        old, held = declared(before)
+        if fits:
+            loaded(declared(now)[0], frozen(old, held=held))
+        else:
+            with pytest.raises(epaxos.MachineError, match=r"\.held is .* in the snapshot"):
+                loaded(declared(now)[0], frozen(old, held=held))
+
+
+models = SimpleNamespace(Note=make_dataclass("Note", ["text"]))
+
+
+def test_the_annotations_in_init_count():
+    class Texts(Base):
+        def __init__(self):
+            self.notes: list[str] = []
+            self.other: Undefined = None  # noqa: F821
+
+    class Notes(Base, stored_as={"_notes": "notes"}):
+        def __init__(self):
+            self._notes: list[models.Note] = []
+            self.other = None
+
+    def to_notes(state):
+        state["notes"] = [models.Note(text) for text in state["notes"]]
+
+    snapshot = list(frozen(Texts, notes=["a"]))
+    with pytest.raises(epaxos.MachineError, match=r"Notes._notes is list\[Note\], and list\[str\] in the snapshot"):
+        loaded(Notes, snapshot)
+
+    class Migrated(Notes, migrations=[to_notes]): ...
+
+    assert loaded(Migrated, frozen(Texts, notes=["a"]))["_notes"] == [models.Note("a")]
 
 
 @BOTH_FORMATS
