@@ -86,10 +86,22 @@ MUTANTS_BY_SCENARIO: Final = (
         "",
     ),
     _bug("two_reads_of_a_submission", "overtakes-in-its-slice", _READS, "min(verdicts[at], _HELD)", "verdicts[at]"),
-    _bug("retried_behind_a_read", "a-retry-overtakes", _READS, "return not is_behind", "return True"),
     _bug(
-        "retried_without_a_lease", "a-retry-needs-no-lease", _READS, " if self._may_read(self._out.now) else ():", ":"
+        "retried_behind_a_read",
+        "a-retry-overtakes",
+        _READS,
+        "self._in_flight.connections.has_earlier(first.slice_)",
+        "False",
     ),
+    _bug(
+        "retried_without_a_lease",
+        "a-retry-needs-no-lease",
+        _READS,
+        "if not self._may_read(self._out.now):",
+        "if False:",
+    ),
+    _bug("retried_while_dirty", "a-retry-reads-dirty-keys", _READS, "None if _HELD in verdicts else first", "first"),
+    _bug("retried_with_another_key", "a-retry-reads-any-key", _READS, "if _OTHER not in verdicts:", "if True:"),
     # LS2
     _bug("revoked_in_an_earlier_epoch", "any-epoch-revokes", _LOCAL_READS, "and epoch == ", "and epoch <= "),
     _bug("unseen_revocation", "revoked-at-once", _EPOCH, "holders, partial(self._revoke", "0, partial(self._revoke"),

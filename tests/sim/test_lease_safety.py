@@ -330,6 +330,21 @@ def retried_without_a_lease(s: Leased) -> None:
     s.wait(50)
 
 
+@scenario()
+def retried_while_dirty(s: Leased) -> None:
+    """A read asks its quorum in vain, while C has a lease and misses the decision of a write."""
+    _seen_only(s, s.set(A))
+    s.get(C)
+    s.wait(50)
+
+
+@scenario()
+def retried_with_another_key(s: Leased) -> None:
+    """The prefix stands inside the key, which is not held."""
+    key_not_held(s)
+    s.wait(50)
+
+
 # -- revocations
 
 

@@ -5,15 +5,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from statistics import median
+from unittest.mock import Mock
 
 import pytest
 
 from epaxos.bench.harness.virtual import SECRET
 from epaxos.command import READ, WHOLE, Entry
 from epaxos.engine.epochs.lease_table import LeasedPrefix
+from epaxos.engine.leases import reads
 from epaxos.engine.submission import DEFAULT_LIMITS, Change, GiveUpLeases, Limits, SubmitSingly, Version
 from epaxos.kv.commands.operations import pack_args
+from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import pack_commands
 from epaxos.protocols.registry import PROTOCOLS
@@ -89,6 +93,12 @@ def test_the_empty_prefix_covers_the_whole_state_and_no_probe_of_the_disk() -> N
     assert s.done(s.other(C, whole)).took_ms > 0
 
 
+def test_a_transaction_that_only_reads_is_local() -> None:
+    s = Leased()
+    read = s.done(s.other(C, exec_command(Op.EXEC, Op.WATCH, bytes(WATCHER_BYTES), (), [get("k"), get("k2")])))
+    assert (read.took_ms, read.data) == (0, b"*2\r\n$3\r\nold\r\n$-1\r\n")
+
+
 def test_callers_that_share_a_submission_wait_only_for_their_own_keys() -> None:
     s, waiter = Leased(), Waiter()
     packed = pack_commands(SECRET, [get("x"), set_("k2", "new"), get("k2"), get("k")])
@@ -107,6 +117,42 @@ def test_a_read_of_a_dirty_key_needs_no_quorum_once_the_key_is_clean() -> None:
     s.get(C, b"x")
     assert b"new" in s.done(s.get(C)).data
     assert s.calls[-1].took_ms < 50 and (s.status(C)["held_reads"], s.status(C)["local_reads"]) == (1, 0)
+
+
+def test_the_reads_behind_a_dirty_key_follow_it_without_a_quorum() -> None:
+    s = Leased()
+    s.drops = lambda source, peer, kind: kind == "ReadDepsOK"
+    s.set(A, value=b"new")
+    s.until(lambda: s.status(C)["dirty_keys"])
+    calls = [s.get(C, key, connection_id=CONNECTION) for key in (b"k", b"k2", b"k3")]
+    s.wait(50)
+    returned = [call.returned or 0 for call in calls]
+    assert b"new" in calls[0].data and returned == sorted(returned)
+
+
+@pytest.mark.parametrize("connection_id", [lambda: CONNECTION, lambda: 0], ids=["one connection", "one each"])
+def test_reads_that_wait_are_not_judged_again_in_every_turn(
+    connection_id: Callable[[], int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    s = Leased()
+    s.set(A)
+    s.until(lambda: s.status(C)["dirty_keys"])
+    s.deafen()
+    monkeypatch.setattr(reads, "keyed_entries", walks := Mock(wraps=reads.keyed_entries))
+    for _ in range(50):
+        s.get(C, connection_id=connection_id())
+        s.wait(2)
+    assert 50 <= walks.call_count <= 3 * 50
+
+
+def test_a_holder_forgets_the_reads_that_a_quorum_has_answered() -> None:
+    s = Leased()
+    s.deafen("ReadDepsOK")
+    s.until(lambda: s.status(C)["state"] == "expired")
+    for _ in range(20):
+        s.done(s.get(C))
+    leases = s.nodes[C].engine.local_reads.current
+    assert leases is not None and len(leases.reads._asking) <= 3
 
 
 def test_an_expired_key_is_removed_by_a_leased_write_before_a_client_sees_that() -> None:
@@ -141,6 +187,16 @@ def test_an_unused_lease_costs_no_message_and_begins_again_with_a_read() -> None
     assert not s.is_local(C)
     s.wait(30)
     assert s.is_local(C)
+
+
+def test_a_holder_without_a_state_sends_no_probes_whose_answers_would_pile_up() -> None:
+    s = Leased(leases=table(1_000, LeasedPrefix(b"k", ("C",))))
+    s.kill(s.nodes[C], 100_000)
+    s.wait(200)
+    s.nodes[C].engine.checkpoints.has_state = False
+    s.sent.clear()
+    s.wait(1_000)
+    assert "HighestSlots" not in s.sent
 
 
 def test_a_hung_disk_ends_no_lease_of_another_holder() -> None:

@@ -130,9 +130,9 @@ class EpochLeases:
 
     @property
     def _wants_lease(self) -> bool:
-        """True if this holder renews its lease. One that has given up needs a lease to return."""
+        """True if this holder renews its lease. One that has given up needs a lease to return, and a state."""
         if self._given_up:
-            return self._given_up != SHUTDOWN
+            return self._given_up != SHUTDOWN and self._checkpoints.has_state
         return self._out.now.mono_us - self.reads.used_us <= IDLE_LEASES * self.lease_us
 
     def _give_up(self, cause: str) -> None:

@@ -10,8 +10,10 @@ if those are answered. That costs little, since a connection sends its replies i
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from heapq import heappop, heappush
 from itertools import count
 
 from epaxos.command import CONT, READ, WHOLE, Batch
@@ -41,6 +43,17 @@ class ReadCounters:
     """The reads among `held` that were answered on arrival."""
 
 
+@dataclass(slots=True)
+class _Asking:
+    """Unlogged reads that wait for their quorum. They sort in the order of their submission."""
+
+    slice_: CommandSlice
+    proposed: ProposedBatch
+
+    def __lt__(self, other: _Asking) -> bool:
+        return self.slice_.precedes(other.slice_)
+
+
 class LeasedReads:
     """The reads of clients at one holder in one epoch."""
 
@@ -59,7 +72,7 @@ class LeasedReads:
         self.used_us = 0
         """The monotonic time of the last read of a held key."""
         self.is_due = False
-        """True if `retry` may answer a read although no key has become clean."""
+        """True if `retry` must look at all connections although no key has become clean."""
         self._out = out
         self._admission = admission
         self._queue, self._in_flight = admission.queue, admission.in_flight
@@ -71,8 +84,10 @@ class LeasedReads:
         self._may_read = may_read
         self._time_ms = time_ms
         self._numbers = count(1)
-        self._asking: list[BatchNumber] = []
-        """The batches of unlogged reads in flight that may have a read of a held key, the oldest first."""
+        self._asking: dict[int, list[_Asking]] = {}
+        """For each connection, a heap of its unlogged reads that may have held keys. Some are answered already."""
+        self._due: set[int] = set()
+        """The connections that the next `retry` looks at: they have new reads, or wait for an earlier command."""
 
     def on_arrival(self, slice_: CommandSlice) -> CommandSlice | None:
         """Answer the commands of a new slice that are local reads (LH3). Return the others, or None if none is left."""
@@ -98,30 +113,47 @@ class LeasedReads:
 
     def follow(self, proposed: ProposedBatch) -> None:
         """Take note of a batch of unlogged reads that asks its quorum now."""
-        if any(self._prefixes.may_match(slice_.packed) for slice_ in proposed.slices):
-            self._asking.append(proposed.batch.name)
-            self.is_due = True
+        for slice_ in proposed.slices:
+            if self._prefixes.may_match(slice_.packed):
+                heappush(self._asking.setdefault(slice_.connection_id, []), _Asking(slice_, proposed))
+                self._due.add(slice_.connection_id)
+        self.is_due |= len(self._asking) > 2 * len(self._in_flight.connections)  # most are answered: drop those
 
     def retry(self) -> None:
-        """Answer the unlogged reads in flight that have become local (LH4). Call it at the end of each turn."""
-        is_due, self.is_due, self._dirty.has_shrunk = self.is_due or self._dirty.has_shrunk, False, False
-        if not (is_due and self._asking):
-            return
-        in_flight = self._in_flight
-        self._asking = [name for name in self._asking if name in in_flight.batches]
-        for name in self._asking if self._may_read(self._out.now) else ():
-            proposed = in_flight.batches[name]
-            others = [slice_ for slice_ in proposed.slices if not self._is_ready(slice_, proposed.batch.time_ms)]
-            if len(others) < len(proposed.slices) and (ready := in_flight.take_reads(proposed, others)):
-                self._answer(ready)
+        """Answer the unlogged reads in flight that have become local (LH4). Call it at the end of each turn.
+
+        Thousands may be in flight. So this looks only at the first of a connection, and only if it has a new chance.
+        """
+        due = set(self._asking) if self.is_due or self._dirty.has_shrunk else self._due
+        self._due, self.is_due, self._dirty.has_shrunk = set(), False, False
+        while due:
+            ready: dict[ProposedBatch, set[CommandSlice]] = defaultdict(set)
+            for first in filter(None, map(self._first_if_local, due)):
+                ready[first.proposed].add(first.slice_)
+            due = {slice_.connection_id for slices in ready.values() for slice_ in slices}
+            for proposed, slices in ready.items():
+                taken = self._in_flight.take_reads(proposed, [each for each in proposed.slices if each not in slices])
+                assert taken is not None
+                self._answer(taken)
                 self._queue.wake_us = self._out.now.mono_us  # later commands of these connections may go now
 
-    def _is_ready(self, slice_: CommandSlice, time_ms: int) -> bool:
-        if self._judge(slice_, time_ms).count(_LOCAL) < slice_.count:
-            return False
-        is_behind = self._in_flight.connections.has_earlier(slice_)
-        self.is_due |= is_behind  # the answer to the earlier command makes no key clean
-        return not is_behind
+    def _first_if_local(self, connection_id: int) -> _Asking | None:
+        """Return the first reads of a connection if they may be answered now. Drop those that never will be."""
+        asking = self._asking[connection_id]
+        while asking:
+            first = asking[0]
+            if first.slice_.waiter is not None:
+                if not self._may_read(self._out.now):
+                    return None
+                if self._in_flight.connections.has_earlier(first.slice_):
+                    self._due.add(connection_id)  # the answer to the earlier command makes no key clean
+                    return None
+                verdicts = self._judge(first.slice_, first.proposed.batch.time_ms)
+                if _OTHER not in verdicts:
+                    return None if _HELD in verdicts else first
+            heappop(asking)
+        del self._asking[connection_id]
+        return None
 
     def _answer(self, proposed: ProposedBatch) -> None:
         self._answers.read(proposed)
@@ -131,7 +163,8 @@ class LeasedReads:
     def _judge(self, slice_: CommandSlice, time_ms: int) -> bytes:
         """Return a verdict on each command of a slice, as if the lease were valid and nothing came before the slice.
 
-        A command that names the empty key, or one key twice, is a probe of the disk, and is never local.
+        A command that names the empty key, or one key twice in a row, is a probe of the disk, and is never local. A
+        transaction is no probe, although its first entry repeats a key: that entry has another operation.
         """
         dirty, held = self._dirty.keys, self._prefixes.held
         unable = (*self._queue.newer, *(() if time_ms else self._admission.timed_ops))
@@ -141,14 +174,14 @@ class LeasedReads:
             if flags & WHOLE:
                 is_held, is_clean = self._holds_all, not dirty
             else:
-                is_held = key != b"" and key.startswith(held) and not (flags & CONT and key == previous)
+                is_held = key != b"" and key.startswith(held) and not (flags & CONT and (op, key) == previous)
                 is_clean = hash_ not in dirty and EVERYTHING not in dirty
             verdict = _OTHER if not (is_held and flags & READ) else _LOCAL if is_clean and op not in unable else _HELD
             if flags & CONT:
                 verdicts[-1] = min(verdicts[-1], verdict)
             else:
                 verdicts.append(verdict)
-            previous = key
+            previous = op, key
         return bytes(verdicts) if verdicts.count(_LOCAL) in (0, slice_.count) else _in_order(slice_, verdicts)
 
 

@@ -9,6 +9,7 @@ A revocation waits in the same way for its holder (LS2). Only its effect waits: 
 from __future__ import annotations
 
 import struct
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -62,8 +63,8 @@ class WaitingWrites:
         """The time at which to call `remind` next, or NEVER."""
         self._lease_us = lease_us
         self._ids_max = ids_max
-        self._waiting: dict[WriteName, _Waiting] = {}
-        """The waiting writes, in the order in which their decisions arrived."""
+        self._waiting = OrderedDict[WriteName, _Waiting]()
+        """The waiting writes, in the order in which their decisions arrived. A plain dict is slow to empty so."""
         self._early: dict[InstanceId, dict[BatchNumber, int]] = {}
         """The holders that have seen each batch at an unexecuted id, if it does not wait here."""
 
