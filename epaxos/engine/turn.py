@@ -59,7 +59,10 @@ Input = (
     | Pin
     | Unpin
 )
-"""An event that a driver passes to `Engine.turn`. `Engine._handlers` names the handler of each type."""
+"""An event that a driver passes to `Engine.turn`. `Wiring._routes` names the handler of each type.
+
+`SubmitSingly`, `StaleRead` and `BeginBackup` are subclasses of `Submit`.
+"""
 
 
 @quick

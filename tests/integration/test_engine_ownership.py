@@ -100,7 +100,7 @@ def contents(engine: Engine) -> dict[str, object]:
         elif type(value).__module__.startswith(PARTS):
             seen.add(id(value))
             slots = (name for base in type(value).__mro__ for name in getattr(base, "__slots__", ()))
-            names = {*slots, *getattr(value, "__dict__", ())} - {"__weakref__", "_takes", "_perform"}
+            names = {*slots, *getattr(value, "__dict__", ())} - {"__weakref__", "_handlers", "_perform"}
             left += ((f"{path}.{name}", getattr(value, name, None)) for name in sorted(names))
         else:
             found[path] = id(value)

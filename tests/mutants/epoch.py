@@ -165,7 +165,7 @@ _ROWS: Final = (
         "time-never-steps-back",
         "batches are never earlier than the Stop",
         (
-            "epaxos.engine.core",
+            "epaxos.engine.wiring",
             "return self.time_ms(self._out.now)",
             "return max(self.applier.newest_ms, self._clock.time_ms(self._out.now, 0))",
         ),

@@ -1,0 +1,418 @@
+"""Builds the parts of the engine, connects them, and routes each input to the part that handles it.
+
+`Engine` (`engine/core.py`) inherits the parts, and runs the steps of a turn on them. It is a subclass and no owner, so
+that a turn reaches each part in one lookup. The parts here outlast an epoch: `_adopt` and `_rise` tell them of a new
+epoch and a new cluster version. `engine/runner.py` has the parts of one epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import count
+from typing import Any, Final
+
+from epaxos.command import TIME_MAX, TIMED_SINCE
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.apply.key_expiry import ActiveExpiry
+from epaxos.engine.apply.session_expiry import SessionExpiry
+from epaxos.engine.apply.stale_reads import StaleReads
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.batching.pressure import MemoryFull, MemoryPressure
+from epaxos.engine.clock import ClusterClock
+from epaxos.engine.epochs.configuration import EPOCHS_SINCE, NO_MEMBER, Configuration, Member
+from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.epochs.history import UNKNOWN, Build, Epoch, EpochLog
+from epaxos.engine.epochs.lease_table import LEASES_SINCE
+from epaxos.engine.epochs.peers import Peers, by_member_id, unchanged
+from epaxos.engine.freshness import Freshness
+from epaxos.engine.gate import Gate
+from epaxos.engine.intake import Intake
+from epaxos.engine.learner.cleaner import Cleaner
+from epaxos.engine.learner.serve import PullServer
+from epaxos.engine.output import Output
+from epaxos.engine.reconfiguration import Reconfiguration
+from epaxos.engine.snapshot.backups import Backups, BeginBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
+from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.store import Condition, Snapshots
+from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
+from epaxos.engine.submission import (
+    DEFAULT_LIMITS,
+    Backlog,
+    Cancel,
+    Change,
+    Clock,
+    GiveUpLeases,
+    HurrySnapshot,
+    Limits,
+    PeerEpoch,
+    PullFrom,
+    SaveRecord,
+    StaleRead,
+    Submit,
+    SubmitSingly,
+    Version,
+)
+from epaxos.engine.views import AppliedView, SnapshotView
+from epaxos.errors import StorageError
+from epaxos.execution.interface import Executor
+from epaxos.ids import Lane, PeerId
+from epaxos.machines.empty import EmptyMachine
+from epaxos.machines.interface import BatchMachine, Database
+from epaxos.messages import Compacted, Pull, Pulled, Seen, Unseen, UnseenOK
+from epaxos.packing import SECRET_BYTES
+from epaxos.protocols.interface import (
+    NEVER,
+    Durable,
+    Event,
+    LogView,
+    Now,
+    PeerDown,
+    PeerUp,
+    Protocol,
+    Receive,
+    Rtt,
+)
+from epaxos.storage.identity import FIRST_VERSION
+from epaxos.storage.interface import FreeSpace
+
+_OWN_MESSAGES: Final = ITS_MESSAGES | {Pull, Pulled, Compacted, Seen, Unseen, UnseenOK}
+"""The messages that the engine handles itself. All others are the protocol's."""
+
+
+class Wiring:
+    """The parts of one `Engine`, and the handlers of its inputs."""
+
+    __slots__ = (
+        "__weakref__",
+        "_active_expiry",
+        "_backups",
+        "_cancelled",
+        "_cleaner",
+        "_clock",
+        "_cluster_version",
+        "_expiry",
+        "_gate",
+        "_handlers",
+        "_intake",
+        "_memory",
+        "_out",
+        "_queue",
+        "_reconfiguration",
+        "_replies_since",
+        "_session_numbers",
+        "_since",
+        "_stale",
+        "_timed_ops",
+        "admission",
+        "applied",
+        "applier",
+        "checkpoints",
+        "epoch",
+        "epoch_log",
+        "freshness",
+        "incarnation",
+        "limits",
+        "local_reads",
+        "me",
+        "peers",
+        "preflight",
+        "pull_server",
+        "snapshot_transfer",
+        "snapshots",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        *,
+        me: PeerId,
+        founding: Configuration | None,
+        incarnation: int,
+        build: Build,
+        machine: BatchMachine,
+        database: Database | None = None,
+        log: LogView,
+        limits: Limits = DEFAULT_LIMITS,
+        secret: bytes = bytes(SECRET_BYTES),
+        ignore_snapshot: bool = False,
+        ignore_leases: bool = False,
+        peer_of: Callable[[Member], PeerId] = by_member_id,
+        identify: Callable[[Member], Member] = unchanged,
+        source: PeerId | None = None,
+        linked: Iterable[PeerId] = (),
+        replies_since: int = NEVER,
+    ) -> None:
+        """Build the parts on the records in `log`. No command is applied before `replay`.
+
+        `founding` is the configuration of epoch 0, or None for a replica that joins as a learner.
+
+        `database` is the state machine's own database, if it has one. `secret` is the key of the hash of keys. With
+        `ignore_snapshot` the stored snapshots are discarded, and the whole log is replayed. With `ignore_leases` no
+        write waits for leaseholders, which is safe only while none of them runs.
+
+        `peer_of` names the replica that has a member's disk. `identify` adds the disk id to a founder. A learner with a
+        `source` copies only that peer, whether a majority has the same state or not. The links to the `linked`
+        peers are up from the start, without a `PeerUp`. From the cluster version `replies_since` on, the entries of the
+        log have their replies.
+        """
+        snapshots = Snapshots(log, limits.snapshot_step_bytes)
+        snapshot_version = getattr(machine, "snapshot_version", 0)  # a compiled machine inherits nothing
+        if ignore_snapshot and (database is None or not database.committed()):  # a replay corrects no database
+            snapshots.declare(Condition.SOUND)
+        if snapshots.condition is Condition.RESET:
+            if database is not None and database.committed():
+                raise StorageError("the state of this replica was reset: start it with an empty database")
+            machine, database = EmptyMachine(), None
+        self.me = me
+        self.incarnation = incarnation
+        self.limits = limits
+        self._replies_since = replies_since
+        self._gate = Gate(lazy_us=limits.lazy_us, patience_us=limits.patience_us)
+        self._out = Output(self._gate)
+        self.peers = Peers(me, peer_of, identify, source, linked)
+        self.epoch_log = EpochLog(
+            log, build, UNKNOWN if founding is None else Epoch(founding, self.peers.lane_in(founding))
+        )
+        self.peers.enter(self.epoch_log.current.configuration, self.lane)
+        self.applier = Applier(
+            machine=machine,
+            log=log,
+            recall=self.epoch_log.payload,
+            database=database,
+            uncommitted_max=limits.uncommitted_commands,
+            limits=limits.internal,
+        )
+        self.checkpoints = Checkpoints(
+            epoch_log=self.epoch_log,
+            peers=self.peers,
+            limits=limits,
+            applier=self.applier,
+            snapshots=snapshots,
+            note=self._out.note,
+            snapshot_version=snapshot_version,
+        )
+        if ignore_snapshot:
+            self.checkpoints.ignore_snapshots()
+        self.applied = AppliedView(self.applier, self.checkpoints)
+        self.snapshots = SnapshotView(self.checkpoints)
+        self._open_to_clients(machine, secret)
+        self._open_to_peers(ignore_leases=ignore_leases)
+        self._handlers = self._routes()
+        """The handler of each type of input."""
+        self._adopt()
+
+    def _open_to_clients(self, machine: BatchMachine, secret: bytes) -> None:
+        """Build the parts that admit the commands of clients, and the parts that submit commands of their own."""
+        limits = self.limits
+        self.admission = Admission(
+            me=NO_MEMBER,
+            incarnation=self.incarnation,
+            limits=limits,
+            contended=self.executor.contended,
+            reads_apart=self.protocol.reads_apart,
+        )
+        self._queue = self.admission.queue
+        self.admission.publishing_ops = bytes(machine.publishing_ops())
+        self.freshness = Freshness(limits.freshness_ms * 1_000)
+        self._stale = StaleReads(self._out, self.admission, self.applier, self.freshness, self._stale_time_ms)
+        self._backups = Backups(self.epoch_log, self.applier, self.checkpoints, lambda: self._out.now.mono_us)
+        self._expiry = SessionExpiry(limits.session_idle_ms * 1_000, self.applier, self._queue)
+        self._active_expiry = ActiveExpiry(secret=secret, machine=machine, most_bytes=limits.batch_bytes // 2)
+        self._memory = MemoryPressure(machine, self._queue)
+        self._timed_ops, self._since = machine.timed_ops(), machine.since()
+        self._session_numbers = count(1)
+        self._intake = Intake(
+            self._out,
+            self.epoch_log,
+            self.admission,
+            self.applier,
+            self.checkpoints,
+            self._stale,
+            self._expiry,
+            self._memory,
+        )
+        self._cancelled: list[Cancel] = []
+        """The cancellations of this turn. They are carried out together, since each pass looks at every command."""
+
+    def _open_to_peers(self, *, ignore_leases: bool) -> None:
+        """Build the parts that deal with other replicas."""
+        out, epoch_log, peers, checkpoints = self._out, self.epoch_log, self.peers, self.checkpoints
+        self._cluster_version = FIRST_VERSION
+        self._clock = ClusterClock(self.n)
+        self._cleaner = Cleaner(epoch_log, self.limits.internal.cleaner_bytes)
+        self.snapshot_transfer = SnapshotTransfer(
+            epoch_log=epoch_log,
+            peers=peers,
+            checkpoints=checkpoints,
+            send=out.send,
+            step=self._step,
+            note=out.note,
+            save=out.save,
+        )
+        self.pull_server = PullServer(out, epoch_log, peers, self.applier, checkpoints, self.freshness, self.limits)
+        self._reconfiguration = Reconfiguration(
+            out,
+            self.incarnation,
+            epoch_log,
+            peers,
+            self.admission,
+            self.applier,
+            checkpoints,
+            self.freshness,
+            self._clock,
+            self._memory,
+            self._entered,
+            ignore_leases=ignore_leases,
+        )
+        self.preflight, self.local_reads = self._reconfiguration.preflight, self._reconfiguration.local_reads
+
+    # -- inputs
+
+    def _routes(self) -> dict[type, Callable[[Any], None]]:
+        """Return the handler of each type of input. A subclass of an input needs a row of its own."""
+        return {
+            Receive: self._receive,
+            Durable: self._durable,
+            Submit: self._intake.request,
+            SubmitSingly: self._intake.request,
+            StaleRead: self._intake.request,
+            Cancel: self._cancelled.append,
+            BeginBackup: lambda begin: self._intake.request(self._backups.barrier(begin)),
+            BeginStaleBackup: self._backups.begin,
+            MeasureAge: lambda _: self.freshness.used(self._out.now),
+            Pin: self._backups.pin,
+            Unpin: self._backups.unpin,
+            HurrySnapshot: self.checkpoints.pace.hurry,
+            PullFrom: self.peers.pull_from,
+            SaveRecord: lambda record: self._out.save({record.key: record.value}),
+            PeerUp: self._peer_up,
+            PeerDown: self._peer_down,
+            PeerEpoch: self._peer_epoch,
+            PeerFitness: self.preflight.on_peer_fitness,
+            Change: self._reconfiguration.change,
+            GiveUpLeases: self.local_reads.give_up,
+            Rtt: self._on_rtt,
+            Clock: self._on_clock,
+            Backlog: self._intake.on_backlog,
+            FreeSpace: self._intake.on_free_space,
+            MemoryFull: self._memory.on_memory_full,
+            Version: self._on_version,
+        }
+
+    def _receive(self, item: Receive) -> None:
+        """Route a message to the part that handles it. The protocol gets all that are not the engine's own."""
+        message = item.message
+        if type(message) not in _OWN_MESSAGES:
+            self._reconfiguration.runner.receive(item)
+        elif isinstance(message, Seen | Unseen | UnseenOK):
+            self.local_reads.on_message(item.peer, item.epoch, message)
+        elif isinstance(message, Pull):
+            self.pull_server.on_pull(item.peer, message)
+        elif isinstance(message, Pulled | Compacted):
+            self._reconfiguration.on_pulled(item.peer, message)
+            self.snapshot_transfer.seek(self._out.now.mono_us)
+        else:
+            self.snapshot_transfer.on_message(item.peer, message, self._out.now.mono_us)
+
+    def _durable(self, item: Durable) -> None:
+        self.preflight.write_times.on_durable(item.mark, self._out.now.mono_us)
+        self._reconfiguration.runner.durable(item.mark)
+        if self.checkpoints.snapshots.durable(item.mark):
+            self.snapshot_transfer.on_snapshot_durable(self._out.now.mono_us)
+
+    def _on_clock(self, item: Clock) -> None:
+        jump_us = self._clock.on_peer_clock(item.peer, item.offset_us, item.age_us_max)
+        self.local_reads.on_clock_jump(item.peer, jump_us)
+        self._queue.dirty = True
+
+    def _on_rtt(self, item: Rtt) -> None:
+        self._clock.measured(item.peer, item.rtt_us)
+        self.peers.rtts_us[item.peer] = item.rtt_us
+        self._reconfiguration.runner.on_link_event(item)
+
+    def _on_version(self, item: Version) -> None:
+        self._rise(item.number)
+        self.snapshot_transfer.send_announcement(self._out.now.mono_us)
+
+    def _peer_up(self, item: PeerUp) -> None:
+        self.peers.linked.add(item.peer)
+        self.snapshot_transfer.send_announcement(self._out.now.mono_us, item.peer)
+        self._reconfiguration.runner.on_link_event(item)
+
+    def _peer_down(self, item: PeerDown) -> None:
+        self.peers.linked.discard(item.peer)
+        self.pull_server.drop(item.peer)
+        self._reconfiguration.pull_client.drop(item.peer)
+        self._reconfiguration.runner.on_link_event(item)
+
+    def _peer_epoch(self, item: PeerEpoch) -> None:
+        if self._reconfiguration.on_peer_epoch(item):
+            self.snapshot_transfer.send_announcement(self._out.now.mono_us, item.peer)
+            self.snapshot_transfer.seek(self._out.now.mono_us)
+
+    def _step(self, event: Event) -> None:
+        self._reconfiguration.runner.step(event)
+
+    # -- the epoch and the cluster version
+
+    def _adopt(self) -> None:
+        """Tell the parts that outlast an epoch the voters and the lane of the present one."""
+        epoch = self.epoch_log.current
+        self.epoch = epoch.number
+        self._clock.enter(self.n, self.peers.lanes, votes=epoch.lane is not None)
+        self._expiry.enter(self._reconfiguration.member)
+        self._active_expiry.enter(epoch.lane, self.n)
+        self._memory.enter(self.n)
+        self._rise(self._cluster_version)
+
+    def _entered(self) -> None:
+        self._adopt()
+        self.snapshot_transfer.enter(self._out.now.mono_us)
+
+    def _rise(self, version: int) -> None:
+        """Enable the operations and messages of this cluster version."""
+        if self.epoch or not self.epoch_log.current.votes:
+            version = max(version, EPOCHS_SINCE)
+        if self.epoch_log.current.configuration.leases is not None:  # its proposer knew that all members have agreed
+            version = max(version, LEASES_SINCE)
+        self._cluster_version = self.admission.version = version
+        self.checkpoints.version = version
+        self.applier.logs_replies = version >= self._replies_since
+        self._out.now = self._out.now._replace(version=version)
+        self.admission.timed_ops = self._timed_ops if version >= TIMED_SINCE else ()
+        self._queue.newer = {op: since for op, since in self._since.items() if since > version}
+
+    @property
+    def n(self) -> int:
+        """The number of voters, or 0 without a configuration."""
+        return len(self.peers.voters)
+
+    @property
+    def lane(self) -> Lane | None:
+        """This replica's lane, or None for a learner."""
+        return self.epoch_log.current.lane
+
+    @property
+    def protocol(self) -> Protocol:
+        """The protocol of the present epoch."""
+        return self.epoch_log.running
+
+    @property
+    def executor(self) -> Executor:
+        """The executor of the present epoch."""
+        return self.epoch_log.executor
+
+    # -- the time of commands
+
+    def time_ms(self, now: Now) -> int:
+        """Return the cluster time in milliseconds since 1970, or 0 while the clocks of a majority are unknown."""
+        return self._clock.time_ms(now, self.applier.newest_ms)
+
+    def _stale_time_ms(self) -> int:
+        """Return the time for stale reads. While the clocks of a majority are unknown, the local one counts."""
+        return self._time_ms() or min(max(self._out.now.wall_us // 1000, self.applier.newest_ms), TIME_MAX)
+
+    def _time_ms(self) -> int:
+        """Return the time for new batches, or 0 if they carry none."""
+        if self._cluster_version < TIMED_SINCE:
+            return 0
+        return self.time_ms(self._out.now)
