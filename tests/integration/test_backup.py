@@ -221,3 +221,25 @@ async def test_nothing_is_salvaged_after_a_committed_stop():
     backup = recovery.backup(cluster="", machine="", secret="", created_us=0, cluster_version=3)
     assert [batch.name.origin for _, batch in backup.batches()] == [0]
     assert recovery.report()["open_change"] and not backup.manifest.complete
+
+
+@pytest.mark.parametrize(("is_noticed", "has_limit"), [(True, True), (True, False), (False, False)])
+async def test_an_old_copy_hides_no_missing_batch_of_its_lane(is_noticed, has_limit):
+    """B has y, which depends on x of A. The copy of A's disk is older than x."""
+    cluster = ByHand(5, batch_age_us=0, lazy_us=0)
+    if has_limit:
+        cluster.measure(0, 0, 50_000, 200, 200, 50_000)
+    cluster.submit(0, append("k", "w"))
+    cluster.heal()
+    old = cluster.sites[0].disk.copy()
+    cluster.submit(0, append("k", "x"))
+    cluster.settle(among=(0, 2, 3, 4))
+    cluster.drop()
+    cluster.submit(2, append("k", "y"))
+    cluster.settle()
+    founding = cluster.configurations[0]
+    survivors = [
+        Survivor("A", "", 1, founding, old, is_current=not is_noticed),
+        Survivor("B", "", 1, founding, cluster.sites[1].disk),
+    ]
+    assert Recovery(survivors).report()["missing_batches"] == 1

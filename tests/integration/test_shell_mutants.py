@@ -136,6 +136,12 @@ MUTANTS = {
     ),
     "a-minority-has-everything": ("restore old_copies", "backup.recover", "smallest > last.n", "smallest >= last.n"),
     "salvaged-after-the-stop": ("backup after_a_committed_stop", "backup.recover", "if ends:", "if False:"),
+    "an-old-copy-has-only-reserved": (
+        "backup hides_no_missing",
+        "protocols.epaxos.recovery.salvage",
+        " and owner.load(id_) is not None",
+        "",
+    ),
     "complete-despite-a-stop": (
         "backup after_a_committed_stop",
         "backup.recover",

@@ -11,6 +11,7 @@ from functools import reduce
 from epaxos.command import NOP
 from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
 from epaxos.protocols.epaxos.instance import Instance, Phase, record_id, record_key
+from epaxos.protocols.epaxos.reservation import stored_limit
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import Evidence, Salvaged
 
@@ -18,12 +19,21 @@ from epaxos.protocols.interface import Evidence, Salvaged
 def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
     """Yield a decision for every unexecuted id that a record names or depends on. An unknown id becomes a NOP.
 
-    A survivor's own slot without a batch is not missing. It was reserved (E2), and no client was answered for it.
+    A slot that a survivor has only reserved (E2) does not count as missing.
     """
-    lanes = {state.me for state in states}
+    owners = {state.me: state for state in states}
     for guess in _guesses(states, executed):
-        is_unused = guess.evidence is Evidence.MISSING and guess.id.lane in lanes
+        owner = owners.get(guess.id.lane)
+        is_unused = guess.evidence is Evidence.MISSING and owner is not None and _is_reserved(owner, guess.id)
         yield guess._replace(evidence=Evidence.COMMITTED) if is_unused else guess
+
+
+def _is_reserved(owner: State, id_: InstanceId) -> bool:
+    """True if the slot is within its owner's limit, and a start of the owner has begun to recover it.
+
+    An old copy of a disk is not started, so it has no such record. Its replica may have used the slot later.
+    """
+    return id_.slot <= stored_limit(owner.log) and owner.load(id_) is not None
 
 
 def _guesses(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
