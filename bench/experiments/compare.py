@@ -82,6 +82,7 @@ class CompareOptions:
     """Without any leader, protocols that need one are left out."""
     etcd: Annotated[bool, Flag("Also measure a real etcd under the same leaders. It needs a lab.")] = False
     tls: Annotated[bool, Flag("Encrypt the connections of peers and of clients.")] = False
+    local_reads: Annotated[bool, Flag("Let every replica read all keys locally, under every protocol.")] = False
     read_share: Annotated[
         float | None, Flag("Percent of the commands that read. Default: 0, or that of --workload.", PERCENT, "--reads")
     ] = None
@@ -138,7 +139,7 @@ def run_compare(options: CompareOptions, progress: Progress) -> Comparison:
     result = Comparison(
         matrix=options.matrix,
         backend=places.chosen(options.backend),
-        load=options.common() | ({"tls": True} if options.tls else {}),
+        load=options.common() | {name: True for name in ("tls", "local_reads") if getattr(options, name)},
         sites=matrix.sites,
         rtt_us=matrix.rtt_us,
     )
@@ -183,8 +184,9 @@ class _Run:
         return lambda text: self.progress(f"cell {len(self.result.cells) + 1} of {self.cells}, {system}: {text}")
 
     def virtual(self, protocol: str, leader: str | None) -> None:
+        run = partial(virtual_cell.run, self.matrix, protocol, leader, local_reads=self.options.local_reads)
         for load in self.options.loads():
-            self.result.cells.append(virtual_cell.run(self.matrix, protocol, leader, load, self._shown(protocol)))
+            self.result.cells.append(run(load, self._shown(protocol)))
 
     async def real(self, protocol: str, leader: str | None) -> None:
         options, matrix, progress = self.options, self.matrix, self._shown(protocol)
@@ -194,6 +196,8 @@ class _Run:
                 matrix, options.matrix, self.lab, Path(directory), protocol=protocol, leader=leader, hot_key=HOT_KEY
             )
             async with local_cluster(replace(spec, tls="all" if options.tls else None)) as cluster:
+                if options.local_reads:
+                    await cluster.read_locally(b"", within_s=real.READY_WITHIN_S)
                 links_us = await real.prepare(cluster, matrix, progress)
                 for load in options.loads():
                     measured = await real.measure(cluster, matrix, load, links_us, progress)
@@ -229,6 +233,7 @@ def _summed(measured: real.Cell, matrix: Matrix, protocol: str, load: CellLoad) 
         )
         for site in measured.sites
     }
+    held, local = (_during(measured, partial(_leased_reads, key)) for key in ("held_reads", "local_reads"))
     return replace(
         summed(matrix, protocol, measured.leader, load, seen),
         recoveries=_during(measured, lambda status: status["detail"].get("recoveries", 0)),
@@ -237,12 +242,17 @@ def _summed(measured: real.Cell, matrix: Matrix, protocol: str, load: CellLoad) 
         bytes_a_command=_during(measured, _sent_bytes) / commands if commands else None,
         busy_share=loaded.busy_share,
         replica_share=loaded.replica_share,
+        local_share=local / held if held else None,
     )
 
 
 def _during(measured: real.Cell, counted: Callable[[dict[str, Any]], int]) -> int:
     """Return the growth of a counter under the measured load, summed over all replicas."""
     return sum(counted(measured.statuses[site]) - counted(measured.before[site]) for site in measured.statuses)
+
+
+def _leased_reads(key: str, status: dict[str, Any]) -> int:
+    return int(status["local_reads"][key]) if status.get("local_reads") else 0
 
 
 def _sent_bytes(status: dict[str, Any]) -> int:
@@ -276,6 +286,7 @@ def compare(conflicts: str | None, workload: str, **chosen: Any) -> CompareOptio
     Example: epaxos bench compare --protocols all --leaders best --conflicts 0,25 --reads 50
              epaxos bench compare --workload ycsb-a --seeds 3
              epaxos bench compare --backend virtual --seconds 120
+             epaxos bench compare --workload ycsb-b --local-reads
     """
     if conflicts is None:
         conflicts = "none" if workload else "0,2,25"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import shutil
 import signal
 import socket
@@ -27,6 +28,8 @@ from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.config import Config
 from epaxos.config.writing import replica_tables, rewritten
 from epaxos.errors import EpaxosError
+from epaxos.membership.lease_change import LeaseChange
+from epaxos.membership.plan import Plan
 from epaxos.security import handshake
 from epaxos.security.certificates import client_context
 
@@ -153,6 +156,21 @@ class LocalCluster:
         if done.returncode:
             raise ClusterError(f"`epaxos {' '.join(words)}` failed: {done.stderr.decode(errors='replace').strip()}")
         return done.stdout.decode()
+
+    async def read_locally(self, prefix: bytes, *, within_s: float) -> None:
+        """Let every replica hold a prefix. Raises ClusterError.
+
+        The command line cannot do that from outside a lab, so this method sends its admin command.
+        """
+        await self.wait_ready(within_s=within_s)
+        name, words = self.spec.names[0], ("EPAXOS", "CHANGE", secrets.token_hex(8))
+        plan = Plan(leases=LeaseChange(add=(prefix,)))
+        job = json.loads(await self.ask(name, *words, "START", str(within_s), *plan.words()))
+        while job["state"] in ("waiting", "proposed"):
+            await trio.sleep(POLL_S)
+            job = json.loads(await self.ask(name, *words))
+        if job["error"]:
+            raise ClusterError(f"local reads could not be turned on: {job['text']}")
 
     @contextmanager
     def frozen(self, name: str) -> Iterator[None]:

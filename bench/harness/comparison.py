@@ -104,6 +104,8 @@ class Cell:
     """The share of one CPU that the busiest replica used."""
     lag_us: int | None = None
     """The p99 of the load generator's own delay, at the worst site."""
+    local_share: float | None = None
+    """The share of the reads that leaseholders answered at once, or None without leases or reads."""
 
     @property
     def workload(self) -> str:

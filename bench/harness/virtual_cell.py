@@ -10,6 +10,7 @@ import gc
 from collections import Counter
 from dataclasses import replace
 from itertools import groupby
+from operator import sub
 from typing import Final
 
 from epaxos.bench.harness.cell import CellError, Progress
@@ -18,6 +19,8 @@ from epaxos.bench.harness.virtual import LINKS_UP_US, REQUEST_TIMEOUT_US, SECOND
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import CellLoad, lead_us
 from epaxos.command import READ, Entry
+from epaxos.engine.epochs.lease_table import LeasedPrefix, LeaseTable, default_lease_us
+from epaxos.engine.submission import NO_CLIENT, Change
 from epaxos.kv.keyspace.codes import Op
 from epaxos.observe.metrics import fast_share
 from epaxos.protocols.interface import Protocol
@@ -48,21 +51,27 @@ class _Command(Asked):
             super().reply(first, count, data)
 
 
-def run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress) -> Cell:
+def run(
+    matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress, *, local_reads: bool = False
+) -> Cell:
     """Run the cell. Raises CellError if the leader is not the chosen one, and Violation if safety is lost."""
     gc.disable()  # a run becomes garbage only as a whole
     try:
-        return _run(matrix, protocol, leader, load, progress)
+        return _run(matrix, protocol, leader, load, progress, local_reads=local_reads)
     finally:
         gc.enable()
         gc.collect()
 
 
-def _run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress) -> Cell:
+def _run(
+    matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress, *, local_reads: bool
+) -> Cell:
     led_by = None if leader is None else matrix.index(leader)
     lab = VirtualBench(matrix, protocol=protocol, leader=led_by, seed=load.seed)
     lab.tell_clocks()
     lab.run_until(LINKS_UP_US)
+    if local_reads:
+        _lease_all_keys(lab)
     while _leaders(lab) != {led_by} and lab.now_us < _LED_WITHIN_US:
         lab.run_until(lab.now_us + SECOND_US)
     plans, value = load.schedule(matrix.sites), b"v" * load.value_bytes
@@ -79,6 +88,7 @@ def _run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, prog
     lab.run_until(first_us)
     protocols = [{node.engine.protocol} for node in lab.nodes]  # each epoch has one, with counters of its own
     before = list(map(_counters, protocols))
+    reads_before = _leased_reads(lab)
     measured_us = load.seeds * load.seed_us
     for at_us in range(0, measured_us + 2 * REQUEST_TIMEOUT_US, SECOND_US):
         lab.run_until(first_us + at_us)
@@ -97,7 +107,31 @@ def _run(matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, prog
         # The protocol counts batches. Below saturation nearly every batch is one command.
         seen[name] = Seen(samples, len(own) - len(samples), fast_share=fast_share(grown[site]))
     cell = summed(matrix, protocol, leader, load, seen)
-    return replace(cell, recoveries=sum(each["recoveries"] for each in grown), groups=_groups(lab, first_us))
+    held, local = map(sub, _leased_reads(lab), reads_before)
+    return replace(
+        cell,
+        recoveries=sum(each["recoveries"] for each in grown),
+        groups=_groups(lab, first_us),
+        local_share=local / held if held else None,
+    )
+
+
+def _lease_all_keys(lab: VirtualBench) -> None:
+    """Let every replica hold the empty prefix, with the default lease. Raises CellError."""
+    table = LeaseTable((LeasedPrefix(b""),), default_lease_us(max(map(max, lab.matrix.rtt_us))))
+    first, until_us = lab.nodes[0], lab.now_us + _LED_WITHIN_US
+    while any(node.engine.local_reads.current is None for node in lab.nodes):
+        if lab.now_us >= until_us:
+            raise CellError("local reads could not be turned on")
+        if (present := first.engine.configuration) is not None and present.leases is None:
+            first.put(Change(NO_CLIENT, present.successor()._replace(leases=table), first.mono_us(until_us)))
+        lab.run_until(lab.now_us + SECOND_US)
+
+
+def _leased_reads(lab: VirtualBench) -> tuple[int, int]:
+    """Return the reads of held keys at all replicas so far, and the local ones among them."""
+    counters = [node.engine.local_reads.counters for node in lab.nodes]
+    return sum(each.held for each in counters), sum(each.local for each in counters)
 
 
 def _leaders(lab: VirtualBench) -> set[object]:

@@ -101,6 +101,7 @@ class Findings:
                 f"{' or '.join(f'{rate:,.0f}' for rate in self.rates)} commands/s in all,",
                 f"for {load['seconds']:g} s with {drawn}.",
                 *(f"Commands{name}: {mix}." for name, mix in mixes if mix),
+                *["Every replica of this project holds a read lease for all keys."] * load.get("local_reads", False),
                 *result.get("notes", ()),
             ]
         )
@@ -108,7 +109,9 @@ class Findings:
     def raft(self, load: str) -> Result | None:
         """Return the cell of Raft with the lowest median under a load."""
         cells = [cell for cell in self.loads[load] if cell["protocol"] == RAFT.name]
-        return min(cells, key=lambda cell: cell["mean_p50_us"] or math.inf, default=None)
+        return min(
+            cells, key=lambda cell: math.inf if cell["mean_p50_us"] is None else cell["mean_p50_us"], default=None
+        )
 
     def duels(self) -> Iterator[tuple[str, str, Result, Result]]:
         """Yield (load, reads or writes, the cell without a leader, that of Raft)."""
@@ -126,7 +129,7 @@ class Findings:
         duels = [each for each in self.duels() if _ratio(each[3], each[2], each[1], "p50")]
         if not duels:
             for load, kind, cell in self.each():
-                if us := cell["kinds"][kind]["p50"]:
+                if (us := cell["kinds"][kind]["p50"]) is not None:  # a local read takes no virtual time
                     return f"With {load}, {kind} take {ms(us)} ms at the median ({cell['marked']})."
             if failed := {name for cell in self.cells for name, site in cell["sites"].items() if site["failed"]}:
                 return f"Commands failed at {', '.join(sorted(failed))}: too few are left for an overall median."
@@ -173,16 +176,18 @@ class Findings:
     def latencies(self) -> Table:
         """Return the main table, which `LEGEND` explains. It has ratios if Raft was measured."""
         compared = ("p50", "p99") if any(map(self.raft, self.loads)) else ()
+        local = ["local"] if self.result["load"].get("local_reads") else []
         rows = [
             [
                 *(load, kind, cell["marked"]),
                 *(_with_interval(cell["kinds"][kind], name) for name in ("p50", "p99")),
                 *(ratio(_ratio(self.raft(load), cell, kind, name)) for name in compared),
+                *(percent(cell["local_share"]) if kind == "reads" else "" for _ in local),
             ]
             for load, kind, cell in self.each()
         ]
         return Table(
-            ["workload", "of", "protocol", "p50", "p99", *(f"Raft / this,\n{name}" for name in compared)], rows
+            ["workload", "of", "protocol", "p50", "p99", *(f"Raft / this,\n{name}" for name in compared), *local], rows
         )
 
     def optimum(self) -> dict[str, int]:

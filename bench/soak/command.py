@@ -78,6 +78,7 @@ def report(result: SoakResult, table: str) -> str:
         "",
         f"commands: {counts['answered']:,} answered, {counts['rejected']} rejected, {counts['unknown']} unknown;"
         f" {counts['history']:,} on shared keys; {counts['written_bytes'] / MB:,.0f} MB written",
+        *([f"local reads: at least {result.local_reads:,}"] if options.local_reads else []),
         f"lock: acquired {counts['locks']} times, lost {counts['locks_lost']} times",
         *(
             f"{name} of a replica: peak {peak / MB:,.0f} MB, bound {result.bound_bytes[name] / MB:,.0f} MB"
@@ -127,6 +128,7 @@ def number_option(flag: str, name: str, default: float, text: str, kind: Amount 
 @number_option(
     "--recover-seconds", "recover_s", 30, "Longest allowed recovery, plus twice a link's time for the state."
 )
+@click.option("--local-reads", is_flag=True, help="Let every replica read the shared keys locally.")
 @click.option("--set", "overrides", multiple=True, metavar="limits.KEY=VALUE", help="Change a limit of the replicas.")
 @click.option("--seed", default=1, show_default=True, help="Seed of the faults and the load.")
 def soak(sites: str, faults: str, **chosen: Any) -> SoakOptions:

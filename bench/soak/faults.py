@@ -57,9 +57,10 @@ async def _freeze(scene: Scene, plan: Plan) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def _partition(scene: Scene, plan: Plan) -> AsyncIterator[None]:
+    leases = (await scene.cluster.status(plan.site))["local_reads"] if scene.options.local_reads else None
     for link in scene.wan.links_of(plan.site):
         link.cut()
-    cut_s = trio.current_time()
+    cut_s = trio.current_time() + (leases["lease_ms"] / 1e3 if leases else 0)  # a holder reads until its lease ends
     yield
     if scene.workload.served_s[plan.site] > cut_s:
         raise CheckFailed(f"isolation: the client at {plan.site} was served without a link to a majority")

@@ -27,6 +27,7 @@ class SoakOptions:
     stall_s: float
     recover_s: float
     seed: int
+    local_reads: bool = False
     wait_s: float = 0.0
     """Only for `epaxos bench members`."""
 

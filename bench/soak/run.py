@@ -27,7 +27,7 @@ from epaxos.bench.soak import bounds
 from epaxos.bench.soak.data import CheckFailed
 from epaxos.bench.soak.faults import FAULTS, Plan, Scene, schedule
 from epaxos.bench.soak.options import MB, SoakOptions
-from epaxos.bench.soak.workload import Workload
+from epaxos.bench.soak.workload import SHARED, Workload
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import EpaxosError
 from epaxos.terminal.console import leaves
@@ -74,6 +74,8 @@ class SoakResult:
     bound_bytes: dict[str, int] = field(default_factory=dict)
     cores: list[str] = field(default_factory=list)
     """The cores with which replicas were seen to schedule contended batches, after a recovery."""
+    local_reads: int = 0
+    """The highest sum of the replicas' counts of local reads. A restart resets its count."""
     lag_s: float = 0.0
     """The longest delay of this process, which runs the links and the clients."""
     wrong: list[str] = field(default_factory=list)
@@ -187,15 +189,26 @@ class Soak:
 
     async def _set_up(self) -> None:
         """Prepare the cluster, which is still empty."""
+        if self._options.local_reads:
+            await self._cluster.read_locally(SHARED.encode(), within_s=READY_WITHIN_S)
 
     async def _episodes(self) -> None:
         options = self._options
         end_s = trio.current_time() + options.seconds
         for number, plan in enumerate(schedule(options)):
             await trio.sleep(CALM_SHARE * options.fault_s)
+            if options.local_reads:
+                await self._count_local_reads()
             if number >= len(options.faults) and trio.current_time() >= end_s:
                 return
             await self._episode(plan)
+
+    async def _count_local_reads(self) -> None:
+        """Raise CheckFailed if a replica has lost the lease table in the faults so far."""
+        tables = {site: (await self._cluster.status(site))["local_reads"] for site in self._cluster.launched}
+        if lacking := [site for site, table in tables.items() if table is None]:
+            raise CheckFailed(f"replicas: {lacking[0]} has no lease table")
+        self._result.local_reads = max(self._result.local_reads, sum(each["local_reads"] for each in tables.values()))
 
     async def _episode(self, plan: Plan) -> None:
         fault, fetched = FAULTS[plan.kind], self._events()["state_fetched"]

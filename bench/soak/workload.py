@@ -28,6 +28,8 @@ BULK_SHARE: Final = 0.4
 BULK_WITHIN_S: Final = 120.0
 READ_SHARE: Final = 0.25
 TICK_S: Final = 0.1
+SHARED: Final = "shared:"
+"""The prefix of the keys that all sites contend for."""
 
 
 class Workload:
@@ -46,7 +48,7 @@ class Workload:
         """Site -> the send time of its last answered command on shared keys."""
         self.longest_s = defaultdict[str, float](float)
         """Site -> the longest time that one of its commands has taken."""
-        self._shared = Load(self._rng("shared"), readers=len(options.sites))
+        self._shared = Load(self._rng("shared"), readers=len(options.sites), prefix=SHARED)
         self._fence = Fence()
         self._collections = {site: [Collection(kind, site) for kind in TYPES] for site in options.sites}
         self.blocks = blocks_of(round(options.state_mb * MB), self._rng("blocks"))

@@ -11,19 +11,32 @@ from epaxos.protocols import registry
 from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import Matrix, load
-from epaxos.topology.planner import Choice, advice, plan
+from epaxos.topology.leases import Leased, leased
+from epaxos.topology.planner import Choice, advice, describe, plan
 
 DEFAULT_SIZES: Final = (3, 5, 7, 9, 13)
 COLUMNS_MAX: Final = 7
 """The most client sites that fit beside each other. `--json` has them all."""
+LEASED: Final = (
+    "Keys under a leased prefix, as read / write in ms, for the placements above. A site without a replica holds no\n"
+    "lease. A read of a key with a write in flight waits for that write, or asks a quorum."
+)
 
 
 def run(
-    matrix_name: str, clients: str, sizes: str, *, protocols: str, conflict_percent: float, console: Console
+    matrix_name: str,
+    clients: str,
+    sizes: str,
+    *,
+    protocols: str,
+    conflict_percent: float,
+    console: Console,
+    holders: str | None = None,
 ) -> None:
     """Compute the plan and print it. Raises ConfigError."""
     matrix = load(matrix_name)
     weights = _weights(matrix, clients)
+    held_at = None if holders is None else _holders(matrix, holders)
     chosen = _sizes(sizes) if sizes else [size for size in DEFAULT_SIZES if size <= len(matrix.sites)]
     choices = plan(
         matrix,
@@ -33,14 +46,28 @@ def run(
         protocols=registry.chosen(protocols),
     )
     words = advice(choices)
+    rows = [asdict(choice) | {"worst_us": choice.worst_us, "survives": choice.survives} for choice in choices]
+    text = f"{_table(choices)}\n\n{_legend(conflict_percent)}{_caveat(choices)}\n\n{words}"
+    if held_at is not None:
+        found = [leased(matrix, choice, weights, held_at) for choice in choices]
+        rows = [row | {"local_reads": asdict(each)} for row, each in zip(rows, found, strict=True)]
+        text += f"\n\n{_leased_table(choices, found)}\n\n{LEASED}"
     value = {
         "matrix": matrix.name,
         "clients": weights,
         "conflict": conflict_percent / 100,
-        "choices": [asdict(choice) | {"worst_us": choice.worst_us, "survives": choice.survives} for choice in choices],
+        "choices": rows,
         "advice": words,
     }
-    console.result(value, f"{_table(choices)}\n\n{_legend(conflict_percent)}{_caveat(choices)}\n\n{words}")
+    console.result(value, text)
+
+
+def _holders(matrix: Matrix, text: str) -> Sequence[str]:
+    """Return the sites of `all`, or of text such as `CA,IR`. Raises ConfigError for an unknown one."""
+    sites = matrix.sites if text == "all" else [word.strip() for word in text.split(",")]
+    for site in sites:
+        matrix.index(site)
+    return sites
 
 
 def _weights(matrix: Matrix, clients: str) -> dict[str, float]:
@@ -88,6 +115,21 @@ def _table(choices: Sequence[Choice]) -> str:
         *(Column(f"clients\nat {site}") for site in sites),
     ]
     return render(columns, rows)
+
+
+def _leased_table(choices: Sequence[Choice], found: Sequence[Leased]) -> str:
+    sites = list(found[0].reads_us) if len(found[0].reads_us) <= COLUMNS_MAX else []
+    rows = [
+        [
+            describe(choice),
+            " ".join(each.holders) or "none",
+            f"{ms(each.mean_read_us)} / {ms(each.mean_write_us)}",
+            *(f"{ms(each.reads_us[site])} / {ms(each.writes_us[site])}" for site in sites),
+        ]
+        for choice, each in zip(choices, found, strict=True)
+    ]
+    columns = [Column("with local reads", right=False), Column("holders", right=False), Column("mean")]
+    return render([*columns, *(Column(f"clients\nat {site}") for site in sites)], rows)
 
 
 def _legend(conflict_percent: float) -> str:

@@ -51,6 +51,12 @@ def test_a_short_soak_passes(soak, protocol):
     assert result["faults"]["absence"]["snapshots"] and result["counts"]["locks"] and result["counts"]["history"]
 
 
+@pytest.mark.slow
+def test_a_short_soak_with_local_reads_passes(soak):
+    result = soak("--local-reads", "--faults", "freeze,partition")
+    assert result["wrong"] == [] and result["options"]["local_reads"]
+
+
 def test_the_series_of_changes_passes(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     matrix = tmp_path / "matrix.csv"

@@ -49,6 +49,7 @@ def test_seeds_are_clean(first: int, capsys: pytest.CaptureFixture[str]) -> None
     [
         ("epaxos.cli.health.why_needed", lambda found, names: "", "health allowed a stop"),
         ("epaxos.backup.recover.belongs", lambda batch: False, "acknowledged writes are lost"),
+        ("epaxos.engine.leases.lease.Lease.is_valid", lambda self, now: True, "a read is stale"),
     ],
 )
 def test_a_planted_bug_is_found(name: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from epaxos.cli.options import json_option
@@ -34,15 +36,21 @@ from epaxos.terminal.console import EXIT_DONE, Console
     show_default=True,
     help="Protocols, with commas, or all. Those with a leader are alike, but for the flexible quorums of paxos.",
 )
+@click.option(
+    "--local-reads",
+    "holders",
+    metavar="all|SITE,…",
+    help="Also compute the reads and writes of keys that the replicas at these sites read locally.",
+)
 @json_option
-def plan(matrix: str, clients: str, sizes: str, conflict_percent: float, protocols: str, as_json: bool) -> int:
+def plan(matrix: str, clients: str, sizes: str, as_json: bool, **chosen: Any) -> int:
     """Compute the latency of each protocol, number of replicas and placement, and recommend one.
 
     Example: epaxos plan gryff5 --clients CA=3,JP --replicas 3,5
     """
     from epaxos.cli import plan as module
 
-    module.run(matrix, clients, sizes, protocols=protocols, conflict_percent=conflict_percent, console=Console(as_json))
+    module.run(matrix, clients, sizes, console=Console(as_json), **chosen)
     return EXIT_DONE
 
 

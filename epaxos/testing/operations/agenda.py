@@ -16,6 +16,7 @@ import trio
 
 from epaxos.net.loop import Loop, Turn
 from epaxos.runtime.clock import now_us
+from epaxos.testing.operations.hosts import PROCESS
 
 TICK_US: Final = 5_000
 """Later times are rounded up to a multiple of this, so that callbacks share a step of trio."""
@@ -59,8 +60,8 @@ class Agenda:
     async def drive(self, loop: Loop, turn: Turn) -> None:
         """Make the turns of a replica: see `loop.DRIVER`."""
         context, failures, failed = copy_context(), list[Exception](), trio.Event()
-        next_us = math.inf
-        """The time of the earliest step that is entered. At -inf the loop has ended."""
+        host, next_us = PROCESS.get().host, math.inf
+        """`next_us` is the time of the earliest step that is entered. At -inf the loop has ended."""
 
         def enter(due_us: int = 0) -> None:
             nonlocal next_us
@@ -71,6 +72,9 @@ class Agenda:
         def step() -> None:
             nonlocal next_us
             next_us = math.inf
+            if self.now_us < host.frozen_until_us:
+                enter(host.frozen_until_us)
+                return
             try:
                 deadline_s = loop.step(turn)
             except Exception as error:  # noqa: BLE001 (the task of the loop raises it)

@@ -26,6 +26,7 @@ class Ledger:
         self.acknowledged = dict(enumerate(items, 1))
         """The items by their positions in the list, from 1."""
         self.is_locked = False
+        self._longest_read = 0
         self._prefix = prefix
         self._sent = set(items)
         self._rejected: set[str] = set()
@@ -44,6 +45,17 @@ class Ledger:
             raise Violation(f"acknowledged writes are lost: {where} put a write at {position}, after {length} others")
         self.acknowledged[position] = item
         return True
+
+    async def read(self, client: Client, where: object) -> None:
+        """Read the length of the list. Raises Violation if it is below one that a client had seen before."""
+        due = max([self._longest_read, *self.acknowledged])
+        try:
+            length = await client.execute("LLEN", "list")
+        except EpaxosError:
+            return
+        if length < due:
+            raise Violation(f"a read is stale: {where} has {length} items, after a client saw {due}")
+        self._longest_read = max(self._longest_read, length)
 
     async def try_lock(self, client: Client, where: object) -> None:
         """Take the lock if it is free. Raises Violation if it was taken before."""

@@ -8,7 +8,6 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from itertools import takewhile
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
@@ -17,7 +16,7 @@ from trio.testing import MockClock
 
 from epaxos.errors import EpaxosError
 from epaxos.terminal.console import leaves
-from epaxos.testing.operations import backups, changes, divergence, health, mishaps
+from epaxos.testing.operations import backups, changes, divergence, health, leases, mishaps
 from epaxos.testing.operations.commands import Program
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import READ, Violation
@@ -28,7 +27,7 @@ from epaxos.testing.sim.workers import workers
 
 STEPS_A_SEED: Final = 5
 LAST_STEP_S: Final = 8
-"""No step begins after this virtual time, which bounds the cost of a seed."""
+"""No step begins after this virtual time, not counting that of `leases.py`. It bounds the cost of a seed."""
 STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[None]]]]] = {
     "add": (4, changes.add),
     "remove": (4, changes.remove),
@@ -125,7 +124,16 @@ async def _play(world: World, result: Result) -> None:
     await world.found(rng.choice([1, 2, 3, 3, 3, 3, 3, 4, 5]))
     if rng.random() < 0.5:
         await mishaps.checkpoint(world)
-    for kind in takewhile(lambda _: trio.current_time() < LAST_STEP_S, drawn):
+    apart, last_step_s = random.Random(f"leases {result.seed}"), float(LAST_STEP_S)
+    has_leases = apart.random() < leases.SHARE
+    for kind in drawn:
+        if (began_s := trio.current_time()) >= last_step_s:
+            break
+        if has_leases and not world.reads_locally:
+            await leases.turn_on(world, apart)
+        if has_leases and apart.random() < 0.4:
+            await leases.freeze_holder(world, apart)
+        last_step_s += trio.current_time() - began_s
         result.steps.append(kind)
         rng.seed(f"{result.seed} {result.steps}")
         world.tell(f"-- {kind}")

@@ -76,6 +76,8 @@ class World:
         self.protocol = rng.choice(list(PROTOCOLS))
         """The protocol in new files."""
         self.has_password = rng.random() < 0.4
+        self.reads_locally = False
+        """True once a cluster has leases. From then on clients read too."""
         self._has_listen = rng.random() < 0.3
         self._limits = f"request_timeout_ms = {TIMEOUT_S * 1_000}\ncheckpoint_bytes = 65536\n"
         self._limits += "retry_ms = 200\n"  # fewer heartbeats make a seed cheaper
@@ -216,6 +218,8 @@ class World:
         """Write at a host, in bursts and with pauses."""
         await trio.sleep(0.02)
         while True:
+            if self.reads_locally:
+                await cluster.ledger.read(client, host)
             await cluster.ledger.append(client, host)
             if self._noise.random() < 0.3:
                 await cluster.ledger.try_lock(client, host)
