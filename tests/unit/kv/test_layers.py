@@ -12,6 +12,7 @@ LAYERS = (
     "commands",
     "parse",
     "scripting",
+    "rebuild",
     "saved_stream",
     "saved",
     "growth",
