@@ -21,6 +21,7 @@ from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import pack_commands
 from epaxos.protocols.registry import PROTOCOLS
+from epaxos.sessions.stamps import Stamp, pack_open, stamped
 from epaxos.testing.byhand import FOREVER_US, ByHand, Waiter, get, set_
 from epaxos.testing.sim.loads.registry import LOADS
 from epaxos.testing.sim.seeds import run_seed
@@ -247,6 +248,28 @@ def test_a_pipeline_that_writes_and_reads_a_leased_key_takes_one_batch() -> None
     s.put(C, pack_commands(SECRET, 5 * [set_("k", "new"), get("k")]), waiter, count=10)
     s.wait(60)
     assert b"".join(waiter.replies) == 5 * b"+OK\r\n$3\r\nnew\r\n"
+
+
+@BOTH
+def test_a_connection_that_alternates_between_writes_and_reads_of_a_leased_key_keeps_up(protocol: str) -> None:
+    s, calls = Leased(protocol), []
+    for _ in range(30):  # each command is a submission of its own, as from callers that share the connection
+        calls += s.set(C, connection_id=CONNECTION), s.get(C, connection_id=CONNECTION)
+        s.wait(5)
+    assert max(s.done(each).took_ms for each in calls) < 200
+    assert [each.data.split()[-1] for each in calls[1::2]] == [each.form.command[0].payload for each in calls[::2]]
+
+
+@BOTH
+def test_a_fifo_session_that_alternates_between_leased_and_other_keys_keeps_up(protocol: str) -> None:
+    s, waiter = Leased(protocol), Waiter()
+    session = s.nodes[C].engine.new_session()
+    s.put(C, pack_open(SECRET, session, fifo=True))
+    s.wait(200)
+    writes = [stamped(set_("kx"[at % 2], "new"), Stamp(session, at, 0, fifo=True)) for at in range(1, 41)]
+    s.put(C, pack_commands(SECRET, writes), waiter, count=40)
+    s.wait(200)
+    assert waiter.replies == 40 * [b"+OK\r\n"]
 
 
 @BOTH

@@ -7,7 +7,8 @@
 - A command is *contended* if one of its keys has an unexecuted predecessor. It never shares a batch with other
   commands. Otherwise 1 % of commands on one blocked key would hold up nearly all others. It waits while the window of
   one of its keys is full (`batching/hot_keys.py`).
-- Writes that will wait for leaseholders share no batch with other commands, contended ones included (LW4).
+- Writes that will wait for leaseholders share no batch with other commands, contended ones included (LW4). Only
+  the later commands of their connection that conflict with them go along.
 - Reads that the protocol can answer without the log get batches of their own. If other commands of their connection
   wait too, they are logged with those: apart, they might take a second round trip.
 - The commands of a connection keep their order (`batching/connections.py`).
@@ -45,7 +46,8 @@ STAYS: Final = -1
 """In place of a kind of batch: the slice stays in the queue, and the next pass looks at it again."""
 PARKED: Final = -2
 """In place of a kind of batch: the slice is set aside until the window of its hot key is no longer full."""
-_LOGGED: Final = (0, CONTENDED, BARRIER, LEASED, LEASED | CONTENDED)
+_LEASED: Final = (LEASED, LEASED | CONTENDED)
+_LOGGED: Final = (0, CONTENDED, BARRIER, *_LEASED)
 _INVERSE: Final = bytes.maketrans(b"\0\1", b"\1\0")
 
 
@@ -79,6 +81,14 @@ class _Closing:
         """
         packed_parts = self.ahead[slice_.connection_id].get(CONTENDED)
         return packed_parts is not None and keys_read(slice_.packed) > 0 and overlaps(packed_parts, slice_.packed)
+
+    def leased_kind(self, slice_: CommandSlice) -> int:
+        """Return the kind of a batch of leased writes in which the slice's connection has a key of it, or 0.
+
+        The slice has to wait for that batch anyway. It joins it for the same reason as in `contends`.
+        """
+        ahead = self.ahead[slice_.connection_id]
+        return next((kind for kind in _LEASED if overlaps(ahead.get(kind, ()), slice_.packed)), 0)
 
 
 class Admission:
@@ -201,6 +211,8 @@ class Admission:
                 for part, kind in self._parts(slice_, reads):
                     if not kind and part.connection_id in closing.ahead and closing.contends(part):
                         kind = CONTENDED
+                    if self.leased is not None and kind in (0, CONTENDED) and part.connection_id in closing.ahead:
+                        kind |= closing.leased_kind(part)
                     closing.put(part, self._place(closing, part, kind | reads))
         return closing.placed
 
