@@ -51,7 +51,7 @@ Call = Callable[[int], object]
 
 
 class Row(NamedTuple):
-    """One measurement. A twin that was not built, or is switched off, has none."""
+    """One measurement. A version that was not built, or is switched off, has none."""
 
     what: str
     commands: int
@@ -74,21 +74,21 @@ class Workload:
         self.stranger = packing.pack_commands(SECRET, [(Entry(1, 0, b"stranger:%d" % i, b""),) for i in range(size)])
 
 
-def codec_calls(twin: Any, load: Workload) -> Iterator[tuple[str, Call]]:
+def codec_calls(version: Any, load: Workload) -> Iterator[tuple[str, Call]]:
     """Yield (name, call) for every function of the codec."""
     size = len(load.commands[0])
-    pieces = [[twin.cut_packed(packed, first, 1) for first in range(size)] for packed in load.runs[:4]]
+    pieces = [[version.cut_packed(packed, first, 1) for first in range(size)] for packed in load.runs[:4]]
     data = [batch.data for batch in load.batches]
     at = HEADER.size
-    yield "check_batch", lambda i: twin.check_batch(data[i])
-    yield "pack_commands", lambda i: twin.pack_commands(SECRET, load.commands[i])
-    yield "unpack_commands", lambda i: twin.unpack_commands(data[i], at)
-    yield "merge_packed of 1", lambda i: twin.merge_packed(pieces[i % len(pieces)])
-    yield "cut_packed of all", lambda i: twin.cut_packed(data[i], 0, size, at)
-    yield "count_commands", lambda i: twin.count_commands(data[i], at)
-    yield "read_mask", lambda i: twin.read_mask(data[i], at)
-    yield "count_touching", lambda i: twin.count_touching(data[i], 1, at)
-    yield "conflicting", lambda i: twin.conflicting(data[i], load.stranger, at)
+    yield "check_batch", lambda i: version.check_batch(data[i])
+    yield "pack_commands", lambda i: version.pack_commands(SECRET, load.commands[i])
+    yield "unpack_commands", lambda i: version.unpack_commands(data[i], at)
+    yield "merge_packed of 1", lambda i: version.merge_packed(pieces[i % len(pieces)])
+    yield "cut_packed of all", lambda i: version.cut_packed(data[i], 0, size, at)
+    yield "count_commands", lambda i: version.count_commands(data[i], at)
+    yield "read_mask", lambda i: version.read_mask(data[i], at)
+    yield "count_touching", lambda i: version.count_touching(data[i], 1, at)
+    yield "conflicting", lambda i: version.conflicting(data[i], load.stranger, at)
 
 
 def index_calls(index: Any, load: Workload, first_slot: int) -> Iterator[tuple[str, Call]]:
@@ -125,25 +125,25 @@ def best_ns(call: Call, load: Workload, size: int, rounds: int) -> float:
 
 
 def measure(live: int, rounds: int) -> list[Row]:
-    """Measure every function at every size, in every available twin."""
+    """Measure every function at every size, in every available version."""
     costs: dict[tuple[str, int], dict[str, float]] = {}
     loads = {size: Workload(size, live, max(4, 4096 // size)) for size in SIZES}
-    for twin, (codec, index_class) in VERSIONS.items():
+    for version, (codec, index_class) in VERSIONS.items():
         if index_class is None or codec.check_batch is None:
             continue
         index, slot = filled(index_class, live), 2
         for size, load in loads.items():
             for calls in (codec_calls(codec, load), index_calls(index, load, slot)):
                 for what, call in calls:
-                    costs.setdefault((what, size), {})[twin] = best_ns(call, load, size, rounds)
+                    costs.setdefault((what, size), {})[version] = best_ns(call, load, size, rounds)
             slot += 4 * rounds * load.count
     return [Row(what, size, cost.get("pure"), cost.get("compiled")) for (what, size), cost in costs.items()]
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Return a table with a row for each function and a column for each twin and size."""
+    """Return a table with a row for each function and a column for each version and size."""
     titles = [Column("ns a command", right=False)]
-    titles += [Column(f"{twin}\n{size}") for size in SIZES for twin in VERSIONS]
+    titles += [Column(f"{version}\n{size}") for size in SIZES for version in VERSIONS]
     found = {(row.what, row.commands): row for row in rows}
     cells = [
         (what, *(_cell(cost) for size in SIZES for cost in found[what, size][2:]))

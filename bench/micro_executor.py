@@ -98,8 +98,8 @@ def look(executor: Any, decisions: Sequence[Decision]) -> None:
         executor.contended(batch.packed)
 
 
-def measure(twin: str, executor: Callable[[int], Any], rounds: int) -> Iterator[Row]:
-    """Yield all rows of a twin."""
+def measure(version: str, executor: Callable[[int], Any], rounds: int) -> Iterator[Row]:
+    """Yield all rows of a version."""
     rng = random.Random(1)
 
     def best_us(load: Load, decisions: Sequence[Decision], known: int = 0) -> float:
@@ -125,10 +125,10 @@ def measure(twin: str, executor: Callable[[int], Any], rounds: int) -> Iterator[
             decisions = in_turn([packed([rng.getrandbits(64) for _ in range(size)]) for _ in range(count)])
             us = best_us(load, decisions, known)
             alone_us = alone_us or us
-            yield Row(twin, name, size, us, None if size == 1 else (us - alone_us) * 1000 / (size - 1))
+            yield Row(version, name, size, us, None if size == 1 else (us - alone_us) * 1000 / (size - 1))
     hot = [packed([7])] * 5000
-    yield Row(twin, "hot key, backward", 1, best_us(decide, in_turn(hot)[::-1]), None)
-    yield Row(twin, "hot key, one group", 1, best_us(decide, in_a_ring(hot)), None)
+    yield Row(version, "hot key, backward", 1, best_us(decide, in_turn(hot)[::-1]), None)
+    yield Row(version, "hot key, one group", 1, best_us(decide, in_a_ring(hot)), None)
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -159,7 +159,9 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=5, help="number of rounds, of which the best counts")
     options.add_argument("--json", action="store_true", help="one JSON array instead of a table")
     chosen = options.parse_args()
-    rows = [row for twin, executor in VERSIONS.items() if executor for row in measure(twin, executor, chosen.rounds)]
+    rows = [
+        row for version, executor in VERSIONS.items() if executor for row in measure(version, executor, chosen.rounds)
+    ]
     print(json.dumps([row._asdict() for row in rows]) if chosen.json else table(rows))
 
 

@@ -66,8 +66,8 @@ def _timed(call: Callable[[], object]) -> int:
 
 
 def measure(rounds: int) -> Iterator[Row]:
-    """Measure every command in every available twin. Each twin has one machine, which keeps the keys."""
-    for twin, (parser, machine) in VERSIONS.items():
+    """Measure every command in every available version. Each version has one machine, which keeps the keys."""
+    for version, (parser, machine) in VERSIONS.items():
         if parser is None or machine is None:
             continue
         kv = machine()
@@ -75,7 +75,9 @@ def measure(rounds: int) -> Iterator[Row]:
             (run,) = parser(SECRET).feed(buffer, LIMITS)
             assert isinstance(run, Packed) and run.commands == COMMANDS
             yield Row(
-                twin, command, *_costs(parser(SECRET), kv, buffer, Batch.of(BatchNumber(0, 1, 1), run.packed), rounds)
+                version,
+                command,
+                *_costs(parser(SECRET), kv, buffer, Batch.of(BatchNumber(0, 1, 1), run.packed), rounds),
             )
 
 

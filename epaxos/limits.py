@@ -20,7 +20,7 @@ class InternalLimits(NamedTuple):
     """The most results for sessions that one record keeps. After a restart, copies of the other commands are answered
     `Unknown`."""
     outdated_marks: int = 256
-    """The most apply marks that one scan finds to be deleted."""
+    """The most applied records that one scan finds to be deleted."""
     cleaner_bytes: int = 8 << 20
     """The most that one step of the cleaner reads to find the records of closed epochs."""
 

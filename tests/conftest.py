@@ -23,15 +23,15 @@ settings.load_profile("suite")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """A test that names its twin is the same in either build: the pure one need not run it once more."""
+    """A test that names its version is the same in either build: the pure one need not run it once more."""
     if os.environ.get("EPAXOS_PURE"):
-        same = [item for item in items if isinstance(item, pytest.Function) and names_its_twin(item)]
+        same = [item for item in items if isinstance(item, pytest.Function) and names_its_version(item)]
         config.hook.pytest_deselected(items=same)
         items[:] = [item for item in items if item not in set(same)]
 
 
-def names_its_twin(item: pytest.Function) -> bool:
-    """Is a compiled module, or its pure twin, among what it is parametrised with?"""
+def names_its_version(item: pytest.Function) -> bool:
+    """Is a compiled module, or its pure version, among what it is parametrised with?"""
     return hasattr(item, "callspec") and not {"pure", "compiled"}.isdisjoint(item.callspec.id.split("-"))
 
 

@@ -96,61 +96,61 @@ class _Run:
     def __init__(self, options: CatchupOptions, progress: Callable[[str], None]) -> None:
         self.options = options
         self.progress = progress
-        self.lab = lab = VirtualBench(load_matrix(options.matrix), detect_us=DETECT_US, seed=options.seed)
-        self.away = lab.n - 1
+        self.bench = bench = VirtualBench(load_matrix(options.matrix), detect_us=DETECT_US, seed=options.seed)
+        self.away = bench.n - 1
         self.down_us = LINKS_UP_US + BEFORE_US
         self.back_us = self.down_us
         self.sent: Counter[tuple[int, Lane]] = Counter()
         """(second, lane) -> missed decisions that were sent to the replica."""
-        self.missed = [0] * lab.n
+        self.missed = [0] * bench.n
         """For each lane, the highest slot that the replica missed."""
-        lab.watch.sent.append(self._sent)
+        bench.watch.sent.append(self._sent)
 
     def _sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if self.away in peers and isinstance(message, Commit) and message.id.slot <= self.missed[message.id.lane]:
-            self.sent[self.lab.now_us // SECOND_US, message.id.lane] += 1
+            self.sent[self.bench.now_us // SECOND_US, message.id.lane] += 1
 
     def outcome(self) -> CatchupResult:
         """Load the cluster, crash a replica, load on, restart it, and wait until it has caught up."""
-        lab, options = self.lab, self.options
-        away_us = int(2 * options.away / options.rate_per_s / (lab.n - 1) * SECOND_US)
-        for site in range(lab.n):
+        bench, options = self.bench, self.options
+        away_us = int(2 * options.away / options.rate_per_s / (bench.n - 1) * SECOND_US)
+        for site in range(bench.n):
             end_us = self.down_us if site == self.away else self.down_us + away_us + GIVE_UP_US
-            lab.open_loop(
+            bench.open_loop(
                 site, rate_per_s=options.rate_per_s, from_us=LINKS_UP_US, until_us=end_us, key=_own_keys(site)
             )
-        lab.run_until(self.down_us)
+        bench.run_until(self.down_us)
         had = self._executed(self.away)
-        lab.cut_power(self.away)
+        bench.cut_power(self.away)
         while sum(self._executed(0)) - sum(had) < options.away:
-            lab.run_until(lab.now_us + SHOWN_EVERY_US)
+            bench.run_until(bench.now_us + SHOWN_EVERY_US)
             self.progress(f"down: {sum(self._executed(0)) - sum(had)} of {options.away} missed")
-        self.back_us = lab.now_us
+        self.back_us = bench.now_us
         return self._come_back(had)
 
     def _executed(self, site: ReplicaId) -> Vector:
-        return self.lab.nodes[site].engine.executor.executed().watermark
+        return self.bench.nodes[site].engine.executor.executed().watermark
 
     def _come_back(self, had: Vector) -> CatchupResult:
-        lab = self.lab
+        bench = self.bench
         witness = self._executed(0)
         self.missed = list(witness)
-        lab.restart(lab.nodes[self.away])
-        engine = lab.nodes[self.away].engine
+        bench.restart(bench.nodes[self.away])
+        engine = bench.nodes[self.away].engine
         shown: list[dict[str, int]] = []
         took_us = None
-        while took_us is None and lab.now_us < self.back_us + GIVE_UP_US:
-            lab.run_until(lab.now_us + LOOK_US)
+        while took_us is None and bench.now_us < self.back_us + GIVE_UP_US:
+            bench.run_until(bench.now_us + LOOK_US)
             done = self._executed(self.away)
-            if (lab.now_us - self.back_us) % SHOWN_EVERY_US == 0:
+            if (bench.now_us - self.back_us) % SHOWN_EVERY_US == 0:
                 status: Any = engine.protocol.status()["catching_up"]
                 shown.append(dict(status))
                 self.progress(f"catching up: {status['missing']} missing, {status['per_s']}/s")
             if all(have >= goal for have, goal in zip(done, witness, strict=True)):
-                took_us = lab.now_us - self.back_us
+                took_us = bench.now_us - self.back_us
         return CatchupResult(
             options=self.options,
-            site=lab.matrix.sites[self.away],
+            site=bench.matrix.sites[self.away],
             missed=sum(witness) - sum(had),
             took_us=took_us,
             per_lane_s=max(self.sent.values(), default=0),
@@ -162,14 +162,14 @@ class _Run:
         periods = {
             "before": (LINKS_UP_US, self.down_us - SECOND_US),
             "away": (self.down_us, self.back_us),
-            "catching up": (self.back_us, self.lab.now_us),
+            "catching up": (self.back_us, self.bench.now_us),
         }
-        names = [name for site, name in enumerate(self.lab.matrix.sites) if site != self.away]
+        names = [name for site, name in enumerate(self.bench.matrix.sites) if site != self.away]
         found: dict[str, dict[str, list[int]]] = {period: {name: [] for name in names} for period in periods}
-        for each in self.lab.asked:
+        for each in self.bench.asked:
             for period, (first_us, last_us) in periods.items():
                 if each.site != self.away and first_us <= each.asked_us < last_us and each.took_us is not None:
-                    found[period][self.lab.matrix.sites[each.site]].append(each.took_us)
+                    found[period][self.bench.matrix.sites[each.site]].append(each.took_us)
         for by_site in found.values():
             for took_us in by_site.values():
                 took_us.sort()

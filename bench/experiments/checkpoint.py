@@ -75,11 +75,11 @@ def _key(site: int, number: int) -> bytes:
 
 def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[str], None]) -> Tail:
     limits = DEFAULT_LIMITS._replace(checkpoint_bytes=checkpoint_bytes)
-    lab = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed)
-    lab.run_load(rate_per_s=options.rate_per_s, seconds=options.seconds, key=_key, progress=progress)
-    lab.run_until(lab.now_us + DRAIN_US)
-    took_us = sorted(each.took_us for each in lab.asked if each.took_us is not None)
-    own = lab.nodes[0].engine.checkpoints.own
+    bench = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed)
+    bench.run_load(rate_per_s=options.rate_per_s, seconds=options.seconds, key=_key, progress=progress)
+    bench.run_until(bench.now_us + DRAIN_US)
+    took_us = sorted(each.took_us for each in bench.asked if each.took_us is not None)
+    own = bench.nodes[0].engine.checkpoints.own
     return Tail(
         checkpoints=0 if own is None else own.number,
         commands=len(took_us),

@@ -104,7 +104,7 @@ class ComebackResult:
     periods: dict[str, Period]
 
 
-async def run_comeback(options: ComebackOptions, progress: Progress = lambda words: None) -> ComebackResult:
+async def run_comeback(options: ComebackOptions, progress: Progress = lambda text: None) -> ComebackResult:
     """Stop one of three replicas, let it miss commands, and start it again.
 
     Raises ClusterError if a replica ends, or if the one that comes back does not catch up.

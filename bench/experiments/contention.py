@@ -42,27 +42,27 @@ SYSTEMS: Final = {
 }
 
 
-def _skew(lab: VirtualBench, victim: int) -> None:
-    for node in lab.nodes:
+def _skew(bench: VirtualBench, victim: int) -> None:
+    for node in bench.nodes:
         node.jump((node.me - victim) * 400_000)
 
 
-def _cut_off(lab: VirtualBench, victim: int) -> None:
-    lab.lose_sent(lab.nodes[victim])  # so its last messages have reached only the nearer peers
-    lab.cut_power(victim)
+def _cut_off(bench: VirtualBench, victim: int) -> None:
+    bench.lose_sent(bench.nodes[victim])  # so its last messages have reached only the nearer peers
+    bench.cut_power(victim)
 
 
-def _slow_disk(lab: VirtualBench, victim: int) -> None:
-    lab.nodes[victim].lag_us = SECOND_US
+def _slow_disk(bench: VirtualBench, victim: int) -> None:
+    bench.nodes[victim].lag_us = SECOND_US
 
 
-def _slow_disks(lab: VirtualBench, victim: int) -> None:
-    for node in lab.nodes:
+def _slow_disks(bench: VirtualBench, victim: int) -> None:
+    for node in bench.nodes:
         node.lag_us = 80_000
 
 
-def _stalls(lab: VirtualBench, victim: int) -> None:
-    lab.stuck = 0.002
+def _stalls(bench: VirtualBench, victim: int) -> None:
+    bench.stuck = 0.002
 
 
 class Load(NamedTuple):
@@ -98,15 +98,17 @@ LOADS: Final = {
     "freeze": Load(
         "50 %, a member freezes for 1.5 s",
         0.5,
-        fault=lambda lab, at: lab.nodes[at].pause(lab.now_us + 1_500_000),
+        fault=lambda bench, at: bench.nodes[at].pause(bench.now_us + 1_500_000),
         loses_site=True,
     ),
     "slow-disk": Load("50 %, a member's syncs take 1 s", 0.5, fault=_slow_disk, loses_site=True),
     "slow-disks": Load("50 %, all syncs take 80 ms", 0.5, fault=_slow_disks, fault_us=BEGIN_US),
     "stalls": Load("50 %, 1 in 500 syncs stalls", 0.5, fault=_stalls, fault_us=BEGIN_US + WARMUP_US),
     "skew": Load("100 %, clocks 0.4 s apart", fault=_skew, fault_us=0),
-    "jump": Load("100 %, a clock jumps 1 h ahead", fault=lambda lab, at: lab.nodes[at].jump(3_600 * SECOND_US)),
-    "jump-back": Load("100 %, a clock jumps 1 h back", fault=lambda lab, at: lab.nodes[at].jump(-3_600 * SECOND_US)),
+    "jump": Load("100 %, a clock jumps 1 h ahead", fault=lambda bench, at: bench.nodes[at].jump(3_600 * SECOND_US)),
+    "jump-back": Load(
+        "100 %, a clock jumps 1 h back", fault=lambda bench, at: bench.nodes[at].jump(-3_600 * SECOND_US)
+    ),
 }
 
 
@@ -175,31 +177,31 @@ def _run(matrix: Matrix, load: Load, system: str, options: ContentionOptions, se
     leaders = [matrix.index(placed.site) for placed in bounds.leaders(matrix)]
     core, _ = contended(matrix.rtt_us)
     victim = next(site for site in leaders if site in core or not core)
-    lab = VirtualBench(matrix, protocol=spec.name, limits=limits, leader=leaders[0], seed=seed, detect_us=DETECT_US)
-    lab.tell_clocks()
+    bench = VirtualBench(matrix, protocol=spec.name, limits=limits, leader=leaders[0], seed=seed, detect_us=DETECT_US)
+    bench.tell_clocks()
     if load.fault is not None:
-        lab.at(load.fault_us, load.fault, lab, victim)
+        bench.at(load.fault_us, load.fault, bench, victim)
     first_us = BEGIN_US + WARMUP_US
     end_us = first_us + int(options.seconds * SECOND_US)
-    _submit(lab, load, options.rate_per_s * load.factor, end_us + SECOND_US // 4)
+    _submit(bench, load, options.rate_per_s * load.factor, end_us + SECOND_US // 4)
     metrics: Metrics = {}
     for at_us in range(BEGIN_US, end_us, STEP_US):
-        lab.run_until(at_us)
-        if not metrics and all(node.engine.protocol.status().get("core") for node in lab.nodes):
+        bench.run_until(at_us)
+        if not metrics and all(node.engine.protocol.status().get("core") for node in bench.nodes):
             metrics["core_us"] = at_us - BEGIN_US
-    lab.run_until(end_us + DRAIN_US)
-    asked = [a for a in lab.asked if first_us <= a.asked_us < end_us and not (load.loses_site and a.site == victim)]
+    bench.run_until(end_us + DRAIN_US)
+    asked = [a for a in bench.asked if first_us <= a.asked_us < end_us and not (load.loses_site and a.site == victim)]
     return metrics | _latencies(asked), sum(each.took_us is None for each in asked)
 
 
-def _submit(lab: VirtualBench, load: Load, rate_per_s: float, until_us: int) -> None:
+def _submit(bench: VirtualBench, load: Load, rate_per_s: float, until_us: int) -> None:
     if load.in_turn:
         for number, at_us in enumerate(range(BEGIN_US, until_us, TURN_US)):
-            lab.at(at_us, lab.ask, number % lab.n, HOT_KEY, b"%d" % number)
+            bench.at(at_us, bench.ask, number % bench.n, HOT_KEY, b"%d" % number)
         return
-    for site in range(1 if load.is_local else lab.n):
-        key, reads = partial(_key, load, site, lab.forks[f"keys.{site}"]), 0.5 * load.is_zipf
-        lab.open_loop(site, rate_per_s=rate_per_s, from_us=BEGIN_US, until_us=until_us, key=key, read_share=reads)
+    for site in range(1 if load.is_local else bench.n):
+        key, reads = partial(_key, load, site, bench.forks[f"keys.{site}"]), 0.5 * load.is_zipf
+        bench.open_loop(site, rate_per_s=rate_per_s, from_us=BEGIN_US, until_us=until_us, key=key, read_share=reads)
 
 
 def _key(load: Load, site: int, rng: Random, number: int) -> bytes:

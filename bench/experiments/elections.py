@@ -95,7 +95,7 @@ class _Run:
 
     def __init__(self, options: ElectionOptions, matrix: Matrix, number: int) -> None:
         self.options = options
-        self.lab = VirtualBench(
+        self.bench = VirtualBench(
             matrix,
             protocol=options.protocol,
             detect_us=NOT_DETECTED_US if options.detect_ms is None else options.detect_ms * 1_000,
@@ -109,32 +109,32 @@ class _Run:
         if not isinstance(view, LeaderView):
             raise ConfigError(f"{options.protocol} has no leader that could die")
         self._view = view
-        self.lab.watch.sent.append(self._sent)
-        self.lab.watch.decided.append(self._decided)
+        self.bench.watch.sent.append(self._sent)
+        self.bench.watch.decided.append(self._decided)
 
     def _sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if self._dead not in (None, incarnation.replica) and isinstance(self._view.note(message), Leads):
-            self._elected.setdefault(incarnation.replica, self.lab.now_us)
+            self._elected.setdefault(incarnation.replica, self.bench.now_us)
 
     def _decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
         if self._commits is None and incarnation.replica in self._elected:
-            self._commits = incarnation.replica, self.lab.now_us
+            self._commits = incarnation.replica, self.bench.now_us
 
     def outcome(self) -> Election:
         """Run from the first election to the next one."""
-        lab, options = self.lab, self.options
+        bench, options = self.bench, self.options
         dead = self._leader()
-        crash_us = lab.now_us + lab.forks["crash"].randrange(SECOND_US)
-        for site in range(lab.n):
+        crash_us = bench.now_us + bench.forks["crash"].randrange(SECOND_US)
+        for site in range(bench.n):
             key = _keys(site)
-            lab.open_loop(site, rate_per_s=options.rate_per_s, from_us=lab.now_us, until_us=crash_us, key=key)
-        lab.run_until(crash_us)
+            bench.open_loop(site, rate_per_s=options.rate_per_s, from_us=bench.now_us, until_us=crash_us, key=key)
+        bench.run_until(crash_us)
         self._dead = dead
-        lab.cut_power(dead)
-        while self._commits is None and lab.now_us < crash_us + NEXT_WITHIN_US:
+        bench.cut_power(dead)
+        while self._commits is None and bench.now_us < crash_us + NEXT_WITHIN_US:
             self._load_idle_leaders()
-            lab.run_until(lab.now_us + STEP_US)
-        sites = lab.matrix.sites
+            bench.run_until(bench.now_us + STEP_US)
+        sites = bench.matrix.sites
         if self._commits is None:
             return Election(dead=sites[dead], next=None, elected_us=None, commits_us=None)
         next_, commits_us = self._commits
@@ -147,26 +147,28 @@ class _Run:
 
     def _load_idle_leaders(self) -> None:
         """Give a new leader something to commit. Not every protocol begins a term with an entry."""
-        lab = self.lab
+        bench = self.bench
         for site in self._elected:
-            status = lab.nodes[site].engine.protocol.status()
+            status = bench.nodes[site].engine.protocol.status()
             if status["known"] == status["commit"] and not status["open"]:
-                lab.open_loop(site, rate_per_s=500, from_us=lab.now_us, until_us=lab.now_us + STEP_US, key=_keys(site))
+                bench.open_loop(
+                    site, rate_per_s=500, from_us=bench.now_us, until_us=bench.now_us + STEP_US, key=_keys(site)
+                )
 
     def _leader(self) -> ReplicaId:
         """Return the leader, as soon as all replicas agree on it and on its term, and the options allow it."""
-        lab, wanted = self.lab, self.options.leader
-        lab.run_until(LINKS_UP_US)
-        while lab.now_us < FIRST_WITHIN_US:
-            statuses = [node.engine.protocol.status() for node in lab.nodes]
+        bench, wanted = self.bench, self.options.leader
+        bench.run_until(LINKS_UP_US)
+        while bench.now_us < FIRST_WITHIN_US:
+            statuses = [node.engine.protocol.status() for node in bench.nodes]
             agreed = {
                 (status["term"], status["leader"], bool(status["commit"]) or not status["known"]) for status in statuses
             }
             if len(agreed) == 1:
                 _, leader, committed = agreed.pop()
-                if isinstance(leader, int) and committed and wanted in (None, lab.matrix.sites[leader]):
+                if isinstance(leader, int) and committed and wanted in (None, bench.matrix.sites[leader]):
                     return leader
-            lab.run_until(lab.now_us + STEP_US)
+            bench.run_until(bench.now_us + STEP_US)
         raise ConfigError(f"no leader was elected within {FIRST_WITHIN_US // SECOND_US} s")
 
 

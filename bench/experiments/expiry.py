@@ -74,7 +74,7 @@ class ExpiryResult:
     """The memory of the largest replica: before there were keys, with all of them, and without them again."""
 
 
-async def run_expiry(options: ExpiryOptions, progress: Progress = lambda words: None) -> ExpiryResult:
+async def run_expiry(options: ExpiryOptions, progress: Progress = lambda text: None) -> ExpiryResult:
     """Load three replicas twice: before any key has a TTL, and while they expire.
 
     Raises ClusterError if a replica ends, or if keys stay.

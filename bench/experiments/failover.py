@@ -110,7 +110,7 @@ class FailoverResult:
         return asdict(self) | {"kept_answering": self.kept_answering}
 
 
-def run_failover(options: FailoverOptions, progress: Progress = lambda words: None) -> FailoverResult:
+def run_failover(options: FailoverOptions, progress: Progress = lambda text: None) -> FailoverResult:
     """Run both protocols, one after the other, on the same links.
 
     Raises LabError, ClusterError, CellError, and ConfigError for sites that are not in the matrix.
@@ -200,8 +200,8 @@ class _Runs:
             return trio.run(what, spec)
 
 
-def _prefixed(progress: Progress, head: str, words: str) -> None:
-    progress(f"{head}: {words}")
+def _prefixed(progress: Progress, head: str, text: str) -> None:
+    progress(f"{head}: {text}")
 
 
 def _timeline(

@@ -68,7 +68,7 @@ class GrowthResult:
     """From the start of a process on its data until it is linked and serves."""
 
 
-async def run_growth(options: GrowthOptions, progress: Progress = lambda words: None) -> GrowthResult:
+async def run_growth(options: GrowthOptions, progress: Progress = lambda text: None) -> GrowthResult:
     """Write to three replicas, and restart one. Raises ClusterError if a replica ends."""
     result = GrowthResult(options=options)
     load = ClosedLoad(clients=CLIENTS, window=WINDOW, seconds=SLICE_S, warmup_s=0.0)

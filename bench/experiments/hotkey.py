@@ -114,23 +114,23 @@ def _run(options: HotkeyOptions, window: int, seconds: float, progress: Callable
     # No command has a deadline, so that one that starves is seen.
     timeout_us = int(seconds * SECOND_US) + 2 * DRAIN_US
     limits = DEFAULT_LIMITS._replace(hold_ms=0, entangled_window=window, window=max(window, DEFAULT_LIMITS.window))
-    lab = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed, timeout_us=timeout_us)
-    lab.run_load(
+    bench = VirtualBench(load_matrix(options.matrix), limits=limits, seed=options.seed, timeout_us=timeout_us)
+    bench.run_load(
         rate_per_s=options.rate_per_s,
         seconds=seconds,
         key=lambda site, number: HOT_KEY,
         progress=lambda text: progress(f"window {window}: {text}"),
     )
-    while_loaded = lab.answered
-    lab.run_until(lab.now_us + DRAIN_US)
+    while_loaded = bench.answered
+    bench.run_until(bench.now_us + DRAIN_US)
     return Load(
         window=window,
         seconds=seconds,
-        asked=len(lab.asked),
+        asked=len(bench.asked),
         while_loaded=while_loaded,
-        answered=lab.answered,
-        largest_group=max((ran.group for site in lab.ran for ran in site.values()), default=0),
-        took_us={name: _took(lab.asked, site) for site, name in enumerate(lab.matrix.sites)},
+        answered=bench.answered,
+        largest_group=max((ran.group for site in bench.ran for ran in site.values()), default=0),
+        took_us={name: _took(bench.asked, site) for site, name in enumerate(bench.matrix.sites)},
     )
 
 

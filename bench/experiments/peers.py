@@ -178,7 +178,7 @@ class PeersResult:
         return {"options": options, "missing": self.missing, "rows": rows}
 
 
-async def run_peers(options: PeersOptions, progress: Callable[[str], None] = lambda words: None) -> PeersResult:
+async def run_peers(options: PeersOptions, progress: Callable[[str], None] = lambda text: None) -> PeersResult:
     """Run all systems in turn, `runs` times. Raises ClusterError if one does not start, or ends."""
     result = PeersResult(options=options)
     present = []

@@ -107,44 +107,44 @@ class _Run:
         self.options = options
         matrix = load_matrix(options.matrix)
         core = options_of(bitmap(contended(matrix.rtt_us)[0]))  # from the start, so that the run has one epoch
-        self.lab = VirtualBench(matrix, options=core, detect_us=options.detect_ms * 1_000, seed=options.seed + number)
-        self.victim = number % self.lab.n
+        self.bench = VirtualBench(matrix, options=core, detect_us=options.detect_ms * 1_000, seed=options.seed + number)
+        self.victim = number % self.bench.n
         self.begun: dict[InstanceId, None] = {}
         """The instances of the victim for which it has sent messages."""
         self.decided: dict[InstanceId, tuple[int, Payload]] = {}
-        self.lab.watch.sent.append(self._sent)
-        self.lab.watch.decided.append(self._decided)
+        self.bench.watch.sent.append(self._sent)
+        self.bench.watch.decided.append(self._decided)
 
     def _sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, PreAccept) and incarnation.replica == self.victim == message.id.lane:
             self.begun[message.id] = None
 
     def _decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
-        self.decided.setdefault(id_, (self.lab.now_us, payload))
+        self.decided.setdefault(id_, (self.bench.now_us, payload))
 
     def outcome(self) -> tuple[list[Orphan], int]:
         """Return the orphans, and the number of commands of live sites that were never answered."""
-        lab, options = self.lab, self.options
-        crash_us = LINKS_UP_US + LOADED_US + lab.forks["crash"].randrange(SECOND_US)
-        for site in range(lab.n):
-            key = _keys(options, site, lab.forks[f"keys.{site}"])
+        bench, options = self.bench, self.options
+        crash_us = LINKS_UP_US + LOADED_US + bench.forks["crash"].randrange(SECOND_US)
+        for site in range(bench.n):
+            key = _keys(options, site, bench.forks[f"keys.{site}"])
             until_us = crash_us + LOADED_US
-            lab.open_loop(site, rate_per_s=options.rate_per_s, from_us=LINKS_UP_US, until_us=until_us, key=key)
-        lab.run_until(crash_us)
-        lab.cut_power(self.victim)
+            bench.open_loop(site, rate_per_s=options.rate_per_s, from_us=LINKS_UP_US, until_us=until_us, key=key)
+        bench.run_until(crash_us)
+        bench.cut_power(self.victim)
         left = [id_ for id_ in self.begun if id_ not in self.decided]
         noticed_us = crash_us + options.detect_ms * 1_000
-        lab.run_until(noticed_us + WAIT_US)
-        live = [each for each in lab.asked if each.site != self.victim]
+        bench.run_until(noticed_us + WAIT_US)
+        live = [each for each in bench.asked if each.site != self.victim]
         return [self._orphan(id_, noticed_us) for id_ in left], sum(each.answered_us is None for each in live)
 
     def _orphan(self, id_: InstanceId, noticed_us: int) -> Orphan:
-        lab = self.lab
-        ran = [lab.ran[site].get(id_) for site in range(lab.n) if site != self.victim]
+        bench = self.bench
+        ran = [bench.ran[site].get(id_) for site in range(bench.n) if site != self.victim]
         times_us = [each.at_us for each in ran if each is not None]
         decided_us, payload = self.decided.get(id_, (None, None))
         return Orphan(
-            victim=lab.matrix.sites[self.victim],
+            victim=bench.matrix.sites[self.victim],
             decided_us=None if decided_us is None else decided_us - noticed_us,
             finished_us=max(times_us) - noticed_us if len(times_us) == len(ran) else None,
             nop=payload is NOP,

@@ -91,9 +91,9 @@ async def _one(cluster: LocalCluster, name: str, load: Load, result: RedisResult
         result.rates.setdefault((load.title, test), []).append(float(rate))
 
 
-async def _redis_benchmark(port: int, load: Load, *words: str) -> str:
+async def _redis_benchmark(port: int, load: Load, *args: str) -> str:
     command = ["redis-benchmark", "-h", "127.0.0.1", "-p", str(port), "--csv", "-n", str(load.requests)]
-    command += ["-P", str(load.pipeline), "-c", str(load.connections), *words]
+    command += ["-P", str(load.pipeline), "-c", str(load.connections), *args]
     done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
     text = done.stdout.decode()
     if done.returncode or "Error" in text:

@@ -75,7 +75,7 @@ class ThroughputResult:
     curves: list[Curve] = field(default_factory=list)
 
 
-async def run_throughput(options: ThroughputOptions, progress: Progress = lambda words: None) -> ThroughputResult:
+async def run_throughput(options: ThroughputOptions, progress: Progress = lambda text: None) -> ThroughputResult:
     """Run all steps, each in a cluster of its own. Raises ClusterError if a replica ends."""
     result = ThroughputResult(options=options)
     for protocol in options.protocols:

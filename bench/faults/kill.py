@@ -285,10 +285,10 @@ async def _share(result: KillResult, site: str, shared: Load, connection: RespCo
     return outcome is Outcome.DONE
 
 
-async def _execute(connection: RespConnection, *words: bytes) -> Any:
+async def _execute(connection: RespConnection, *args: bytes) -> Any:
     """As `history.Execute`."""
     try:
-        return await connection.call(*words)
+        return await connection.call(*args)
     except ErrorReply as error:
         raise failure(hiredis.ReplyError(str(error))) from error
 

@@ -170,23 +170,23 @@ async def _life(guest: Machine, outcome: Outcome, loaded_s: float | None) -> Non
         scope.deadline = trio.current_time() + READY_WITHIN_S
         async with aclosing(guest.run(outcome.cuts)) as lines:
             loaded = False
-            async for what, *words in lines:
+            async for what, *args in lines:
                 if what == "value":
-                    values.setdefault(words[1], {})[words[0]] = int(words[2])
+                    values.setdefault(args[1], {})[args[0]] = int(args[2])
                 elif what in ("recover", "majority"):
-                    outcome.judge_part(what, words[0], words[1], int(words[2]))
+                    outcome.judge_part(what, args[0], args[1], int(args[2]))
                 elif what == "loading":
                     outcome.judge(values)
                     if loaded_s is None:
                         guest.cut()
                 elif what == "ack":
-                    outcome.ack(words[0], int(words[1]))
+                    outcome.ack(args[0], int(args[1]))
                     if not loaded and loaded_s is not None:
                         loaded = True
                         scope.deadline = trio.current_time() + READY_WITHIN_S
                         guest.cut_after(loaded_s)
                 else:
-                    raise PowercutError(f"the machine says: {what} {' '.join(words)}\n{guest.tail()}")
+                    raise PowercutError(f"the machine says: {what} {' '.join(args)}\n{guest.tail()}")
             if not guest.is_cut:
                 raise PowercutError(f"the machine stopped by itself\n{guest.tail()}")
             return

@@ -54,9 +54,9 @@ def keys(sites: Sequence[str]) -> dict[str, list[str]]:
     return {site: [*(f"own:{site}:{client}" for client in range(OWN_EACH)), SHARED] for site in sites}
 
 
-def say(*words: object) -> None:
+def say(*args: object) -> None:
     """Write a report to the console at once."""
-    os.write(1, f"{WORD} {' '.join(map(str, words))}\n".encode())
+    os.write(1, f"{WORD} {' '.join(map(str, args))}\n".encode())
 
 
 def majority(sites: Sequence[str], cuts: int) -> list[str]:
@@ -153,11 +153,11 @@ async def _drive(children: dict[int, str], first: Sequence[str], starts: dict[st
                 nursery.start_soon(_client, site, key)
 
 
-async def _report(site: str, counters: Sequence[str], *words: str) -> None:
+async def _report(site: str, counters: Sequence[str], *args: str) -> None:
     """Read the counters at a replica, and report each after these words."""
     async with RespConnection(await _connect(site)) as connection:
         for key in counters:
-            say(*words, key, int(await connection.call("GET", key) or 0))
+            say(*args, key, int(await connection.call("GET", key) or 0))
 
 
 async def _watch(child: int, site: str) -> None:

@@ -181,12 +181,12 @@ class Programs:
         self._directory = directory
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, words: Sequence[str], *, piped: bool = False) -> subprocess.Popen[bytes]:
+    def start(self, args: Sequence[str], *, piped: bool = False) -> subprocess.Popen[bytes]:
         """Start a program, with its output in a file unless it is `piped`."""
         bound = ["setpriv", "--pdeathsig", "KILL", "--"] if shutil.which("setpriv") else []
         with (self._directory / f"{len(self.processes)}.log").open("wb") as log:
             process = subprocess.Popen(
-                [*bound, *words],
+                [*bound, *args],
                 stdin=subprocess.PIPE if piped else subprocess.DEVNULL,
                 stdout=subprocess.PIPE if piped else log,
                 stderr=log,
@@ -292,13 +292,13 @@ class Etcd(System):
         members = ",".join(f"r{number}=http://{HERE}:{port}" for number, port in enumerate(peers))
         async with programs(directory) as started:
             for number, (peer, client) in enumerate(zip(peers, clients, strict=True)):
-                words = ["etcd", "--name", f"r{number}", "--data-dir", str(directory / f"r{number}")]
+                args = ["etcd", "--name", f"r{number}", "--data-dir", str(directory / f"r{number}")]
                 for kind, url in (("peer", f"http://{HERE}:{peer}"), ("client", f"http://{HERE}:{client}")):
-                    words += [f"--listen-{kind}-urls", url]
-                words += ["--initial-advertise-peer-urls", f"http://{HERE}:{peer}"]
-                words += ["--advertise-client-urls", f"http://{HERE}:{client}"]
-                words += ["--initial-cluster", members, "--log-level", "error"]
-                started.start(words)
+                    args += [f"--listen-{kind}-urls", url]
+                args += ["--initial-advertise-peer-urls", f"http://{HERE}:{peer}"]
+                args += ["--advertise-client-urls", f"http://{HERE}:{client}"]
+                args += ["--initial-cluster", members, "--log-level", "error"]
+                started.start(args)
             await started.wait(lambda: all(b'"true"' in _http(port, "/health") for port in clients))
             yield _Servers(started, clients, EtcdSpeech, metrics=True)
 
@@ -338,8 +338,8 @@ class Redis(System):
         """As `System.started`."""
         (port,) = free_ports(1)
         async with programs(directory) as started:
-            words = ["redis-server", "--bind", HERE, "--port", str(port), "--dir", str(directory), "--save", ""]
-            started.start([*words, "--appendonly", "yes", "--appendfsync", "always"])
+            args = ["redis-server", "--bind", HERE, "--port", str(port), "--dir", str(directory), "--save", ""]
+            started.start([*args, "--appendonly", "yes", "--appendfsync", "always"])
             await started.wait(lambda: _ask(port, b"PING") == b"+PONG\r\n")
             yield _Servers(started, [port], RedisSpeech, metrics=False)
 
@@ -373,8 +373,8 @@ class Embedded(System):
         ports = ",".join(map(str, free_ports(replicas)))
         async with programs(directory) as started:
             for number in range(replicas):
-                words = [*self._python, str(Path(__file__).with_name("embedded.py")), self._library, str(number), ports]
-                started.start([*words, str(directory)], piped=True)
+                args = [*self._python, str(Path(__file__).with_name("embedded.py")), self._library, str(number), ports]
+                started.start([*args, str(directory)], piped=True)
             running = _Nodes(started)
             with trio.move_on_after(READY_WITHIN_S) as scope:
                 await running.ask([None] * replicas)

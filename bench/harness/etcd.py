@@ -82,11 +82,11 @@ async def members(lab: Lab, leader: str, directory: Path) -> AsyncIterator[Membe
     peers, clients = ({site: f"http://{lab.state.address(site)}:{port}" for site in lab.sites} for port in LAB_PORTS)
     async with programs(directory) as started:
         for site in lab.sites:
-            words = ["env", "NO_PROXY=*", NAME, "--name", site, "--data-dir", str(directory / site)]
-            words += ["--listen-peer-urls", peers[site], "--initial-advertise-peer-urls", peers[site]]
-            words += ["--listen-client-urls", clients[site], "--advertise-client-urls", clients[site]]
-            words += ["--initial-cluster", ",".join(map("=".join, peers.items()))]
-            started.start(lab.command_in(site, [*words, "--election-timeout", str(election_ms)]))
+            args = ["env", "NO_PROXY=*", NAME, "--name", site, "--data-dir", str(directory / site)]
+            args += ["--listen-peer-urls", peers[site], "--initial-advertise-peer-urls", peers[site]]
+            args += ["--listen-client-urls", clients[site], "--advertise-client-urls", clients[site]]
+            args += ["--initial-cluster", ",".join(map("=".join, peers.items()))]
+            started.start(lab.command_in(site, [*args, "--election-timeout", str(election_ms)]))
         running = Members(lab, started, leader)
         await started.wait(running.place_leader)
         yield running

@@ -66,10 +66,10 @@ def _commit() -> str | None:
     root = Path(__file__).resolve().parents[2]
     if not (root / ".git").exists():
         return None  # git itself would go on to the repository that the environment lies in
-    words = ["git", f"--git-dir={root / '.git'}", f"--work-tree={root}"]
-    words += ["describe", "--always", "--dirty=+", "--abbrev=12", "--exclude=*"]
+    args = ["git", f"--git-dir={root / '.git'}", f"--work-tree={root}"]
+    args += ["describe", "--always", "--dirty=+", "--abbrev=12", "--exclude=*"]
     try:
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        done = subprocess.run(args, capture_output=True, text=True, check=False)
     except FileNotFoundError:
         return None
     return done.stdout.strip() or None

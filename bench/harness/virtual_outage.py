@@ -26,7 +26,7 @@ def run(matrix: Matrix, protocol: str, leader: str | None, script: Script, progr
 class _Run:
     def __init__(self, matrix: Matrix, protocol: str, leader: str | None, script: Script) -> None:
         self.matrix, self.script, self.leader = matrix, script, leader
-        self.lab = VirtualBench(
+        self.bench = VirtualBench(
             matrix,
             protocol=protocol,
             detect_us=DETECT_US,
@@ -38,43 +38,43 @@ class _Run:
 
     def record(self, progress: Progress) -> Record:
         """Run the script and return its record."""
-        lab, script = self.lab, self.script
+        bench, script = self.bench, self.script
         record = Record(leader=self.leader)
         for site, name in enumerate(self.matrix.sites):
             plan = script.plan(name)
             record.add_due(name, plan)
             for arrival in (each for client in plan for each in client):
-                lab.at(LINKS_UP_US + arrival.at_us, lab.ask, site, arrival.key, b"v" * 16)
+                bench.at(LINKS_UP_US + arrival.at_us, bench.ask, site, arrival.key, b"v" * 16)
         for name, killed_us, restarted_us, until_us in script.kills():
             outage = Outage(
                 site=name, killed_us=killed_us, restarted_us=restarted_us, serving_us=until_us, until_us=until_us
             )
-            lab.at(self.zero_us + killed_us, self._kill, outage)
+            bench.at(self.zero_us + killed_us, self._kill, outage)
         for at_us in range(0, self.zero_us + script.until_us + DRAIN_US, STEP_US):
-            lab.run_until(at_us)
+            bench.run_until(at_us)
             if at_us == self.zero_us:
                 self._check_leader()
-            progress(f"{at_us / SECOND_US:.0f} s of virtual time, {len(lab.asked)} commands submitted")
+            progress(f"{at_us / SECOND_US:.0f} s of virtual time, {len(bench.asked)} commands submitted")
         self._enter(record)
         return record
 
     def _check_leader(self) -> None:
         if self.leader is not None:
-            led = {node.engine.protocol.status()["leader"] for node in self.lab.nodes}
+            led = {node.engine.protocol.status()["leader"] for node in self.bench.nodes}
             if led != {self.matrix.index(self.leader)}:
                 raise CellError(f"{self.leader} was not the leader at the beginning of the measurement")
 
     def _kill(self, outage: Outage) -> None:
-        self.lab.cut_power(self.matrix.index(outage.site))
-        self.lab.at(self.zero_us + outage.restarted_us, self._restart, outage)
+        self.bench.cut_power(self.matrix.index(outage.site))
+        self.bench.at(self.zero_us + outage.restarted_us, self._restart, outage)
 
     def _restart(self, outage: Outage) -> None:
-        self.lab.restart(self.lab.nodes[self.matrix.index(outage.site)])
-        self.outages.append(replace(outage, serving_us=self.lab.now_us - self.zero_us))
+        self.bench.restart(self.bench.nodes[self.matrix.index(outage.site)])
+        self.outages.append(replace(outage, serving_us=self.bench.now_us - self.zero_us))
 
     def _enter(self, record: Record) -> None:
         record.outages = self.outages
-        for each in self.lab.asked:
+        for each in self.bench.asked:
             if each.took_us is not None:
                 kind = SHARED if each.key == HOT_KEY.encode() else OTHER
                 answers = record.answers.setdefault((self.matrix.sites[each.site], kind), [])

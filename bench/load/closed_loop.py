@@ -95,7 +95,7 @@ class Speech(Protocol):
     def ask(self, count: int) -> bytes:
         """Return the next `count` commands."""
 
-    def hear(self, data: bytes) -> tuple[int, list[str], bytes]:
+    def on_data(self, data: bytes) -> tuple[int, list[str], bytes]:
         """Return the number of commands that `data` confirms, the errors of others, and the bytes to send back.
 
         Raises ValueError if `data` is not of this protocol.
@@ -137,7 +137,7 @@ class RedisSpeech:
         self._at = end
         return asked
 
-    def hear(self, data: bytes) -> tuple[int, list[str], bytes]:
+    def on_data(self, data: bytes) -> tuple[int, list[str], bytes]:
         """As `Speech.hear`."""
         self._reader.feed(data)
         try:
@@ -226,7 +226,7 @@ def _receive(client: _Client, result: Closed, first_ns: int) -> None:
     data = client.socket.recv(_RECEIVE_BYTES)
     if not data:
         raise ValueError("closed by the server")
-    applied, errors, back = client.speech.hear(data)
+    applied, errors, back = client.speech.on_data(data)
     now_ns = time.perf_counter_ns()
     for text in errors:
         _count(result.errors, text)

@@ -94,7 +94,7 @@ class _Calls:
                 del self._unsent[stream]
         return b"".join(parts)
 
-    def hear(self, data: bytes) -> tuple[int, list[str], bytes]:
+    def on_data(self, data: bytes) -> tuple[int, list[str], bytes]:
         """As `Speech.hear`."""
         data = self._rest + data
         at, applied, errors, back = 0, 0, list[str](), b""

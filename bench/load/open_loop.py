@@ -47,7 +47,7 @@ class Dialect(Protocol):
     def ask(self, keys: Sequence[bytes], value: bytes | None) -> bytes:
         """Return a write of these keys, or a linearizable read for None."""
 
-    def hear(self, data: bytes) -> tuple[int, list[str], bytes]:
+    def on_data(self, data: bytes) -> tuple[int, list[str], bytes]:
         """Return the number of successes that these bytes complete, the errors, and bytes to send.
 
         Raises ValueError if the connection is useless.
@@ -68,7 +68,7 @@ class Resp:
         name, rest = (b"GET", ()) if value is None else (b"SET", (value,))
         return pack(b"M" * (len(keys) > 1) + name, *(word for key in keys for word in (self._prefix + key, *rest)))
 
-    def hear(self, data: bytes) -> tuple[int, list[str], bytes]:
+    def on_data(self, data: bytes) -> tuple[int, list[str], bytes]:
         """As `Dialect.hear`."""
         self._received += len(data)
         if self._received > REPLY_BYTES_MAX:
@@ -306,7 +306,7 @@ class OpenLoop:
         try:
             if not data:
                 raise ConnectionError(why)
-            answered, errors, back = lane.dialect.hear(data)
+            answered, errors, back = lane.dialect.on_data(data)
             if back:
                 self._write(connection, back)
             if answered or errors:

@@ -18,9 +18,9 @@ REPLY_BYTES_MAX: Final = 4 << 20
 _RECEIVE_BYTES: Final = 1 << 16
 
 
-def pack(*words: Any) -> bytes:
+def pack(*args: Any) -> bytes:
     """Encode a command whose arguments are bytes, text or numbers."""
-    return bytes(hiredis.pack_command(words))
+    return bytes(hiredis.pack_command(args))
 
 
 class ErrorReply(EpaxosError):
@@ -39,13 +39,13 @@ class RespConnection:
         self._stream = stream
         self._reader = hiredis.Reader(notEnoughData=_NOTHING)
 
-    async def call(self, *words: bytes | str | int) -> Any:
+    async def call(self, *args: bytes | str | int) -> Any:
         """Send a command and return its reply: bytes, int, None or a list of these.
 
         Raises ErrorReply, and ConnectionLost. After the latter the connection is useless.
         """
         try:
-            await self._stream.send_all(pack(*words))
+            await self._stream.send_all(pack(*args))
             reply = await self._reply()
         except (trio.BrokenResourceError, trio.ClosedResourceError, hiredis.ProtocolError) as error:
             raise ConnectionLost(str(error) or type(error).__name__) from error

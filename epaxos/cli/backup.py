@@ -276,9 +276,9 @@ async def _restore_keys(
     return dict(keys.counts), keys.refusal
 
 
-def read(path: Path, words: Sequence[str], console: Console) -> Any:
+def read(path: Path, args: Sequence[str], console: Console) -> Any:
     """Return the reply of a backup or a stopped directory to a command that reads, at the time of its last write."""
-    arguments = list(map(os.fsencode, words))
+    arguments = list(map(os.fsencode, args))
     command = plan(arguments, ANY_SIZE)
     if isinstance(command, items.Refused):
         return _decoded(command.reply)

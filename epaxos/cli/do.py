@@ -20,22 +20,22 @@ ANY_SIZE: Final = ParseLimits(MAX_KEY_BYTES, MAX_PACKED_BYTES, 1, MAX_PACKED_BYT
 """The limits for a command that this process parses itself."""
 
 
-def ask(config: Config, at: str | None, words: tuple[str, ...], *, timeout_s: float) -> Any:
-    """Return the reply to `words`, with text for bytes, from the replica named `at` or the first that is ready.
+def ask(config: Config, at: str | None, args: tuple[str, ...], *, timeout_s: float) -> Any:
+    """Return the reply to `args`, with text for bytes, from the replica named `at` or the first that is ready.
 
     Raises what `Client.execute` raises, ConfigError for a command that changes a connection, and Unknown if there is no
     reply in time.
     """
     if at is not None:
         config = config.only(at)
-    return as_text(trio.run(_ask, config, words, timeout_s))
+    return as_text(trio.run(_ask, config, args, timeout_s))
 
 
-async def _ask(config: Config, words: tuple[str, ...], timeout_s: float) -> Any:
+async def _ask(config: Config, args: tuple[str, ...], timeout_s: float) -> Any:
     with trio.move_on_after(timeout_s):
         async with Client(config, await first_ready(config), retry_ms=0) as client:
             try:
-                return await client.execute(*map(os.fsencode, words))
+                return await client.execute(*map(os.fsencode, args))
             except ValueError as error:
                 raise ConfigError(str(error)) from None
     raise Unknown(f"no reply within {timeout_s:g} s")
@@ -51,9 +51,9 @@ async def first_ready(config: Config) -> str | None:
     return None
 
 
-def keys_of(words: tuple[str, ...]) -> list[str]:
+def keys_of(args: tuple[str, ...]) -> list[str]:
     """Return the keys of a replicated command. A malformed one has none."""
-    planned = plan(list(map(os.fsencode, words)), ANY_SIZE)
+    planned = plan(list(map(os.fsencode, args)), ANY_SIZE)
     command = planned.first if isinstance(planned, Blocking) else planned
     return [] if isinstance(command, Refused | Local | Foreign) else [os.fsdecode(entry.key) for entry in command]
 

@@ -239,14 +239,14 @@ async def _proposer(config: Config, plan: Plan) -> View:
 async def try_out(config: Config, plan: Plan, timeout_s: float, console: Console) -> View:
     """Return the members if a plan would be carried out now, and change nothing. Raises ConfigError or Rejected."""
     view = await _proposer(config, plan)
-    name, words = view.own["name"], ("EPAXOS", "CHANGE", secrets.token_hex(8))
+    name, args = view.own["name"], ("EPAXOS", "CHANGE", secrets.token_hex(8))
     try:
         async with Client(view.at, retry_ms=0) as client:
-            job = await _reply(client, *words, "CHECK", str(timeout_s), *plan.words())
+            job = await _reply(client, *args, "CHECK", str(timeout_s), *plan.args())
             while job["state"] == "waiting":
                 console.progress(job["text"])
                 await trio.sleep(POLL_S)
-                job = await _reply(client, *words)
+                job = await _reply(client, *args)
     except ResponseError as error:
         if "syntax error" in str(error):
             raise Rejected("too_new", f"{name} runs a release without --dry-run. Nothing was changed") from None
@@ -309,7 +309,7 @@ class _Order:
         self._before = before
         self._latest = before
         self._console = console
-        self._words = ("EPAXOS", "CHANGE", secrets.token_hex(8))
+        self._args = ("EPAXOS", "CHANGE", secrets.token_hex(8))
 
     async def follow(self, timeout_s: float) -> View:
         """Start the change, and return the members after it."""
@@ -317,11 +317,11 @@ class _Order:
         job = None
         try:
             async with Client(at, retry_ms=0) as client:
-                job = await _reply(client, *self._words, "START", str(timeout_s), *self._plan.words())
+                job = await _reply(client, *self._args, "START", str(timeout_s), *self._plan.args())
                 while job["state"] in ("waiting", "proposed"):
                     self._console.progress(job["text"])
                     await trio.sleep(POLL_S)
-                    job = await _reply(client, *self._words)
+                    job = await _reply(client, *self._args)
                     self._latest = View(at, await _reply(client, "EPAXOS", "MEMBERS"))
         except (Rejected, ResponseError, Unknown) as error:
             if job is None and not isinstance(error, Unknown):
@@ -365,7 +365,7 @@ class _Order:
         text = UNDECIDED
         with trio.CancelScope(shield=True), suppress(EpaxosError):
             async with Client(self._before.at, retry_ms=0) as client:
-                if (await _reply(client, *self._words, "CANCEL"))["state"] == "waiting":
+                if (await _reply(client, *self._args, "CANCEL"))["state"] == "waiting":
                     text = "Nothing was changed. Learners keep catching up, so you can repeat the command"
         self._console.progress_done()
         self._console.warn(f"interrupted. {text}")
@@ -390,7 +390,7 @@ def _raise_failure(job: dict[str, Any]) -> None:
         raise (ConfigError if job["error"] == "ConfigError" else Unknown)(job["text"])
 
 
-async def _reply(client: Client, *words: str) -> dict[str, Any]:
+async def _reply(client: Client, *args: str) -> dict[str, Any]:
     with trio.move_on_after(ANSWER_WITHIN_S):
-        return dict(json.loads(await client.execute(*words)))
+        return dict(json.loads(await client.execute(*args)))
     raise Unknown(f"no reply within {ANSWER_WITHIN_S:g} s")

@@ -70,9 +70,9 @@ def _string_commands() -> Iterator[str]:
     yield "They take the options of [`epaxos do`](#epaxos-do). Only those that read take `--from`.\n"
     yield "| command | does | example |\n|---|---|---|"
     for command in STRING_COMMANDS:
-        words = str(command.params[0].metavar).replace("|", "\\|")
+        usage = str(command.params[0].metavar).replace("|", "\\|")
         about = str(command.help).partition("\n")[0]
-        yield f"| `epaxos {command.name} {words}` | {about} | `{examples(command)[0]}` |"
+        yield f"| `epaxos {command.name} {usage}` | {about} | `{examples(command)[0]}` |"
     yield ""
 
 
@@ -104,12 +104,12 @@ def _command(path: tuple[str, ...], command: click.Command) -> Iterator[str]:
     """Yield one command in Markdown. The layout of click differs from release to release."""
     options = _options(command)
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
-    words = [
+    usage = [
         *path,
         *(["[OPTIONS]"] if options else []),
         *(each.metavar or str(each.name).upper() for each in arguments),
     ]
-    yield f"`{' '.join(words)}{' COMMAND' if isinstance(command, click.Group) else ''}`\n"
+    yield f"`{' '.join(usage)}{' COMMAND' if isinstance(command, click.Group) else ''}`\n"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         if about := " ".join(re.split("Examples?:", paragraph.replace("\b", ""))[0].split()):
             yield f"{about}\n"
@@ -195,8 +195,8 @@ def redis_page() -> str:
         title = "Pub/sub" if group == "pubsub" else group.capitalize().replace("-", " ")
         lines += [f"## {title}\n", "| command | arity | touches | does |", "|---|---|---|---|"]
         for spec in specs:
-            words = str(spec.arity) if spec.arity > 0 else f"{-spec.arity} or more"
-            lines.append(f"| `{spec.name.upper()}` | {words} | {spec.footprint} | {spec.summary} |")
+            usage = str(spec.arity) if spec.arity > 0 else f"{-spec.arity} or more"
+            lines.append(f"| `{spec.name.upper()}` | {usage} | {spec.footprint} | {spec.summary} |")
         lines.append("")
     return "\n".join(lines)
 

@@ -53,7 +53,7 @@ end
 return written
 """
 """Runs the `Write`s of each key, and counts the keys. It has a `_CALL` for each command that it needs."""
-_CALL: Final = "if name == {name!r} then redis.call({words}, key, unpack(ARGV, at + 2, last))\n"
+_CALL: Final = "if name == {name!r} then redis.call({args}, key, unpack(ARGV, at + 2, last))\n"
 """A script that passed the name on as a variable would touch all keys."""
 
 
@@ -168,7 +168,7 @@ class KeyRestore:
                 own += write.name, len(write.arguments), *write.arguments
             arguments += key.mode, 2 + len(own), *own
         names = sorted({write.name for key in keys for write in key.writes})
-        calls = "else".join(_CALL.format(name=name, words=", ".join(map(repr, name.split()))) for name in names)
+        calls = "else".join(_CALL.format(name=name, args=", ".join(map(repr, name.split()))) for name in names)
         script = _WRITE.format(calls=calls)
         return int(await self._client.execute("EVAL", script, len(keys), *(key.name for key in keys), *arguments))
 

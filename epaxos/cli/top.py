@@ -195,9 +195,9 @@ def _table(rows: Sequence[Row], spare: Sequence[str], width: int) -> Table:
     return table
 
 
-def _text(words: str, style: str = "") -> Text:
+def _text(text: str, style: str = "") -> Text:
     """Return words that came over the network, with neither markup nor control characters."""
-    return Text(escaped(words), style)
+    return Text(escaped(text), style)
 
 
 def _size(size_bytes: int | None) -> str:

@@ -235,13 +235,13 @@ def failure(reply: hiredis.ReplyError) -> EpaxosError:
     return ResponseError(text)
 
 
-def encode(words: tuple[Word, ...]) -> bytes:
+def encode(args: tuple[Word, ...]) -> bytes:
     """Return a command in the form of an array of bulk strings.
 
     Raises Rejected (`too_large`) for a word at which a replica would close the connection.
     """
-    parts = [b"*%d\r\n" % len(words)]
-    for word in words:
+    parts = [b"*%d\r\n" % len(args)]
+    for word in args:
         if not isinstance(word, str | bytes | int):
             raise TypeError(f"an argument is bytes, text or an integer, not {type(word).__name__}")
         data = word if isinstance(word, bytes) else str(word).encode()

@@ -50,9 +50,9 @@ class Portal(Bridge[Client]):
         super().start()
         self.opened.result()
 
-    def ask(self, words: tuple[Word, ...]) -> Future[Any]:
+    def ask(self, args: tuple[Word, ...]) -> Future[Any]:
         """Send any command. Return the future of its outcome, which is unknown if the future is cancelled."""
-        return self._work_on(partial(self.client.execute, *words), self._enqueue if self._fifo else self._spawn)
+        return self._work_on(partial(self.client.execute, *args), self._enqueue if self._fifo else self._spawn)
 
     def hold(self, name: Key, ttl: float, holder: Word | None, wait_s: float | None) -> Holding:
         """Take a lock, and hold it until `Holding.finish` is called."""

@@ -131,7 +131,7 @@ class Route:
 
     async def ask(
         self,
-        words: tuple[Word, ...],
+        args: tuple[Word, ...],
         *,
         until_s: float = -math.inf,
         blocks: bool = False,
@@ -143,7 +143,7 @@ class Route:
         replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock. `blocks` is
         `Call.blocks`. The replica's name is added to `lost_at` if the connection ends with the command in flight.
         """
-        data = encode(words)
+        data = encode(args)
         for asked in range(1, len(self._places) + 2):
             await trio.lowlevel.checkpoint_if_cancelled()
             link = self._link

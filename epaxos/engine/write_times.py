@@ -16,7 +16,7 @@ SAMPLES: Final = 3
 """One stall delays two writes at most: the one in progress, and those that have queued behind it."""
 FASTER: Final = 3
 """A peer is faster if its writes take this many times less. On equal disks a write lasts one sync or two."""
-FORGET_US: Final = 30_000_000
+STALE_US: Final = 30_000_000
 """The time for which a measurement counts while nothing is written."""
 
 
@@ -54,6 +54,6 @@ class WriteTimes:
         Where too few are faster, no replica lags: its clients would gain nothing elsewhere.
         """
         took_us = min(self._took_us) if len(self._took_us) == SAMPLES else 0
-        if took_us <= SLOW_US or now_us - self._measured_us > FORGET_US:
+        if took_us <= SLOW_US or now_us - self._measured_us > STALE_US:
             return 0
         return took_us if sum(FASTER * us < took_us for us in peers_us) >= needed else 0

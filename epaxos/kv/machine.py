@@ -48,7 +48,7 @@ class PyKv(BatchMachine):
 
     def __init__(self, values: PyKeys[Value] | None = None, expires: Expires | None = None) -> None:
         self.store = Store(values, expires)
-        """The store, which the compiled version shares. That twin has tables of its own."""
+        """The store, which the compiled version shares. That version has tables of its own."""
         self.unanswered: list[Unanswered] = []
         self._header = b""
 
@@ -205,5 +205,5 @@ class PyKv(BatchMachine):
 
 
 Kv = choose("kv", "Kv", PyKv)
-"""The twin in use."""
+"""The version in use."""
 BatchMachine.register(Kv)

@@ -171,7 +171,7 @@ def py_pack_small(
 
 
 pack_small = choose("saved", "pack_small", py_pack_small)
-"""The twin in use."""
+"""The version in use."""
 
 
 def _cut(key: bytes, value: Value | Mark) -> Iterator[bytes]:

@@ -73,7 +73,7 @@ class Job:
         """The latest progress message."""
         self.error: EpaxosError | None = None
         """The error with which a remote client's job has failed."""
-        self._tell, self.outcomes = trio.open_memory_channel[Rejected | Unknown | None](1)
+        self._send_outcome, self.outcomes = trio.open_memory_channel[Rejected | Unknown | None](1)
         self.met: set[str] = set()
         """The names of the plan's learners that have been connected at some time during this job."""
         self._progress = progress
@@ -99,11 +99,11 @@ class Job:
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
-        self._tell.send_nowait(None)
+        self._send_outcome.send_nowait(None)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        self._tell.send_nowait(error)
+        self._send_outcome.send_nowait(error)
 
 
 class Changes:

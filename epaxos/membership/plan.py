@@ -1,6 +1,6 @@
 """A change of the members, the protocol or the local reads, as an operator asks for it.
 
-The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as words, and `changes.py` carries it out.
+The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as arguments, and `changes.py` carries it out.
 This module only parses and validates; it reads no state of the cluster.
 """
 
@@ -36,11 +36,11 @@ class Plan(NamedTuple):
     """The change of the lease table, or None to keep it."""
 
     def __str__(self) -> str:
-        words = self._replace(leases=None).words()
-        parts = [*map(" ".join, zip(words[::2], words[1::2], strict=True))]
+        args = self._replace(leases=None).args()
+        parts = [*map(" ".join, zip(args[::2], args[1::2], strict=True))]
         return ", ".join(parts if self.leases is None else [*parts, str(self.leases)]) or "settle"
 
-    def words(self) -> list[str]:
+    def args(self) -> list[str]:
         """Return the plan as arguments of `EPAXOS CHANGE`."""
         pairs = [*(("remove", name) for name in self.remove), *(("add", name) for name in self.add)]
         pairs += [(verb, str(each)) for verb, each in (("protocol", self.protocol), ("quorum", self.quorum)) if each]
@@ -48,15 +48,15 @@ class Plan(NamedTuple):
         return [word for pair in pairs for word in pair]
 
     @classmethod
-    def parse(cls, words: Sequence[str]) -> Plan:
-        """Return the plan of `words`. Raises ConfigError."""
+    def parse(cls, args: Sequence[str]) -> Plan:
+        """Return the plan of `args`. Raises ConfigError."""
         found: dict[str, tuple[str, ...]] = dict.fromkeys(("add", "remove", "protocol", "quorum", *VERBS), ())
-        if len(words) % 2 or not all(word.lower() in found for word in words[::2]):
+        if len(args) % 2 or not all(word.lower() in found for word in args[::2]):
             raise ConfigError(
                 "a change consists of ADD name, REMOVE name, PROTOCOL name and QUORUM size, "
                 "or of LEASE prefix, UNLEASE prefix, HOLDER name and LEASE-MS length"
             )
-        for verb, name in zip(words[::2], words[1::2], strict=True):
+        for verb, name in zip(args[::2], args[1::2], strict=True):
             found[verb.lower()] += (name,)
         protocol, size = ((None, *found[verb])[-1] for verb in ("protocol", "quorum"))
         leases = LeaseChange.parse(found)

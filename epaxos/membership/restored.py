@@ -64,7 +64,7 @@ async def promote_members(membership: Membership, changes: Changes, log: Log) ->
     """Promote the other replicas of `cluster.toml`, except read replicas, and return when they are voters."""
     roster, told_s = membership.roster, -math.inf
 
-    def tell(text: str) -> None:
+    def report(text: str) -> None:
         nonlocal told_s
         membership.restore_step = text
         if trio.current_time() >= told_s + TELL_EVERY_S:
@@ -75,10 +75,10 @@ async def promote_members(membership: Membership, changes: Changes, log: Log) ->
         reads = {peer.name: peer.report.is_read_replica for peer in roster.learners()}
         names = tuple(name for name in roster.file.voters if name != roster.me.name and not reads.get(name))
         if absent := [name for name in names if name not in reads]:
-            tell(f"waiting for {' '.join(absent)}: start the other members with this file, on empty directories")
+            report(f"waiting for {' '.join(absent)}: start the other members with this file, on empty directories")
         else:
             try:
-                await changes.carry_out(Job(Plan(add=names), math.inf, tell))
+                await changes.carry_out(Job(Plan(add=names), math.inf, report))
             except EpaxosError as error:
-                tell(str(error))
+                report(str(error))
         await trio.sleep(STEP_S)

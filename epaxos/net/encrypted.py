@@ -197,19 +197,19 @@ class TlsStream(trio.abc.Stream):
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         await self.open()
-        self._take(b"")
+        self._on_data(b"")
         if self.unread:
             await trio.lowlevel.checkpoint()
         while not self.unread and not (self.cipher is not None and self.cipher.has_ended):
             if not (data := await self.under.receive_some(READ_BYTES)):
                 break
             await self.open()  # it may have been hung up meanwhile
-            self._take(bytes(data))
+            self._on_data(bytes(data))
         size = max_bytes or READ_BYTES
         taken, self.unread = self.unread[:size], self.unread[size:]
         return taken
 
-    def _take(self, data: bytes) -> None:
+    def _on_data(self, data: bytes) -> None:
         try:
             self.unread += data if self.cipher is None else self.cipher.decrypt(data)
         except ssl.SSLError as error:

@@ -144,7 +144,7 @@ class Loop:
                     self._handlers[fd](events)
             if readable:
                 for at, data in enumerate(read_each(readable)):
-                    readable[at].take(data)
+                    readable[at].on_read(data)
             self._events = self._epoll.poll(0, EVENTS_MAX) if len(self._events) > 1 else []
         self._again = False
 
@@ -195,7 +195,7 @@ class Loop:
         self._sockets[socket.fd] = socket
         try:
             if rest:
-                socket.take(rest)
+                socket.on_read(rest)
             socket.wake()
             await socket.ended.wait()
         finally:
@@ -278,7 +278,7 @@ class _Socket(Carrier):
             self.wake()
         return bool(events & ~select.EPOLLOUT)  # even if reading is paused: a broken socket cannot send either
 
-    def take(self, data: bytes | OSError) -> None:
+    def on_read(self, data: bytes | OSError) -> None:
         """Handle the result of a read: pass data to the endpoint, or handle the end of the input or an error."""
         if not self._open:
             return

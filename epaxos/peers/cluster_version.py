@@ -53,7 +53,7 @@ class ClusterVersion:
         """
         self._announced = peer_records.in_use
         """The highest version that some member is known to use."""
-        self.news = Signal()
+        self.must_store = Signal()
         """Set when `write_down` has something to store."""
         self.number = self._lowest()
         """The highest version that all members have agreed to: its features may be used."""
@@ -69,12 +69,12 @@ class ClusterVersion:
         A learner's agreement neither spreads nor is needed.
         """
         self._peers = peers
-        self.heard()
+        self.on_agreement()
 
     def met(self, peer: str, newest: int) -> None:
         """Record the newest version that a peer's release knows. `peer` is its `Hello.key`, which is already stored."""
         self._known_there[peer] = newest
-        self.heard()
+        self.on_agreement()
 
     def refusal_reason(self, peer: str, newest: int) -> str:
         """Return why a peer whose release knows versions up to `newest` is refused, or an empty text."""
@@ -87,14 +87,14 @@ class ClusterVersion:
         if version > self._announced:
             self._announced = version
             self.changed()
-        self.heard()
+        self.on_agreement()
 
-    def heard(self) -> None:
-        """Recompute `is_rising` from the members' agreements, and set `news` if there is something to store."""
+    def on_agreement(self) -> None:
+        """Recompute `is_rising` from the members' agreements, and set `must_store` if there is something to store."""
         everywhere = min([self._peer_records.agreed, *map(self._agreed, self._peers)])
         self.is_rising = self._announced > max(self.number, everywhere)
         if self._proposed > self._peer_records.agreed or self._lowest() > self.number:
-            self.news.set()
+            self.must_store.set()
 
     async def write_down(self) -> None:
         """Durably agree to the proposed version, and use the one that all have agreed to. Raises StorageError."""
@@ -105,7 +105,7 @@ class ClusterVersion:
             await self._peer_records.use(lowest)
             self.number, self._announced = lowest, max(lowest, self._announced)
             self.changed()
-        self.heard()
+        self.on_agreement()
 
     @property
     def _proposed(self) -> int:
@@ -128,7 +128,7 @@ class ClusterVersion:
         if first:
             return f"not every replica has shown that it knows cluster version {self.newest}: {first} first"
         self._wanted, self._without = self.newest, frozenset(without)
-        self.heard()
+        self.on_agreement()
         return ""
 
     def _lowest(self) -> int:

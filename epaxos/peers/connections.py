@@ -116,7 +116,7 @@ class Inbound(Endpoint):
         self,
         inbox: Inbox,
         peer: Peer,
-        send_control: Callable[[Control | Report], None],
+        on_control: Callable[[Control | Report], None],
         *,
         version: ClusterVersion,
         accepted_us: int,
@@ -125,10 +125,10 @@ class Inbound(Endpoint):
         delay_us: int,
         checksums: bool,
     ) -> None:
-        """`send_control` is called with the peer's reports and control frames, except for clock readings."""
+        """`on_control` is called with the peer's reports and control frames, except for clock readings."""
         self._inbox = inbox
         self._peer = peer
-        self._tell = send_control
+        self._on_control = on_control
         self._version = version
         self._next_ping_us = accepted_us
         """The earliest time at which the peer sends its next ping, and reads its clock for that."""
@@ -146,9 +146,9 @@ class Inbound(Endpoint):
 
     def received(self, data: bytes) -> None:
         """Put the received messages into the engine's inbox. Pause reading while the inbox is full."""
-        self._peer.words += 1
+        self._peer.reads += 1
         for frame in self._reader.feed(data):
-            self._take(frame)
+            self._on_frame(frame)
         lacks_bytes = self._reader.lacks_bytes
         self.read_bytes = READ_BYTES + min(lacks_bytes, 16 * READ_BYTES) if lacks_bytes else READ_BYTES
         if self._inbox.is_full():
@@ -156,7 +156,7 @@ class Inbound(Endpoint):
             self.carrier.hold()
             self._inbox.call_with_room(self._go_on)
 
-    def _take(self, frame: Frame) -> None:
+    def _on_frame(self, frame: Frame) -> None:
         """Dispatch one frame: a protocol message, a report or a control frame. Raises ProtocolError."""
         header, raw = frame
         if header:
@@ -166,7 +166,7 @@ class Inbound(Endpoint):
                 self._inbox.put(Receive(peer=self._peer.id, message=message, epoch=self._epoch), len(raw))
             return
         if raw.startswith(REPORT):
-            self._tell(Report.decode(raw[len(REPORT) :]))
+            self._on_control(Report.decode(raw[len(REPORT) :]))
             return
         found = control(frame)
         if found.kind == EPOCH:
@@ -177,12 +177,12 @@ class Inbound(Endpoint):
             self._next_ping_us = now_us() + PING_EVERY_US
             pong = encode_control(PONG, found.token)
             self._pongs.put(now_us(), with_checksum(pong) if self._checksums else pong)
-            self._tell(found)
+            self._on_control(found)
         elif found.kind == CLOCK:
             now = now_us()
             self._inbox.put(Clock(self._peer.id, found.token - now, max(0, now - self._next_ping_us)))
         else:
-            self._tell(found)
+            self._on_control(found)
 
     def _go_on(self) -> None:
         if not self._closed:  # the connection may have ended while the inbox was full
@@ -212,11 +212,11 @@ class Inbound(Endpoint):
 
     async def until_silent(self) -> str:
         """Wait until no data has arrived for `SILENCE_US` of reading, and return the reason to close the connection."""
-        silent_us, words = 0, self._peer.words
+        silent_us, reads = 0, self._peer.reads
         while silent_us < SILENCE_US:
             await trio.sleep(LISTEN_STEP_US / 1e6)
-            silent_us = silent_us + LISTEN_STEP_US if self._listening and words == self._peer.words else 0
-            words = self._peer.words
+            silent_us = silent_us + LISTEN_STEP_US if self._listening and reads == self._peer.reads else 0
+            reads = self._peer.reads
         return "no answer in time"
 
     def close(self) -> None:
@@ -233,11 +233,11 @@ class Heartbeat:
     connection. If nothing arrives there either, the shorter timeout of `QUIET_ROUND_TRIPS` applies.
     """
 
-    def __init__(self, peer: Peer, news: Callable[[], Iterable[Control | Report]]) -> None:
-        """`news` returns the control frames and the report that are sent ahead of each ping."""
+    def __init__(self, peer: Peer, controls: Callable[[], Iterable[Control | Report]]) -> None:
+        """`controls` returns the control frames and the report that are sent ahead of each ping."""
         self._peer = peer
         self._outbox = peer.outbox
-        self._news = news
+        self._controls = controls
         self._rtts_us = deque[int](maxlen=RTTS_KEPT)
         self._asked: int | None = None
         """The token of the unanswered ping, or None. The token is the monotonic time at which it was queued."""
@@ -255,25 +255,25 @@ class Heartbeat:
         """Ping the peer until a ping times out, and return the reason to close the connection."""
         while True:
             self._asked = now = now_us()
-            for each in (*self._news(), Control(PING, now)):
+            for each in (*self._controls(), Control(PING, now)):
                 self._peer.send_control(each)
             self._queued = self._outbox.queued
             self._silent_us = self._quiet_us = 0
             while self._asked is not None:
-                words = self._peer.words
+                reads = self._peer.reads
                 with trio.move_on_after(STEP_US / 1e6) as step:
                     await self._answered.wait()
-                if step.cancelled_caught and self._is_over(words):
+                if step.cancelled_caught and self._is_over(reads):
                     return "no answer to a ping"
             await trio.sleep(PING_EVERY_US / 1e6)
 
-    def _is_over(self, words: int) -> bool:
+    def _is_over(self, reads: int) -> bool:
         """Count one more step without a pong, and return True if the ping has timed out.
 
-        `words` is the value of `Peer.words` before that step.
+        `reads` is the value of `Peer.reads` before that step.
         """
         self._silent_us += STEP_US
-        is_quiet = self._peer.listening and self._peer.words == words
+        is_quiet = self._peer.listening and self._peer.reads == reads
         self._quiet_us = self._quiet_us + STEP_US if is_quiet else 0
         return self._silent_us >= SILENCE_US or self._quiet_us >= self._patience_us()
 

@@ -164,13 +164,13 @@ class Links:
         if peer.up and self._roster.epoch:
             peer.send_control(Control(EPOCH, self._roster.epoch))
 
-    def _news(self, peer: Peer, theirs: Hello) -> Sequence[Control | Report]:
+    def _controls(self, peer: Peer, theirs: Hello) -> Sequence[Control | Report]:
         """Return the frames to send ahead of a ping: those of the rollback check, and the report if it has changed."""
-        news = self._rollback_check.news(theirs)
-        if not news or peer.newest < LATER_SINCE or (report := self.report()) == peer.sent_report:
-            return news
+        controls = self._rollback_check.controls(theirs)
+        if not controls or peer.newest < LATER_SINCE or (report := self.report()) == peer.sent_report:
+            return controls
         peer.sent_report = report
-        return (*news, report)
+        return (*controls, report)
 
     def _send_version(self) -> None:
         """Announce the version in use before any message that needs it. Disconnect releases that do not know it."""
@@ -255,7 +255,7 @@ class Links:
     async def _talk(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
         """Send on an outbound connection until it ends. The engine gets `PeerUp` before, and `PeerDown` after."""
         peer.checksums = greeting.theirs.checksums
-        heartbeat = Heartbeat(peer, partial(self._news, peer, greeting.theirs))
+        heartbeat = Heartbeat(peer, partial(self._controls, peer, greeting.theirs))
         link = Outbound(self._inbox, peer, heartbeat)
         peer.up = True
         peer.newest = greeting.theirs.newest
@@ -328,20 +328,20 @@ class Links:
             if why:
                 self._complain("peer_error", peer.name, why)
 
-    def _on_control(self, peer: Peer, news: Control | Report) -> None:
+    def _on_control(self, peer: Peer, item: Control | Report) -> None:
         """Handle a report or a control frame from a peer."""
-        if isinstance(news, Report):
-            peer.report = news
+        if isinstance(item, Report):
+            peer.report = item
             self.reported()
-        elif news.kind == PING:
+        elif item.kind == PING:
             self.pinged(peer)
-        elif news.kind == EPOCH:
-            self._on_epoch(peer, news.token)
-        elif news.kind == MEMORY_FULL:
-            peer.is_memory_full = bool(news.token)
+        elif item.kind == EPOCH:
+            self._on_epoch(peer, item.token)
+        elif item.kind == MEMORY_FULL:
+            peer.is_memory_full = bool(item.token)
             self._pass_on_memory(peer)
         else:
-            self._rollback_check.heard(peer.key, news)
+            self._rollback_check.on_control(peer.key, item)
 
     def _on_epoch(self, peer: Peer, epoch: int) -> None:
         if epoch:

@@ -219,7 +219,7 @@ class RollbackCheck:
         self._on_control.arrive(peer)
         self._introduced.arrive(peer)
 
-    def news(self, theirs: Hello) -> tuple[Control, ...]:
+    def controls(self, theirs: Hello) -> tuple[Control, ...]:
         """Return the control frames to send with each ping: disk progress, agreed cluster version and wall clock.
 
         A peer whose hello has no incarnation token runs a release that does not know them, and gets none.
@@ -228,15 +228,15 @@ class RollbackCheck:
             return ()
         return Control(REACHED, self._reached()), Control(AGREED, self._peer_records.agreed), Control(CLOCK, wall_us())
 
-    def heard(self, key: str, news: Control) -> None:
+    def on_control(self, key: str, control: Control) -> None:
         """Handle `REACHED`, `IN_USE` or `AGREED` from the linked peer whose `Hello.key` is `key`."""
-        if news.kind == REACHED:
-            self._peer_records.saw(key, reached=news.token)
-        elif news.kind == IN_USE:
-            self.version.adopt(news.token)
+        if control.kind == REACHED:
+            self._peer_records.saw(key, reached=control.token)
+        elif control.kind == IN_USE:
+            self.version.adopt(control.token)
         else:
-            self._peer_records.saw(key, agreed=news.token)
-            self.version.heard()
+            self._peer_records.saw(key, agreed=control.token)
+            self.version.on_agreement()
 
     # --------------------------------------------------------------------------------------------------------- inside
 
@@ -293,7 +293,7 @@ class RollbackCheck:
         noted = (self._reached(), dict(self._peer_records.met))
         while True:
             with trio.move_on_after(NOTE_EVERY_US / 1e6):
-                await self.version.news.wait()
+                await self.version.must_store.wait()
             async with self._judging:
                 found = (self._reached(), dict(self._peer_records.met))
                 try:

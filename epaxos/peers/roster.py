@@ -69,7 +69,7 @@ class Peer:
         self.listening = 0
         """The number of inbound connections from the peer that are being read. One paused by a full inbox does not
         count."""
-        self.words = 0
+        self.reads = 0
         """The number of reads that have brought data from the peer. The timeouts watch it for changes."""
         self.rtt_us: int | None = None
         """The last measured round-trip time, or None if the current outbound connection has measured none."""
@@ -87,9 +87,9 @@ class Peer:
         """True if messages flow in both directions. Only such a peer counts for a quorum."""
         return self.up and self.inbound is not None
 
-    def send_control(self, news: Control | Report) -> None:
+    def send_control(self, item: Control | Report) -> None:
         """Queue a control frame or a report for the peer. The size limit of the outbox does not apply to it."""
-        frame = encode_report(news.encode()) if isinstance(news, Report) else encode_control(*news)
+        frame = encode_report(item.encode()) if isinstance(item, Report) else encode_control(*item)
         self.outbox.put(now_us(), with_checksum(frame) if self.checksums else frame, always=True)
 
     def meet(self, incarnation: int) -> None:

@@ -355,12 +355,12 @@ class Driver:
             self._backlog_percent = percent
             inputs.insert(0, Backlog(percent))
         if self.memory.look():
-            inputs.insert(0, self._memory_news())
+            inputs.insert(0, self._memory_input())
         if self.rollback_check.version.number != self._cluster_version:
             self._cluster_version = self.rollback_check.version.number
             inputs.insert(0, Version(self._cluster_version))
 
-    def _memory_news(self) -> MemoryFull:
+    def _memory_input(self) -> MemoryFull:
         """Tell the peers of a change in memory pressure, and return it for the engine."""
         is_full = self.memory.pressure is Pressure.FULL
         self.links.send_memory(is_full)

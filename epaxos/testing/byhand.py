@@ -120,16 +120,16 @@ class Site:
     incarnation: int = 1
     up: bool = True
     notes: list[Note] = field(default_factory=list)
-    """The notes of the protocol in this life."""
+    """The notes of the protocol in this incarnation."""
     sccs: list[SccIds] = field(default_factory=list)
-    """The groups that executed, in order, those of earlier lives first."""
+    """The SCCs that executed, in order, those of earlier incarnations first."""
     replayed: int = 0
-    """The number of groups from earlier lives."""
+    """The number of SCCs from earlier incarnations."""
     last: Turn = field(default_factory=Turn)
 
     @property
     def protocol(self) -> Protocol:
-        """The protocol object of this life."""
+        """The protocol object of this incarnation."""
         return self.engine.protocol
 
 
@@ -173,7 +173,7 @@ class ByHand:
         self.flights: list[Flight] = []
         """The messages in flight, oldest first."""
         self.decided: dict[InstanceId, dict[tuple[Payload, Order], set[ReplicaId]]] = {}
-        """Every decision that a site ever acted on, in any life."""
+        """Every decision that a site ever acted on, in any incarnation."""
         self.hold_disk: set[ReplicaId] = set()
         self.hold_turns: set[ReplicaId] = set()
         self.inbox: list[list[Input]] = [[] for _ in range(n)]
@@ -223,7 +223,7 @@ class ByHand:
         return Site(engine, disk, machine, incarnation, up=incarnation > 0, sccs=sccs)
 
     def _watch(self, i: ReplicaId, epoch: int, executor: Executor, sccs: list[SccIds]) -> Executor:
-        """Record the decisions of an executor, and its groups up to the Stop. The recorded ids have their epoch."""
+        """Record the decisions of an executor, and its SCCs up to the Stop. The recorded ids have their epoch."""
         stops: set[InstanceId] = set()
 
         def decided(id_: InstanceId, payload: Payload, order: Order) -> None:
@@ -240,7 +240,7 @@ class ByHand:
         return WatchedExecutor(executor, decided=decided, executed=executed)
 
     def lend_machine(self, i: ReplicaId, incarnation: int, machine: BatchMachine) -> BatchMachine:
-        """Return the machine for a new life of site `i`: this one, or a wrapper around it."""
+        """Return the machine for a new incarnation of site `i`: this one, or a wrapper around it."""
         return machine
 
     def lend_executor(self, i: ReplicaId, incarnation: int, executor: Executor) -> Executor:
@@ -333,7 +333,7 @@ class ByHand:
         return present.successor(voters=None if sites is None else voters_of(present, sites), protocol=protocol)
 
     def renew(self, i: ReplicaId) -> None:
-        """Begin the next life of a site whose present one has ended with the state of a peer."""
+        """Begin the next incarnation of a site whose present one has ended with the state of a peer."""
         self.sites[i].disk.sync()
         self.crash(i)
         self.restart(i)
@@ -476,7 +476,7 @@ class ByHand:
     # -- crashes
 
     def crash(self, i: ReplicaId, keep: int = 0, *, lose: bool = True) -> None:
-        """Crash a site. Of its unsynced groups only the first `keep` survive. No other site is told.
+        """Crash a site. Of its unsynced write batches only the first `keep` survive. No other site is told.
 
         With `lose`, messages in flight to the site are lost. Otherwise they may still reach its next incarnation.
         """

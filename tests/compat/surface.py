@@ -38,7 +38,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = {
     "epaxos.gateway.server": ("serve_clients",),
     "epaxos.kv.machine": (),
     "epaxos.kv.server.gateway": ("serve_clients",),
-    "epaxos.machines.kv": (),  # its compiled twin has no signatures; `program` uses it
+    "epaxos.machines.kv": (),  # its compiled version has no signatures; `program` uses it
     "epaxos.net.tcp": ("listen_on",),
     "epaxos.observe.log": ("Log",),
     "epaxos.quorums": (),

@@ -220,7 +220,7 @@ _BUGS: Final = {
         (
             "thrifty-for-ever",
             "a thrifty PreAccept never goes to the other peers",
-            ("protocol", "self.lead.widen()", "pass"),
+            ("protocol", "self.coordinator.widen()", "pass"),
         ),
         (
             "learned-and-not-named",
@@ -341,7 +341,7 @@ _BUGS: Final = {
         (
             "waits-for-the-silent",
             "a coordinator never recovers its scheduled instance (L5)",
-            ("protocol", "self.recovery.start(self.lead.overdue(id_))", "pass"),
+            ("protocol", "self.recovery.start(self.coordinator.overdue(id_))", "pass"),
         ),
         (
             "missed-and-not-asked",

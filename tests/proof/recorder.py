@@ -56,7 +56,7 @@ class _Incarnation:
     saves: dict[InstanceId, list[tuple[int, bytes]]] = field(default_factory=dict)
     """The mark and the record of each save of an instance."""
     urgent: int = 0
-    """The mark of the newest urgent save."""
+    """The `write_seq` of the newest urgent save."""
     told: Instance | None = None
     """The instance whose decision a Commit has just brought."""
     fast: Instance | None = None
@@ -183,11 +183,11 @@ class _Recorder:
 
     # -- ballot 0
 
-    def submit(self, real: Real, lead: Coordinator, batch: Batch, deadline_us: int, plan: Plan) -> None:
+    def submit(self, real: Real, coordinator: Coordinator, batch: Batch, deadline_us: int, plan: Plan) -> None:
         at = len(self.record.events)
-        real(lead, batch, deadline_us, plan)
-        state = lead.state
-        instance = state.live[InstanceId(EPOCH, lead.next_slot - 1, state.me)]
+        real(coordinator, batch, deadline_us, plan)
+        state = coordinator.state
+        instance = state.live[InstanceId(EPOCH, coordinator.next_slot - 1, state.me)]
         assert instance.lead is not None
         init_dep = self._value((instance.lead.unsent or instance).init_dep or ())
         mark = self._saved(state, instance)
@@ -253,9 +253,9 @@ class _Recorder:
         self._incarnations[state.me].told = told
         return told
 
-    def decide_fast(self, real: Real, lead: Coordinator, instance: Instance, *rest: object) -> None:
-        self._incarnations[lead.state.me].fast = instance
-        real(lead, instance, *rest)
+    def decide_fast(self, real: Real, coordinator: Coordinator, instance: Instance, *rest: object) -> None:
+        self._incarnations[coordinator.state.me].fast = instance
+        real(coordinator, instance, *rest)
 
     def commit(
         self, real: Real, state: State, instance: Instance, payload: Payload, dep: Vector, *, withheld: bool = False

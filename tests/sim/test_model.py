@@ -241,37 +241,39 @@ def kinds(said: list[Said]) -> list[str]:
 
 def test_a_copy_goes_its_own_way() -> None:
     a = site(0)
-    (preaccept, _) = [what for _, what in a.take(Submit(SCOPES["commit"].batches[0])) if isinstance(what, PreAccept)]
+    (preaccept, _) = [
+        what for _, what in a.on_event(Submit(SCOPES["commit"].batches[0])) if isinstance(what, PreAccept)
+    ]
     b = site(1)
-    b.take(Deliver(0, preaccept))
-    b.take(Recover(preaccept.id))
-    twin, before = b.copy(), b.digest()
-    assert twin.digest() == before
-    twin.take(Crash(0))
-    assert b.digest() == before != twin.digest()
+    b.on_event(Deliver(0, preaccept))
+    b.on_event(Recover(preaccept.id))
+    clone, before = b.copy(), b.digest()
+    assert clone.digest() == before
+    clone.on_event(Crash(0))
+    assert b.digest() == before != clone.digest()
 
 
 def test_a_replica_of_a_walk_goes_on_behind_what_it_has_executed() -> None:
     a, b = (ExecutingSite(me, 3, slow_disk=False, moments={}) for me in (0, 1))
     first, second = SCOPES["same-lane"].batches
     for batch in (first, second):
-        (preaccept,) = (what for to, what in a.take(Submit(batch)) if to == 1 and isinstance(what, Message))
-        (answer,) = (what for _, what in b.take(Deliver(0, preaccept)) if isinstance(what, Message))
-        a.take(Deliver(1, answer))
+        (preaccept,) = (what for to, what in a.on_event(Submit(batch)) if to == 1 and isinstance(what, Message))
+        (answer,) = (what for _, what in b.on_event(Deliver(0, preaccept)) if isinstance(what, Message))
+        a.on_event(Deliver(1, answer))
     ids = slots(0, 2)
     assert a.ran == ids and not any(id_ in a.protocol.state.live for id_ in ids)
-    a.take(Crash(len(a.saves)))
+    a.on_event(Crash(len(a.saves)))
     assert a.ran == ids and a.protocol.status()["executed"] == [2, 0, 0], "the apply marks were on its disk"
     assert a.executor.decide([]) == []
 
 
 def test_nothing_leaves_before_a_slow_disk_has_it() -> None:
     a = site(0, slow_disk=True)
-    assert a.take(Submit(SCOPES["commit"].batches[0])) == []
-    assert kinds(a.take(Sync())) == ["PreAccept", "PreAccept"]
+    assert a.on_event(Submit(SCOPES["commit"].batches[0])) == []
+    assert kinds(a.on_event(Sync())) == ["PreAccept", "PreAccept"]
     forgetful = site(0, slow_disk=True)
-    forgetful.take(Submit(SCOPES["commit"].batches[0]))
-    forgetful.take(Crash(0))
+    forgetful.on_event(Submit(SCOPES["commit"].batches[0]))
+    forgetful.on_event(Crash(0))
     assert forgetful.digest() == site(0, slow_disk=True).digest()
 
 

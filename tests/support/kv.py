@@ -24,10 +24,10 @@ from epaxos.packing import pack_commands
 SECRET = bytes(16)
 LIMITS = ParseLimits.of(LimitsConfig())
 Machine = Callable[[], Any]
-TWINS = [pytest.param(PyKv, id="pure")]
+VERSIONS = [pytest.param(PyKv, id="pure")]
 if importlib.util.find_spec("epaxos._ext.kv"):
-    TWINS.append(pytest.param(importlib.import_module("epaxos._ext.kv").Kv, id="compiled"))
-both = pytest.mark.parametrize("machine", TWINS)
+    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.kv").Kv, id="compiled"))
+both = pytest.mark.parametrize("machine", VERSIONS)
 
 
 def batch(*commands: Command) -> Batch:

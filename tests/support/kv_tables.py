@@ -25,7 +25,7 @@ def compiled() -> Tables:
     return values, module.Expires(values)
 
 
-TWINS = [pytest.param(pure, id="pure")]
+VERSIONS = [pytest.param(pure, id="pure")]
 if importlib.util.find_spec("epaxos._ext.kv"):
-    TWINS.append(pytest.param(compiled, id="compiled"))
-both = pytest.mark.parametrize("make", TWINS)
+    VERSIONS.append(pytest.param(compiled, id="compiled"))
+both = pytest.mark.parametrize("make", VERSIONS)

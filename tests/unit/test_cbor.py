@@ -1,4 +1,4 @@
-"""CBOR from peers: one form for every value, and both twins agree on what is none."""
+"""CBOR from peers: one form for every value, and both versions agree on what is none."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from epaxos.accel import FORCED_PURE
 from epaxos.errors import ProtocolError
 from epaxos.ids import InstanceId
 
-TWINS = [pytest.param(cbor.py_dumps, cbor.py_loads, id="pure")]
+VERSIONS = [pytest.param(cbor.py_dumps, cbor.py_loads, id="pure")]
 if not FORCED_PURE:
     compiled = importlib.import_module("epaxos._ext.cbor")
-    TWINS.append(pytest.param(compiled.dumps, compiled.loads, id="compiled"))
-both = pytest.mark.parametrize(("dumps", "loads"), TWINS)
+    VERSIONS.append(pytest.param(compiled.dumps, compiled.loads, id="compiled"))
+both = pytest.mark.parametrize(("dumps", "loads"), VERSIONS)
 
 PLAIN = st.none() | st.booleans() | st.integers(-(1 << 64), (1 << 64) - 1) | st.binary(max_size=300) | st.floats()
 VALUES = st.recursive(PLAIN | st.text(max_size=30), lambda inner: st.lists(inner, max_size=30), max_leaves=60)
@@ -44,14 +44,14 @@ def test_a_tuple_with_names_is_an_array(dumps, loads):
     assert loads(dumps((InstanceId(1, 2, 0), b"raw", None, True))) == [[1, 2, 0], b"raw", None, True]
 
 
-@pytest.mark.skipif(FORCED_PURE, reason="there is one twin")
+@pytest.mark.skipif(FORCED_PURE, reason="there is one version")
 @given(VALUES)
 def test_the_versions_write_the_same(value):
     assert compiled.dumps(value) == cbor.py_dumps(value)
     assert outcome(compiled.loads, cbor.py_dumps(value)) == outcome(cbor.py_loads, cbor.py_dumps(value))
 
 
-@pytest.mark.skipif(FORCED_PURE, reason="there is one twin")
+@pytest.mark.skipif(FORCED_PURE, reason="there is one version")
 @given(VALUES, st.integers(0, 400), st.binary(max_size=2), st.integers(0, 2))
 def test_the_versions_read_the_same(value, at, other, cut):
     data = cbor.py_dumps(value)

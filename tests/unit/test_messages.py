@@ -333,9 +333,9 @@ def test_the_largest_part_of_a_snapshot_fits_into_a_frame() -> None:
     assert encode_frame(part)
 
 
-def decoded(twin, header, raw):
+def decoded(version, header, raw):
     try:
-        return repr(twin(header, raw, N))
+        return repr(version(header, raw, N))
     except ProtocolError as error:
         return str(error)
 

@@ -1,4 +1,4 @@
-"""The codec of runs, both twins: against the format, against each other, and against bytes of any origin."""
+"""The codec of runs, both versions: against the format, against each other, and against bytes of any origin."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ NAME = BatchNumber(2, 7, 99)
 PURE = SimpleNamespace(**{name[3:]: value for name, value in vars(packing).items() if name.startswith("py_")})
 
 
-TWINS = [pytest.param(PURE, id="pure")]
+VERSIONS = [pytest.param(PURE, id="pure")]
 if importlib.util.find_spec("epaxos._ext.batch"):
-    TWINS.append(pytest.param(importlib.import_module("epaxos._ext.batch"), id="compiled"))
-both = pytest.mark.parametrize("twin", TWINS)
+    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.batch"), id="compiled"))
+both = pytest.mark.parametrize("version", VERSIONS)
 
 
 def entries(flags: st.SearchStrategy[int]) -> st.SearchStrategy[Entry]:
@@ -94,38 +94,38 @@ def packed(*rows: tuple[int, int, int, int], body: bytes = b"", n: int | None = 
 
 
 @both
-def test_siphash_paper_vector(twin: Any) -> None:
-    assert twin.key_hash(SECRET, bytes(range(15))) == 0xA129CA6149BE45E5
+def test_siphash_paper_vector(version: Any) -> None:
+    assert version.key_hash(SECRET, bytes(range(15))) == 0xA129CA6149BE45E5
 
 
 @both
-def test_siphash_reference_vectors_of_short_messages(twin: Any) -> None:
+def test_siphash_reference_vectors_of_short_messages(version: Any) -> None:
     first = {0: 0x726FDB47DD0E0E31, 1: 0x74F839C593DC67FD, 7: 0xAB0200F58B01D137, 8: 0x93F5F5799A932462}
-    assert {size: twin.key_hash(SECRET, bytes(range(size))) for size in first} == first
+    assert {size: version.key_hash(SECRET, bytes(range(size))) for size in first} == first
 
 
 @both
 @given(key=st.binary(max_size=70), secret=st.binary(min_size=16, max_size=16))
-def test_siphash_is_the_same_in_both(twin: Any, key: bytes, secret: bytes) -> None:
-    assert twin.key_hash(secret, key) == PURE.key_hash(secret, key)
+def test_siphash_is_the_same_in_both(version: Any, key: bytes, secret: bytes) -> None:
+    assert version.key_hash(secret, key) == PURE.key_hash(secret, key)
 
 
 @both
 @pytest.mark.parametrize("size", [0, 15, 17])
-def test_a_secret_of_another_length_is_refused(twin: Any, size: int) -> None:
+def test_a_secret_of_another_length_is_refused(version: Any, size: int) -> None:
     with pytest.raises(ValueError, match=f"{size} bytes, not 16"):
-        twin.key_hash(bytes(size), b"key")
+        version.key_hash(bytes(size), b"key")
     with pytest.raises(ValueError, match=f"{size} bytes, not 16"):
-        twin.pack_commands(bytes(size), [(Entry(1, 0, b"key", b""),)])
+        version.pack_commands(bytes(size), [(Entry(1, 0, b"key", b""),)])
 
 
 # ------------------------------------------------------------------------------------------------------ the format
 
 
 @both
-def test_the_packed_form_byte_for_byte(twin: Any) -> None:
+def test_the_packed_form_byte_for_byte(version: Any) -> None:
     commands = [(Entry(1, 0, b"ab", b"xyz"),), (Entry(2, READ, b"c", b""), Entry(3, WHOLE, b"", b"!"))]
-    assert twin.pack_commands(SECRET, commands) == (
+    assert version.pack_commands(SECRET, commands) == (
         PACKED_HEADER.pack(3, 7)
         + ENTRY.pack(PURE.key_hash(SECRET, b"ab"), 0, 2, 1, 0)
         + ENTRY.pack(PURE.key_hash(SECRET, b"c"), 5, 1, 2, READ)
@@ -136,38 +136,38 @@ def test_the_packed_form_byte_for_byte(twin: Any) -> None:
 
 @both
 @given(commands=COMMANDS)
-def test_decoding_undoes_encoding(twin: Any, commands: list[Command]) -> None:
-    run = twin.pack_commands(SECRET, iter(commands))
+def test_decoding_undoes_encoding(version: Any, commands: list[Command]) -> None:
+    run = version.pack_commands(SECRET, iter(commands))
     assert run == PURE.pack_commands(SECRET, commands)
-    assert twin.unpack_commands(run) == commands
-    assert twin.check_packed(run) == twin.count_commands(run) == len(commands)
-    assert all(isinstance(entry, Entry) for command in twin.unpack_commands(run) for entry in command)
+    assert version.unpack_commands(run) == commands
+    assert version.check_packed(run) == version.count_commands(run) == len(commands)
+    assert all(isinstance(entry, Entry) for command in version.unpack_commands(run) for entry in command)
 
 
 @both
 @given(run=RUNS)
-def test_a_batch_is_read_in_place(twin: Any, run: bytes) -> None:
-    data, at = Batch.of(NAME, run, twin.count_engine_entries(run)).data, HEADER.size
-    assert twin.count_engine_entries(data, at) == PURE.count_engine_entries(run)
-    assert twin.check_batch(data) == Batch(data)
-    assert twin.check_packed(data, at) == twin.check_packed(run)
-    assert twin.unpack_commands(data, at) == twin.unpack_commands(run)
-    assert twin.count_commands(data, at) == twin.count_commands(run)
-    assert twin.read_mask(data, at) == twin.read_mask(run)
-    assert twin.count_touching(data, 0, at) == twin.count_touching(run, 0)
-    assert twin.cut_packed(data, 0, 1, at) == twin.cut_packed(run, 0, 1)
-    assert twin.conflicting(data, run, at) == twin.conflicting(run, data, 0, at) == twin.conflicting(run, run)
+def test_a_batch_is_read_in_place(version: Any, run: bytes) -> None:
+    data, at = Batch.of(NAME, run, version.count_engine_entries(run)).data, HEADER.size
+    assert version.count_engine_entries(data, at) == PURE.count_engine_entries(run)
+    assert version.check_batch(data) == Batch(data)
+    assert version.check_packed(data, at) == version.check_packed(run)
+    assert version.unpack_commands(data, at) == version.unpack_commands(run)
+    assert version.count_commands(data, at) == version.count_commands(run)
+    assert version.read_mask(data, at) == version.read_mask(run)
+    assert version.count_touching(data, 0, at) == version.count_touching(run, 0)
+    assert version.cut_packed(data, 0, 1, at) == version.cut_packed(run, 0, 1)
+    assert version.conflicting(data, run, at) == version.conflicting(run, data, 0, at) == version.conflicting(run, run)
     assert packing.footprint(data, at) == packing.footprint(run)
 
 
 @both
-def test_a_barrier_is_sound_alone_and_conflicts_with_everything(twin: Any) -> None:
+def test_a_barrier_is_sound_alone_and_conflicts_with_everything(version: Any) -> None:
     run = packing.pack_barrier()
-    assert twin.check_packed(run) == 1
+    assert version.check_packed(run) == 1
     assert Batch.of(NAME, run).is_barrier
-    assert twin.unpack_commands(run) == [(Entry(BARRIER_OP, WHOLE, b"", b""),)]
-    assert twin.pack_commands(SECRET, twin.unpack_commands(run)) == run
-    assert twin.conflicting(run, twin.pack_commands(SECRET, [(Entry(1, READ, b"k", b""),)]))
+    assert version.unpack_commands(run) == [(Entry(BARRIER_OP, WHOLE, b"", b""),)]
+    assert version.pack_commands(SECRET, version.unpack_commands(run)) == run
+    assert version.conflicting(run, version.pack_commands(SECRET, [(Entry(1, READ, b"k", b""),)]))
 
 
 # -------------------------------------------------------------------------------------------------- what is refused
@@ -198,11 +198,11 @@ UNSOUND = [
 
 @both
 @pytest.mark.parametrize(("run", "words"), UNSOUND, ids=[words for _, words in UNSOUND])
-def test_what_is_unsound_is_named(twin: Any, run: bytes, words: str) -> None:
+def test_what_is_unsound_is_named(version: Any, run: bytes, words: str) -> None:
     for call, data in (
-        (twin.check_packed, run),
-        (twin.unpack_commands, run),
-        (twin.check_batch, Batch.of(NAME, run).data),
+        (version.check_packed, run),
+        (version.unpack_commands, run),
+        (version.check_batch, Batch.of(NAME, run).data),
     ):
         with pytest.raises(ProtocolError, match=f"{words}|shorter than its header"):
             call(data)
@@ -210,27 +210,27 @@ def test_what_is_unsound_is_named(twin: Any, run: bytes, words: str) -> None:
 
 @both
 @pytest.mark.parametrize("at", [-1, 17, 1 << 40])
-def test_a_place_outside_of_the_bytes_holds_no_run(twin: Any, at: int) -> None:
+def test_a_place_outside_of_the_bytes_holds_no_run(version: Any, at: int) -> None:
     with pytest.raises(ProtocolError, match="hold no run"):
-        twin.check_packed(packed((0, 0, 1, 0)), at)
+        version.check_packed(packed((0, 0, 1, 0)), at)
 
 
 @both
-def test_a_batch_header_of_another_version_is_refused(twin: Any) -> None:
+def test_a_batch_header_of_another_version_is_refused(version: Any) -> None:
     data = Batch.of(NAME, packed((0, 0, 1, 0))).data
     with pytest.raises(ProtocolError, match="batch version 99"):
-        twin.check_batch(bytes([99]) + data[1:])
+        version.check_batch(bytes([99]) + data[1:])
     with pytest.raises(ProtocolError, match="shorter than its header"):
-        twin.check_batch(data[: HEADER.size])
+        version.check_batch(data[: HEADER.size])
 
 
 @both
-def test_a_batch_announces_its_engine_entries(twin: Any) -> None:
+def test_a_batch_announces_its_engine_entries(version: Any) -> None:
     for run, own in ((packing.pack_barrier(b"payload"), 1), (packed((0, 0, SESSION_OP, 0), (0, 0, 1, CONT)), 1)):
-        assert twin.count_engine_entries(run) == own
-        assert twin.check_batch(Batch.of(NAME, run, own).data).engine_entries == own
+        assert version.count_engine_entries(run) == own
+        assert version.check_batch(Batch.of(NAME, run, own).data).engine_entries == own
         with pytest.raises(ProtocolError, match="announces 0 engine entries"):
-            twin.check_batch(Batch.of(NAME, run).data)
+            version.check_batch(Batch.of(NAME, run).data)
 
 
 def test_engine_entries_are_taken_out_with_the_commands_that_do_not_count() -> None:
@@ -246,31 +246,33 @@ def test_engine_entries_are_taken_out_with_the_commands_that_do_not_count() -> N
 
 @both
 @given(run=hostile())
-def test_bytes_of_any_origin_get_one_verdict(twin: Any, run: bytes) -> None:
-    verdict = outcome(twin.check_packed, run)
+def test_bytes_of_any_origin_get_one_verdict(version: Any, run: bytes) -> None:
+    verdict = outcome(version.check_packed, run)
     assert verdict == outcome(PURE.check_packed, run)
     data = Batch.of(NAME, run).data
-    assert outcome(twin.check_batch, data) == outcome(PURE.check_batch, data)
-    assert isinstance(verdict, int) == isinstance(outcome(twin.unpack_commands, run), list)
+    assert outcome(version.check_batch, data) == outcome(PURE.check_batch, data)
+    assert isinstance(verdict, int) == isinstance(outcome(version.unpack_commands, run), list)
 
 
 @both
 @given(run=hostile())
-def test_what_is_found_sound_has_one_packed_form(twin: Any, run: bytes) -> None:
-    if isinstance(outcome(twin.check_packed, run), int):
-        assert twin.check_packed(twin.pack_commands(SECRET, twin.unpack_commands(run))) == twin.check_packed(run)
+def test_what_is_found_sound_has_one_packed_form(version: Any, run: bytes) -> None:
+    if isinstance(outcome(version.check_packed, run), int):
+        assert version.check_packed(
+            version.pack_commands(SECRET, version.unpack_commands(run))
+        ) == version.check_packed(run)
         rest = PACKED_HEADER.size + ENTRY.size * PACKED_HEADER.unpack_from(run)[0]
-        assert twin.pack_commands(SECRET, twin.unpack_commands(run))[rest:] == run[rest:]
+        assert version.pack_commands(SECRET, version.unpack_commands(run))[rest:] == run[rest:]
 
 
 @both
 @given(run=hostile(), other=hostile(), key_hash=st.integers(0, (1 << 64) - 1))
 @pytest.mark.thorough
-def test_looking_at_bytes_of_any_origin_does_no_harm(twin: Any, run: bytes, other: bytes, key_hash: int) -> None:
-    assert outcome(twin.count_commands, run) == outcome(PURE.count_commands, run)
-    assert outcome(twin.read_mask, run) == outcome(PURE.read_mask, run)
-    assert outcome(twin.count_touching, run, key_hash) == outcome(PURE.count_touching, run, key_hash)
-    assert outcome(twin.conflicting, run, other) == outcome(PURE.conflicting, run, other)
+def test_looking_at_bytes_of_any_origin_does_no_harm(version: Any, run: bytes, other: bytes, key_hash: int) -> None:
+    assert outcome(version.count_commands, run) == outcome(PURE.count_commands, run)
+    assert outcome(version.read_mask, run) == outcome(PURE.read_mask, run)
+    assert outcome(version.count_touching, run, key_hash) == outcome(PURE.count_touching, run, key_hash)
+    assert outcome(version.conflicting, run, other) == outcome(PURE.conflicting, run, other)
 
 
 MALFORMED: list[tuple[list[Command], str]] = [
@@ -288,9 +290,9 @@ MALFORMED: list[tuple[list[Command], str]] = [
 
 @both
 @pytest.mark.parametrize(("commands", "words"), MALFORMED, ids=[words for _, words in MALFORMED])
-def test_what_the_format_cannot_say_is_malformed(twin: Any, commands: list[Command], words: str) -> None:
+def test_what_the_format_cannot_say_is_malformed(version: Any, commands: list[Command], words: str) -> None:
     with pytest.raises(Rejected, match=words) as caught:
-        twin.pack_commands(SECRET, commands)
+        version.pack_commands(SECRET, commands)
     assert caught.value.reason == "malformed"
 
 
@@ -304,29 +306,33 @@ def test_what_the_format_cannot_say_is_malformed(twin: Any, commands: list[Comma
     ],
     ids=["key", "entries", "bytes"],
 )
-def test_what_is_beyond_the_limits_is_too_large(twin: Any, commands: list[Command]) -> None:
+def test_what_is_beyond_the_limits_is_too_large(version: Any, commands: list[Command]) -> None:
     with pytest.raises(Rejected) as caught:
-        twin.pack_commands(SECRET, commands)
+        version.pack_commands(SECRET, commands)
     assert caught.value.reason == "too_large"
 
 
 @both
-def test_the_limits_themselves_are_allowed(twin: Any) -> None:
+def test_the_limits_themselves_are_allowed(version: Any) -> None:
     key = bytes(MAX_KEY_BYTES)
-    assert twin.unpack_commands(twin.pack_commands(SECRET, [(Entry(1, 0, key, b""),)])) == [(Entry(1, 0, key, b""),)]
-    assert twin.check_packed(twin.pack_commands(SECRET, [(Entry(1, WHOLE, b"", b""),)] * MAX_ENTRIES)) == MAX_ENTRIES
+    assert version.unpack_commands(version.pack_commands(SECRET, [(Entry(1, 0, key, b""),)])) == [
+        (Entry(1, 0, key, b""),)
+    ]
+    assert (
+        version.check_packed(version.pack_commands(SECRET, [(Entry(1, WHOLE, b"", b""),)] * MAX_ENTRIES)) == MAX_ENTRIES
+    )
 
 
 @both
-def test_what_is_not_bytes_is_a_type_error(twin: Any) -> None:
+def test_what_is_not_bytes_is_a_type_error(version: Any) -> None:
     for entry in (Entry(1, 0, None, b""), Entry(1, 0, b"", None), Entry(1, 0, "k", b"")):  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            twin.pack_commands(SECRET, [(entry,)])
-    for call in (twin.check_packed, twin.check_batch, twin.count_commands, twin.read_mask):
+            version.pack_commands(SECRET, [(entry,)])
+    for call in (version.check_packed, version.check_batch, version.count_commands, version.read_mask):
         with pytest.raises(TypeError):
             call(None)
     with pytest.raises(TypeError):
-        twin.merge_packed([packed((0, 0, 1, 0)), None])
+        version.merge_packed([packed((0, 0, 1, 0)), None])
 
 
 # ----------------------------------------------------------------------------------------------- merging and cutting
@@ -335,37 +341,37 @@ def test_what_is_not_bytes_is_a_type_error(twin: Any) -> None:
 @both
 @given(parts=st.lists(COMMANDS, min_size=1, max_size=4))
 @pytest.mark.thorough
-def test_merging_concatenates(twin: Any, parts: list[list[Command]]) -> None:
+def test_merging_concatenates(version: Any, parts: list[list[Command]]) -> None:
     runs = [PURE.pack_commands(SECRET, commands) for commands in parts]
-    assert twin.merge_packed(runs) == PURE.pack_commands(SECRET, itertools.chain(*parts))
+    assert version.merge_packed(runs) == PURE.pack_commands(SECRET, itertools.chain(*parts))
 
 
 @both
 @given(commands=COMMANDS, data=st.data())
-def test_cutting_takes_whole_commands(twin: Any, commands: list[Command], data: st.DataObject) -> None:
+def test_cutting_takes_whole_commands(version: Any, commands: list[Command], data: st.DataObject) -> None:
     run = PURE.pack_commands(SECRET, commands)
     first = data.draw(st.integers(0, len(commands) - 1))
     count = data.draw(st.integers(1, len(commands) - first))
-    assert twin.cut_packed(run, first, count) == PURE.pack_commands(SECRET, commands[first : first + count])
+    assert version.cut_packed(run, first, count) == PURE.pack_commands(SECRET, commands[first : first + count])
 
 
 @both
 @pytest.mark.parametrize("span", [(-1, 1), (0, 0), (0, -1), (0, 3), (1, 2), (2, 1), (1 << 40, 1), (0, 1 << 40)])
-def test_commands_that_are_not_there_cannot_be_cut(twin: Any, span: tuple[int, int]) -> None:
+def test_commands_that_are_not_there_cannot_be_cut(version: Any, span: tuple[int, int]) -> None:
     run = PURE.pack_commands(SECRET, [(Entry(1, 0, b"a", b""), Entry(1, 0, b"b", b"")), (Entry(1, 0, b"c", b""),)])
     with pytest.raises(ValueError, match="of a packed buffer of 2"):
-        twin.cut_packed(run, *span)
+        version.cut_packed(run, *span)
 
 
 @both
-def test_what_cannot_be_merged(twin: Any) -> None:
+def test_what_cannot_be_merged(version: Any) -> None:
     many = PURE.pack_commands(SECRET, [(Entry(1, WHOLE, b"", b""),)] * (MAX_ENTRIES // 2 + 1))
     with pytest.raises(Rejected, match="too_large"):
-        twin.merge_packed([many, many])
+        version.merge_packed([many, many])
     with pytest.raises(ValueError, match="no run"):
-        twin.merge_packed([])
+        version.merge_packed([])
     with pytest.raises(ValueError, match="a Barrier stands alone"):
-        twin.merge_packed([packed((0, 0, 1, 0)), packing.pack_barrier()])
+        version.merge_packed([packed((0, 0, 1, 0)), packing.pack_barrier()])
 
 
 # ----------------------------------------------------------------------------------------------------------- looking
@@ -373,57 +379,59 @@ def test_what_cannot_be_merged(twin: Any) -> None:
 
 @both
 @given(commands=COMMANDS)
-def test_the_read_mask_is_one_byte_a_command(twin: Any, commands: list[Command]) -> None:
-    mask = twin.read_mask(PURE.pack_commands(SECRET, commands))
+def test_the_read_mask_is_one_byte_a_command(version: Any, commands: list[Command]) -> None:
+    mask = version.read_mask(PURE.pack_commands(SECRET, commands))
     assert list(mask) == [int(all(entry.flags & READ for entry in command)) for command in commands]
 
 
 @both
 @given(commands=COMMANDS, key=st.sampled_from([b"a", b"b", b"absent"]))
-def test_counting_the_commands_that_touch_a_key(twin: Any, commands: list[Command], key: bytes) -> None:
+def test_counting_the_commands_that_touch_a_key(version: Any, commands: list[Command], key: bytes) -> None:
     touching = [any(entry.flags & WHOLE or entry.key == key for entry in command) for command in commands]
     run = PURE.pack_commands(SECRET, commands)
-    assert twin.count_touching(run, PURE.key_hash(SECRET, key)) == sum(touching)
+    assert version.count_touching(run, PURE.key_hash(SECRET, key)) == sum(touching)
 
 
 @both
 @given(a=RUNS, b=RUNS)
-def test_the_conflict_relation_is_that_of_the_footprints(twin: Any, a: bytes, b: bytes) -> None:
-    assert twin.conflicting(a, b) == twin.conflicting(b, a) == packing.footprint(a).conflicts(packing.footprint(b))
+def test_the_conflict_relation_is_that_of_the_footprints(version: Any, a: bytes, b: bytes) -> None:
+    assert (
+        version.conflicting(a, b) == version.conflicting(b, a) == packing.footprint(a).conflicts(packing.footprint(b))
+    )
 
 
 @both
-def test_a_large_and_a_small_run_meet_in_one_key(twin: Any) -> None:
+def test_a_large_and_a_small_run_meet_in_one_key(version: Any) -> None:
     def run(*keys: bytes, flags: int = 0) -> bytes:
         encoded: bytes = PURE.pack_commands(SECRET, [(Entry(1, flags, key, b""),) for key in keys])
         return encoded
 
     many = [b"%d" % i for i in range(300)]
-    assert not twin.conflicting(run(*many), run(b"x", b"y"))
-    assert twin.conflicting(run(*many), run(b"x", b"299", flags=READ))
-    assert twin.conflicting(run(b"x", b"0"), run(*many, flags=READ))
-    assert not twin.conflicting(run(b"x", b"0", flags=READ), run(*many, flags=READ))
+    assert not version.conflicting(run(*many), run(b"x", b"y"))
+    assert version.conflicting(run(*many), run(b"x", b"299", flags=READ))
+    assert version.conflicting(run(b"x", b"0"), run(*many, flags=READ))
+    assert not version.conflicting(run(b"x", b"0", flags=READ), run(*many, flags=READ))
 
 
 @both
 @given(COMMANDS, st.data())
-def test_entries_are_picked_from_commands(twin, commands, data):
+def test_entries_are_picked_from_commands(version, commands, data):
     run = b"head" + PURE.pack_commands(SECRET, commands)
-    assert twin.end_entries(run, False, 4) == [command[0] for command in commands]
-    assert twin.end_entries(run, True, 4) == [command[-1] for command in commands]
+    assert version.end_entries(run, False, 4) == [command[0] for command in commands]
+    assert version.end_entries(run, True, 4) == [command[-1] for command in commands]
     plain = [tuple(entry._replace(op=1) for entry in command) for command in commands]
     keep = [True, *(data.draw(st.booleans()) for _ in plain[1:])]
     run = b"head" + PURE.pack_commands(SECRET, [(*each, Entry(SESSION_OP, READ, b"s", b"stamp")) for each in plain])
     kept = [each for each, is_kept in zip(plain, keep, strict=True) if is_kept]
-    assert twin.without_engine_entries(run, keep, 4) == PURE.pack_commands(SECRET, kept)
+    assert version.without_engine_entries(run, keep, 4) == PURE.pack_commands(SECRET, kept)
     stamped = [each for each, is_kept in zip(PURE.unpack_commands(run, 4), keep, strict=True) if is_kept]
-    assert twin.select_packed(run[4:], bytes(keep)) == PURE.pack_commands(SECRET, stamped)
-    assert twin.payloads(run, 4) == [command[0].payload for command in commands]
+    assert version.select_packed(run[4:], bytes(keep)) == PURE.pack_commands(SECRET, stamped)
+    assert version.payloads(run, 4) == [command[0].payload for command in commands]
 
 
 @both
-def test_the_keys_of_the_widest_read_are_counted(twin):
+def test_the_keys_of_the_widest_read_are_counted(version):
     read, write, everything = Entry(1, READ, b"a", b""), Entry(1, 0, b"a", b""), Entry(1, READ | WHOLE, b"", b"")
     for command, keys in {(read,): 1, (read, read): 2, (read, write): 0, (everything,): packing.MAX_ENTRIES}.items():
-        assert twin.keys_read(PURE.pack_commands(SECRET, [(read,), command, (read,)])) == keys
-    assert twin.keys_read(PURE.pack_commands(SECRET, [(read._replace(key=b""),)])) == 2
+        assert version.keys_read(PURE.pack_commands(SECRET, [(read,), command, (read,)])) == keys
+    assert version.keys_read(PURE.pack_commands(SECRET, [(read._replace(key=b""),)])) == 2

@@ -18,7 +18,7 @@ SCENARIOS: Final = (REPOSITORY / "tests" / "scenarios" / "README.md").read_text(
 
 
 def _words() -> Iterator[str]:
-    """Yield the comments and strings of the package, and the whole text of its compiled twins."""
+    """Yield the comments and strings of the package, and the whole text of its compiled versions."""
     for path in (REPOSITORY / "epaxos").rglob("*.py"):
         for token in tokenize.generate_tokens(io.StringIO(path.read_text(encoding="utf-8")).readline):
             if token.type in (tokenize.COMMENT, tokenize.STRING):

@@ -38,6 +38,7 @@ RELEASED: Final = {"entangled_window", "stream"}
 """The name of a setting, and a field of `Submit`."""
 
 _TEXT: Final = re.compile(r'''(?s)""".*?"""|"(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#[^\n]*''')
+_HINT: Final = re.compile(r'''(?m)^ *r?"""(?:What|That of|Those|The same)\b.*''')
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 
 
@@ -46,6 +47,11 @@ def misnamed(source: str, terms: dict[str, str]) -> dict[str, str]:
     names = set(re.findall(r"\b(?<!\.)[A-Za-z_]\w*|(?<=self\.)\w+", _TEXT.sub("", source))) - RELEASED
     instead = {word: term for words, term in terms.items() for word in words.split("|")}
     return {name: instead[word] for name in names for word in map(str.lower, _WORD.findall(name)) if word in instead}
+
+
+def test_a_docstring_names_its_subject() -> None:
+    assert _HINT.search('    size = 0\n    """What is left."""')
+    assert {name: found for name, path in MODULES.items() if (found := _HINT.findall(path.read_text()))} == {}
 
 
 def test_words_are_found_in_identifiers_only() -> None:

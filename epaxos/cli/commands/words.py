@@ -65,11 +65,11 @@ def _from_option(name: str) -> Callable[[Callable[..., None]], Callable[..., Non
     return click.option("--from", "source", type=click.Path(exists=True, path_type=Path), help=about)
 
 
-def _command(name: str, words: str, about: str, example: str, *, begin: tuple[str, ...]) -> click.Command:
+def _command(name: str, usage: str, about: str, example: str, *, begin: tuple[str, ...]) -> click.Command:
     """Return a command that sends `begin` and its arguments to a replica and prints the reply."""
 
     @click.command(name, cls=_WordsCommand, help=f"{about}\n\nExample: {example}")
-    @click.argument("arguments", nargs=-1, required=True, metavar=words)
+    @click.argument("arguments", nargs=-1, required=True, metavar=usage)
     @click.option("--at", metavar="NAME", help="Ask this replica. Without it, the first that is ready.")
     @click.option(
         "--timeout", type=NOT_NEGATIVE, default=15.0, show_default=True, help="Seconds to wait for the reply."

@@ -136,7 +136,7 @@ class EpochLog:
         """True if this replica has all SCCs up to the Stop."""
         return self.following is not None or self.current.retired_after is not None
 
-    def forget_oldest(self) -> Records:
+    def compact_oldest(self) -> Records:
         """Drop the oldest epoch, and return the deletion of its own record."""
         number = self.epochs.pop(0).number
         self._protocols.pop(number, None)

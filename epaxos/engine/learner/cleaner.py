@@ -46,7 +46,7 @@ class Cleaner:
         while ranges:
             keys = ranges.popleft()
             if keys is None:
-                records.update(self._epoch_log.forget_oldest())
+                records.update(self._epoch_log.compact_oldest())
                 continue
             for key, value in self._epoch_log.log.scan(*keys):
                 if len(records) >= STEP_RECORDS + PACE * executed or size_bytes >= self._step_bytes:

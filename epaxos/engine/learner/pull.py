@@ -90,7 +90,7 @@ class PullClient:
         """For each source, `Answer.through` of its last answer in this epoch."""
         self._left_us: dict[PeerId, int] = {}
         """The time at which each peer was last given up as the source."""
-        self._news_us = 0
+        self._progress_us = 0
         """The time at which the source last had new SCCs, or was changed."""
         self._window = 4 * self._limits.pull_part_bytes
         """The bytes that the source may send for the next request."""
@@ -143,7 +143,7 @@ class PullClient:
     def _leave(self, source: PeerId) -> None:
         """Give up the open request, and prefer other sources to this one."""
         self._request = None
-        self._left_us[source] = self._news_us = self._out.now.mono_us
+        self._left_us[source] = self._progress_us = self._out.now.mono_us
 
     def _pull(self, source: PeerId, staged: Position) -> Pull:
         self._requests += 1
@@ -216,9 +216,9 @@ class PullClient:
         if not answer.behind:
             self.current_us = answered_us
         if segment.sccs or answer.behind:
-            self._news_us = now_us
+            self._progress_us = now_us
             self._checkpoints.offering.clear()
-        elif now_us - self._news_us >= IDLE_US:
+        elif now_us - self._progress_us >= IDLE_US:
             self._leave(source)
         age_us = 1_000 * answer.age_ms
         since = Now(asked.mono_us - age_us, asked.wall_us - age_us) if age_us >= 0 else None

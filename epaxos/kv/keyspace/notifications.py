@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-Hear = Callable[[bytes], None]
+OnChange = Callable[[bytes], None]
 """Called with a key that has changed, in the middle of a batch: take note of it, and act later."""
 
 
@@ -17,23 +17,23 @@ class Notifications:
     def __init__(self, look: Callable[[bytes], object]) -> None:
         self.look = look
         """Returns the value of a key as this replica has it now, or None."""
-        self.waiting: dict[bytes, dict[Hear, None]] = {}
+        self.waiting: dict[bytes, dict[OnChange, None]] = {}
         """The listeners of each key, in the order in which they began. It stays the same object."""
 
-    def listen(self, keys: Iterable[bytes], hear: Hear) -> None:
-        """Call `hear` at every change of one of the keys from now on."""
+    def listen(self, keys: Iterable[bytes], on_change: OnChange) -> None:
+        """Call `on_change` at every change of one of the keys from now on."""
         for key in keys:
-            self.waiting.setdefault(key, {})[hear] = None
+            self.waiting.setdefault(key, {})[on_change] = None
 
-    def leave(self, keys: Iterable[bytes], hear: Hear) -> None:
+    def leave(self, keys: Iterable[bytes], on_change: OnChange) -> None:
         """Undo `listen`."""
         for key in keys:
             listeners = self.waiting.get(key, {})
-            listeners.pop(hear, None)
+            listeners.pop(on_change, None)
             if not listeners:
                 self.waiting.pop(key, None)
 
     def notify(self, key: bytes) -> None:
         """Tell the listeners of `key` that it has changed."""
-        for hear in tuple(self.waiting.get(key, ())):
-            hear(key)
+        for on_change in tuple(self.waiting.get(key, ())):
+            on_change(key)

@@ -107,7 +107,7 @@ class Store:
     """The keys. Every change goes through `put`, `drop` or `touch`, which tell the connections that watch or wait."""
 
     def __init__(self, values: PyKeys[Value] | None = None, expires: Expires | None = None) -> None:
-        """Both are empty, and of the same twin."""
+        """Both are empty, and both compiled or both pure."""
         self.values = PyKeys[Value]() if values is None else values
         self.marks = PyTable[Mark]()
         """The watching connections of each key. A change of the key removes them."""

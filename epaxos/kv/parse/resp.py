@@ -264,4 +264,4 @@ class PyParser:
 
 
 Parser = choose("resp", "Parser", PyParser)
-"""The twin in use."""
+"""The version in use."""

@@ -109,12 +109,12 @@ class Waiting(Pending):
 class Queue:
     """The clients that wait for the same under one key."""
 
-    __slots__ = ("busy", "hear", "idle", "key", "stock", "waiting")
+    __slots__ = ("busy", "idle", "key", "on_change", "stock", "waiting")
 
-    def __init__(self, stock: Stock, key: bytes, hear: Callable[[Queue], None]) -> None:
+    def __init__(self, stock: Stock, key: bytes, on_change: Callable[[Queue], None]) -> None:
         self.stock = stock
         self.key = key
-        self.hear = lambda _: hear(self)
+        self.on_change = lambda _: on_change(self)
         self.waiting: OrderedDict[Waiting, None] = OrderedDict()
         """All of them, in the order in which they came."""
         self.idle: OrderedDict[Waiting, None] = OrderedDict()
@@ -239,8 +239,8 @@ class BlockedClients:
     def _queue(self, stock: Stock, key: bytes) -> Queue:
         queue = self._queues.get((stock, key))
         if queue is None:
-            queue = self._queues[stock, key] = Queue(stock, key, self._heard)
-            self._notifications.listen([key], queue.hear)
+            queue = self._queues[stock, key] = Queue(stock, key, self._on_change)
+            self._notifications.listen([key], queue.on_change)
         return queue
 
     def _forget(self, waiting: Waiting) -> None:
@@ -253,7 +253,7 @@ class BlockedClients:
             queue.idle.pop(waiting, None)
             if not queue.waiting:
                 del self._queues[queue.stock, queue.key]
-                self._notifications.leave([queue.key], queue.hear)
+                self._notifications.leave([queue.key], queue.on_change)
         waiting.queues = ()
 
     def _answer(self, waiting: Waiting, reply: bytes) -> None:
@@ -296,7 +296,7 @@ class BlockedClients:
         if owner is not None and owner.queues and owner.attempt is None:
             self._rest(owner)
         for queue in attempt.queues:
-            self._heard(queue)
+            self._on_change(queue)
 
     def _deliver(self, attempt: Attempt, reply: bytes) -> None:
         """Give elements to the client that has waited longest for them."""
@@ -340,7 +340,7 @@ class BlockedClients:
 
     # -- waking
 
-    def _heard(self, queue: Queue) -> None:
+    def _on_change(self, queue: Queue) -> None:
         """Take note that a key has changed, or that an attempt on it has ended."""
         if queue.idle:
             self._changed[queue] = None

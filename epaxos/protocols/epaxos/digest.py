@@ -17,7 +17,7 @@ from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import State
 
 
-def digest(state: State, lead: Coordinator, recovery: Recoverer) -> bytes:
+def digest(state: State, coordinator: Coordinator, recovery: Recoverer) -> bytes:
     """Return a hash that is equal for states that answer every event alike, apart from times."""
     whole = (
         [_instance(state.live[id_]) for id_ in sorted(state.live)],
@@ -25,15 +25,15 @@ def digest(state: State, lead: Coordinator, recovery: Recoverer) -> bytes:
         state.highest,
         state.low_watermark,
         state.unused,
-        [(slot, max(0, write_seq - state.durable)) for slot, write_seq in lead.reservation.covered],
+        [(slot, max(0, write_seq - state.durable)) for slot, write_seq in coordinator.reservation.covered],
         state.collected,
         state.compacted,
         sorted(state.peers.suspected),
         sorted(state.facts.items()),
         [(write_seq - state.durable, id_, own.name, ballot) for write_seq, id_, own, ballot in state.due],
         sorted((id_, held) for id_, held in state.held.items() if not state.live[id_].bal),
-        lead.next_slot,
-        lead.proposed_again(),
+        coordinator.next_slot,
+        coordinator.proposed_again(),
         sorted(recovery.outbid.items()),
     )
     return hashlib.blake2b(repr(whole).encode(), digest_size=16).digest()

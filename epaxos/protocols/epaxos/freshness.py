@@ -3,7 +3,7 @@
 `protocol` passes the engine's probes here, and `reads.py` has the reads of clients.
 
 An acknowledged write is on the disks of a slow quorum: pre-accepted, voted for or decided. Each member remembers the
-slot after a restart, by its record or by the floor up to which records are deleted. Two slow quorums share a replica.
+slot after a restart, by its record or by the slot up to which the log is compacted. Two slow quorums share a replica.
 So the highest slots that a slow quorum names, lane by lane, cover every write that was acknowledged before the probe. A
 replica that has executed all of them is as fresh as the moment of its probe.
 

@@ -34,7 +34,7 @@ from epaxos.storage.damage import newer
 KEY: Final = b"f"
 """The key of the record of garbage collection.
 
-Its value is CBOR [version, forgotten, deleted, erased]: two vectors of `State`, and the slots up to which the records
+Its value is CBOR [version, collected, compacted, erased]: two vectors of `State`, and the slots up to which the records
 are really gone.
 """
 VERSION: Final = 1

@@ -203,7 +203,7 @@ class Instance:
         """Of a unanimous instance: the lane-wise minimum of its candidates that were validated here, or () (K3)."""
         # everything below is lost in a restart
         self.write_seq = 0
-        """The mark of the save that holds the newest state."""
+        """The `write_seq` of the save that holds the newest state."""
         self.stored_batch = False
         """True if the batch has been saved. It is written only once."""
         self.learned = False

@@ -104,8 +104,8 @@ class EPaxos(Protocol):
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         self._config = config
         self.state = State(config, rng, log)
-        self.lead = Coordinator(self.state)
-        self.chooser = Chooser(self.state, self.lead.contention, config)
+        self.coordinator = Coordinator(self.state)
+        self.chooser = Chooser(self.state, self.coordinator.contention, config)
         self.query = Query(self.state)
         self.recovery = Recoverer(self.state)
         self.trigger = Trigger(self.state, self.recovery)
@@ -162,14 +162,14 @@ class EPaxos(Protocol):
                 state.know(instance, instance.batch)
             if instance.id.lane == state.me:
                 unfinished.append(instance)
-        reserved = self.lead.reservation.restore()
+        reserved = self.coordinator.reservation.restore()
         own += [instance.id for instance in reserved]
         unfinished += reserved
         if event.incarnation > 1:  # with an empty log too: others may have started many instances in the meantime
             self.query.returned()
         self._hold()
-        self.lead.start(own)
-        self.lead.open.update((instance.id, None) for instance in unfinished)
+        self.coordinator.start(own)
+        self.coordinator.open.update((instance.id, None) for instance in unfinished)
         self.recovery.start(unfinished)
         self._tick_later()
 
@@ -191,11 +191,11 @@ class EPaxos(Protocol):
     def _wake(self, event: Wake) -> None:
         """Pass a timer to its role. The periodic tick retransmits, starts recoveries and asks for missed decisions."""
         if event.timer == TICK:
-            self.lead.retransmit()
+            self.coordinator.retransmit()
             self.recovery.retransmit()
             self.chooser.tick()
             self.reads.retransmit()
-            self.trigger.own(self.lead.open)
+            self.trigger.own(self.coordinator.open)
             self.trigger.orphans()
             if not self.query.catching_up.is_paused:
                 self.trigger.gaps()
@@ -212,10 +212,10 @@ class EPaxos(Protocol):
             self.trigger.orphans()
             return
         if event.timer == LATE:
-            self.recovery.start(self.lead.lateness.wake(), early=True)
+            self.recovery.start(self.coordinator.lateness.wake(), early=True)
             return
         if event.timer == THRIFT:
-            self.lead.widen()
+            self.coordinator.widen()
             return
         if event.timer == READ_THRIFT:
             self.reads.widen()
@@ -223,18 +223,18 @@ class EPaxos(Protocol):
         assert isinstance(event.timer, tuple)
         what, id_, *ballot = event.timer
         if what == "fast":
-            self.lead.hurry(id_)
+            self.coordinator.hurry(id_)
         elif what == scheduled.HOLD:
             for instance in scheduled.release(self.state, id_):
                 self._maybe_chosen(instance)
         elif what == SILENT:
-            self.recovery.start(self.lead.overdue(id_))
+            self.recovery.start(self.coordinator.overdue(id_))
         else:
             self.recovery.out_of_patience(id_, *ballot)
 
     def _hold(self) -> None:
         """Start no new instances while this replica catches up. It still votes and recovers."""
-        self.lead.hold(self.query.is_behind())
+        self.coordinator.hold(self.query.is_behind())
 
     def _read(self, event: Read) -> None:
         """Pass a read of clients to `Reads`, and a probe of the engine to `Freshness`."""
@@ -246,7 +246,7 @@ class EPaxos(Protocol):
     def _on_blocked(self, event: Blocked) -> None:
         self._blocked = event.ids
         if event.ids and not self.query.catching_up.is_paused and not self.query.is_behind():
-            self.recovery.start(self.lead.lateness.on_blocked(event.ids))
+            self.recovery.start(self.coordinator.lateness.on_blocked(event.ids))
         self._need(self._blocked)
 
     def _need(self, blocked: tuple[InstanceId, ...]) -> None:
@@ -263,7 +263,7 @@ class EPaxos(Protocol):
 
     def _ask_again(self, peer: ReplicaId) -> None:
         """Resend the requests that `peer` has not answered. A request or its answer may be lost."""
-        self.lead.ask_again(peer)
+        self.coordinator.ask_again(peer)
         self.recovery.ask_again(peer)
         self.reads.ask_again(peer)
 
@@ -271,7 +271,7 @@ class EPaxos(Protocol):
         """Suspect the peer, and recover the own scheduled instances and the orphans that it can no longer finish."""
         self.state.peers.link_down(event.peer, self.state.now.mono_us)
         self.query.link_down(event.peer)
-        self.recovery.start(self.lead.waiting_for((event.peer,)))
+        self.recovery.start(self.coordinator.waiting_for((event.peer,)))
         self.trigger.orphans()
 
     def _rtt(self, event: Rtt) -> None:
@@ -292,7 +292,7 @@ class EPaxos(Protocol):
             if instance is None:
                 continue
             if own is Own.ACK:
-                self.lead.own_ack_durable(instance)
+                self.coordinator.own_ack_durable(instance)
             elif own is Own.ANSWER:
                 scheduled.own_answer_durable(state, instance)
             elif own is Own.DECISION:
@@ -311,7 +311,7 @@ class EPaxos(Protocol):
         self.collector.proceed(len(event.ids))
         own = [id_ for id_ in event.ids if id_.lane == self.state.me]
         if own:
-            self.lead.executed(own)
+            self.coordinator.executed(own)
 
     def _checkpoint(self, event: Checkpoint | Start) -> None:
         assert isinstance(event.low_watermark, tuple)
@@ -349,22 +349,22 @@ class EPaxos(Protocol):
     def _preaccept(self, peer: ReplicaId, message: PreAccept) -> None:
         """Handle a PreAccept as scheduled or immediate. Answers or votes that overtook it may now decide it."""
         if message.kind and message.id.lane == peer:
-            self.lead.lateness.expect(self.state.touch(message.id), message.oq, message.process_at)
+            self.coordinator.lateness.expect(self.state.touch(message.id), message.oq, message.process_at)
             for instance in scheduled.on_preaccept(self.state, message):
                 self._maybe_chosen(instance)
         else:
             accept.on_preaccept(self.state, peer, message)
-        self.lead.contention.saw(message)
+        self.coordinator.contention.saw(message)
         if peer in self.state.peers.gone:  # its last message before it went silent
             self.trigger.orphans()
         self._maybe_chosen(self.state.live.get(message.id))
 
     def _preaccept_ok(self, peer: ReplicaId, message: PreAcceptOK) -> None:
-        self.lead.lateness.on_answer(peer, message.id)
-        self._maybe_chosen(self.lead.on_preaccept_ok(peer, message))
+        self.coordinator.lateness.on_answer(peer, message.id)
+        self._maybe_chosen(self.coordinator.on_preaccept_ok(peer, message))
 
     def _accept_ok(self, peer: ReplicaId, message: AcceptOK) -> None:
-        self.lead.lateness.on_answer(peer, message.id, is_vote=True)
+        self.coordinator.lateness.on_answer(peer, message.id, is_vote=True)
         self._maybe_chosen(vote.on_accept_ok(self.state, peer, message))
 
     def _commit(self, peer: ReplicaId, message: Commit) -> None:
@@ -380,9 +380,11 @@ class EPaxos(Protocol):
             is_recovering = instance.recovery is not None
             self.state.commit(instance, payload, message.dep)
             if is_recovering and self.state.peers.is_avoided(instance.id.lane, self.state.now.mono_us):
-                self.lead.spread(instance)  # L9: the replicas that have joined wait, and the coordinator may be silent
+                self.coordinator.spread(
+                    instance
+                )  # L9: the replicas that have joined wait, and the coordinator may be silent
             self._decided(instance)
-            if self.lead.waits:
+            if self.coordinator.waits:
                 self._hold()
 
     def _query(self, peer: ReplicaId, message: CommitQuery) -> None:
@@ -410,9 +412,9 @@ class EPaxos(Protocol):
             proposer = instance.lead is not None or instance.recovery is not None
             self.state.commit(instance, *value)
             if proposer:
-                self.lead.spread(instance, piggybacked=voted is None)
+                self.coordinator.spread(instance, piggybacked=voted is None)
             self._decided(instance, fast=voted is None)
-        elif instance.kind and self.lead.lateness.is_mine(instance):
+        elif instance.kind and self.coordinator.lateness.is_mine(instance):
             self.recovery.start([instance], early=True)
 
     def _decided(self, instance: Instance, *, fast: bool = False) -> None:
@@ -420,7 +422,7 @@ class EPaxos(Protocol):
         self.recovery.settled(instance.id)
         self.trigger.settled(instance.id)
         if instance.id.lane == self.state.me:
-            self.lead.settled(instance, fast=fast)
+            self.coordinator.settled(instance, fast=fast)
 
     # -- for the model checker, which chooses the timing itself
 
@@ -435,7 +437,7 @@ class EPaxos(Protocol):
             if instance.phase is Phase.COM:
                 ids.update(state.ids_upto(instance.dep or state.zero))
         ids.update(self.recovery.needs())
-        own = {instance.id for instance in self.lead.waiting_for(range(state.n))}
+        own = {instance.id for instance in self.coordinator.waiting_for(range(state.n))}
         return sorted(id_ for id_ in ids if id_ in own or self.trigger.is_idle(id_) or self.recovery.waits(id_))
 
     def may_validate_early(self, id_: InstanceId) -> bool:
@@ -453,7 +455,7 @@ class EPaxos(Protocol):
         """Resend at once every request that a peer has not answered."""
         self.state.now = now
         for peer in self.state.others:
-            self.lead.ask_again(peer)
+            self.coordinator.ask_again(peer)
         self.recovery.resend()
         return self._effects()
 
@@ -461,8 +463,8 @@ class EPaxos(Protocol):
         """Return an independent copy of the protocol and its state, which reads `log`."""
         clone = EPaxos(self._config, self.state.rng, log)
         clone.state = self.state.copy(self._config, log)
-        clone.lead = self.lead.copy(clone.state)
-        clone.chooser = Chooser(clone.state, clone.lead.contention, self._config)
+        clone.coordinator = self.coordinator.copy(clone.state)
+        clone.chooser = Chooser(clone.state, clone.coordinator.contention, self._config)
         clone.query = self.query.copy(clone.state)
         clone.recovery = self.recovery.copy(clone.state)
         clone.trigger = self.trigger.copy(clone.state, clone.recovery)
@@ -490,15 +492,15 @@ class EPaxos(Protocol):
     def status(self) -> Mapping[str, object]:
         state = self.state
         return {
-            "fast": self.lead.fast,
-            "slow": self.lead.slow,
-            "scheduled": self.lead.scheduled,
+            "fast": self.coordinator.fast,
+            "slow": self.coordinator.slow,
+            "scheduled": self.coordinator.scheduled,
             "core": list(members(state.core)),
             "late": [peer for peer in state.others if state.peers.is_avoided(peer, state.now.mono_us)],
-            "resubmitted": self.lead.resubmitted,
+            "resubmitted": self.coordinator.resubmitted,
             "recoveries": self.recovery.started,
             "nops": self.recovery.nops,
-            "open": len(self.lead.open),
+            "open": len(self.coordinator.open),
             "catching_up": self.query.catching_up.status(),
             "known": list(state.highest),
             "decided": list(state.decided.low),
@@ -509,7 +511,7 @@ class EPaxos(Protocol):
         return "it is catching up" if self.query.catching_up.is_behind() else ""
 
     def digest(self) -> bytes:
-        return digest(self.state, self.lead, self.recovery)
+        return digest(self.state, self.coordinator, self.recovery)
 
 
 def _is_of_this_epoch(message: Any) -> bool:
@@ -523,7 +525,7 @@ def _is_of_this_epoch(message: Any) -> bool:
 
 _EVENTS: Final[dict[type, Callable[[EPaxos, Any], None]]] = {
     Start: EPaxos._start,
-    Propose: lambda self, e: self.lead.propose(e.batch, e.deadline_us),
+    Propose: lambda self, e: self.coordinator.propose(e.batch, e.deadline_us),
     Read: EPaxos._read,
     Receive: EPaxos._receive,
     Durable: EPaxos._durable,

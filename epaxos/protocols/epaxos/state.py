@@ -1,8 +1,8 @@
 """The state of one EPaxos replica: its instances (`instance`), its indexes, and helpers that all roles use.
 
 The roles are in the modules beside this one. They share one `State`, which also collects the effects of the current
-step. A *mark* is the sequence number of a `Save`. This replica's own answers and votes count only once their mark is
-durable (`State.due`). An instance stays in memory until it has executed and its last record is durable.
+step. Each `Save` has a sequence number, its `write_seq`. This replica's own answers and votes count only once their
+save is durable (`State.due`). An instance stays in memory until it has executed and its last record is durable.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class State:
         A restarted peer names its reserved slots in every answer, and would agree with no `initDep` that lacks them.
         """
         self.collected = self.zero
-        """For each lane, the slot up to which instances have executed and are garbage-collected. See `forget`."""
+        """For each lane, the slot up to which instances have executed and are garbage-collected. See `garbage`."""
         self.compacted = self.zero
         """For each lane, the slot up to which the log is compacted. No message about those slots is answered."""
         self.peers = Peers(config.n, config.retry_us)
@@ -127,16 +127,16 @@ class State:
         self.write_seq = 0
         """The sequence number of the last `Save` of this protocol object."""
         self.durable = 0
-        """The highest mark that the engine has reported as durable."""
+        """The highest `write_seq` that the engine has reported as durable."""
         self.disk = SaveTimes()
         self.now = Now(0, 0)
         self.effects: list[Effect] = []
         self.changed_ids: list[InstanceId] = []
         """The ids that were decided in this step, or whose entry in `facts` changed. Recoveries may wait for them."""
         self.due: deque[tuple[int, InstanceId, Own, Ballot]] = deque()
-        """This replica's answers to itself, as (mark, id, answer, ballot). Each counts once its mark is durable."""
+        """This replica's answers to itself, as (write_seq, id, answer, ballot). Each counts once it is durable."""
         self.evictable: list[tuple[int, InstanceId]] = []
-        """A heap of (mark, id): executed instances that leave memory once the mark is durable."""
+        """A heap of (write_seq, id): executed instances that leave memory once that save is durable."""
 
     def copy(self, config: ProtocolConfig, log: LogView) -> State:
         """Return an independent copy of the state, which reads `log`. Call it between two steps."""
@@ -262,7 +262,7 @@ class State:
         return tuple([peer for peer in self.others if peer not in peers])
 
     def save(self, instance: Instance, *, urgent: bool = True) -> int:
-        """Log the current state of an instance, and return the mark."""
+        """Log the current state of an instance, and return its `write_seq`."""
         self.write_seq += 1
         puts = [(record_key(b"i", instance.id), encode_record(instance))]
         if instance.batch is not None and not instance.stored_batch:

@@ -1,9 +1,9 @@
-"""A replica of the random walks: it executes what is decided, and keeps the apply marks on its disk.
+"""A replica of the random walks: it executes what is decided, and keeps the applied records on its disk.
 
 An id that has executed leaves the memory of the protocol, which reads it from the log from then on. Behind a checkpoint
-the replica writes a snapshot, forgets and deletes what others keep as well, and fetches a state if it was away for too
-long. A restarted replica goes on behind all that. Explorations of every state do without, as it would multiply the
-states.
+the replica writes a snapshot, garbage-collects and compacts what others hold as well, and fetches a state if it was
+away for too long. A restarted replica goes on behind all that. Explorations of every state do without, as it would
+multiply the states.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class ExecutingSite(Site):
         self._leaves: list[Said] = []
         """The messages that checkpoints have caused and that are still to leave, each with its receiver."""
         self.ran: list[InstanceId] = []
-        """The executed ids in their order, those of earlier lives first."""
+        """The executed ids in their order, those of earlier incarnations first."""
         if self.checkpoints.load():
             self.ran += self._moments[self.checkpoints.number]
         for scc, _ in self._applier.replay():
@@ -121,8 +121,8 @@ class ExecutingSite(Site):
                 self.checkpoints.executed()
         return Start(incarnation=1, executed=self.executor.executed(), low_watermark=self.checkpoints.low_watermark)
 
-    def take(self, event: Event) -> list[Said]:
-        said = fresh = self._take(event)
+    def on_event(self, event: Event) -> list[Said]:
+        said = fresh = self._on_event(event)
         while True:
             decisions = [what for _, what in fresh if isinstance(what, Decided)]
             fresh = self._execute(decisions) if decisions or self._learned else self._write()
@@ -130,11 +130,11 @@ class ExecutingSite(Site):
                 return said
             said = said + fresh
 
-    def _take(self, event: Event) -> list[Said]:
+    def _on_event(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and type(event.message) in ITS_MESSAGES:
             self._exchange.on_message(event.source, event.message, self._fetch_us)
             return self._left()
-        said = super().take(event)
+        said = super().on_event(event)
         if isinstance(event, Resend):
             self._exchange.send_announcement(self._fetch_us)
             if self.fetches:
@@ -180,7 +180,7 @@ class ExecutingSite(Site):
         return self.checkpoints.fetcher.wake_us != NEVER
 
     def _write(self) -> list[Said]:
-        """Write a snapshot, or begin the next life with the state that was fetched. Returns what leaves then."""
+        """Write a snapshot, or begin the next incarnation with the state that was fetched. Returns what leaves then."""
         snapshots = self.checkpoints.snapshots
         if self._exchange.install(self._fetch_us):
             self.fetched += 1
@@ -201,7 +201,7 @@ class ExecutingSite(Site):
         return said + self._left()
 
     def _behind(self) -> int:
-        """Return the mark of the newest save: other records reach the disk behind the decisions that they rest on."""
+        """Return the `write_seq` of the newest save: other records reach the disk behind their decisions."""
         return self.saves[-1].write_seq if self.saves else self.durable
 
     def _save(self, records: Mapping[bytes, bytes | None]) -> None:

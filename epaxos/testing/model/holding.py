@@ -1,6 +1,6 @@
-"""A replica of the explorations in scopes with a checkpoint: it forgets what a majority keeps.
+"""A replica of the explorations in scopes with a checkpoint: it garbage-collects what a majority holds.
 
-It does not execute. Whether the checkpoint has executed follows from the decisions, and the replica then keeps the
+It does not execute. Whether the checkpoint has executed follows from the decisions, and the replica then holds the
 state: nothing is written, since no replica crashes in these scopes.
 """
 
@@ -31,17 +31,17 @@ class HoldingSite(Site):
         self.low_watermark: Vector | None = None
         """The low watermark of the checkpoint, once it has executed here."""
         self.holders: frozenset[ReplicaId] = frozenset()
-        """The replicas that have executed it, as far as this one knows. It stays empty once it has forgotten."""
+        """The replicas that have executed it, as far as this one knows. It stays empty after garbage collection."""
         super().__init__(me, n, slow_disk=False, mortal=False, asked=True)
 
     def digest(self) -> bytes:
         return super().digest() + bytes(sorted(self.holders))
 
-    def take(self, event: Event) -> list[Said]:
+    def on_event(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and event.message == KEPT:
             said = self._on_held(event.source)
         else:
-            said = super().take(event)
+            said = super().on_event(event)
         if self.low_watermark is None and (low_watermark := self._low_watermark()) is not None:
             self.low_watermark = low_watermark
             said += self._carry_out(self.protocol.step(NOW, Checkpoint(low_watermark=low_watermark)))
@@ -56,7 +56,7 @@ class HoldingSite(Site):
         )
 
     def _on_held(self, replica: ReplicaId) -> list[Said]:
-        """Take note that a replica keeps the state, and forget what is up to the low watermark once a majority does."""
+        """Note that a replica holds the state. Once a majority does, garbage-collect up to the low watermark."""
         if self.protocol.state.collected == self.low_watermark:
             return []
         self.holders |= {replica}

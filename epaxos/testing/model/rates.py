@@ -1,6 +1,6 @@
 """The kinds of walks, as chances from which each walk draws its own.
 
-A walk with a little of everything meets some bugs only once in millions of walks. So a walk has a temper. One in five
+A walk with a little of everything meets some bugs only once in millions of walks. So a walk has a profile. One in five
 is a mix. Three look for the situations in which recoveries have been got wrong most often, and one has checkpoints.
 Walks with scheduled instances have one more. `STANDOFF` and `AMNESIA` are never drawn: the number of a walk selects
 them.
@@ -176,7 +176,7 @@ AGED: Final = WalkProfile(
     duplicate=(0.0, 0.1),
     alone=(0.05, 0.2),
 )
-"""Checkpoints execute, and what they replace is forgotten and deleted while old messages are still on their way (S39,
+"""Checkpoints execute, and what they replace is collected and compacted while old messages are still on their way (S39,
 S53 to S58)."""
 
 DISORDER: Final = WalkProfile(
@@ -247,7 +247,7 @@ PROFILES: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
 
 
 def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False) -> WalkProfile:
-    """Return the temper of a walk: the one of this name, or a random one."""
+    """Return the profile of a walk: the one of this name, or a random one."""
     if name == STANDOFF.name:
         return STANDOFF
     if name == AMNESIA.name:

@@ -44,27 +44,27 @@ from epaxos.storage.identity import NEWEST_VERSION
 NOW: Final = Now(0, 0, version=NEWEST_VERSION)
 WINDOW: Final = 64
 OUTSIDE: Final = -1
-"""The target of marks, which no replica receives."""
+"""The target of markers, which no replica receives."""
 
 
 class FastCommit(NamedTuple):
-    """Not a message: a mark that this replica has decided an immediate `id` on the fast path."""
+    """Not a message: a marker that this replica has decided an immediate `id` on the fast path."""
 
     id: InstanceId
     dep: Vector
 
 
 class Decided(NamedTuple):
-    """Not a message: a mark that this replica has told its executor of a decision."""
+    """Not a message: a marker that this replica has told its executor of a decision."""
 
     id: InstanceId
     payload: Payload
     dep: Vector
 
 
-Mark = FastCommit | Decided
+Marker = FastCommit | Decided
 What = Message | FastCommit | Decided
-"""A message of a replica, or a mark of its own."""
+"""A message of a replica, or a marker of its own."""
 Said = tuple[ReplicaId, What]
 """(target, what)"""
 
@@ -194,22 +194,22 @@ class Site:
     def _begin(self) -> list[Said]:
         config = ProtocolConfig(me=self.me, n=self.n, window=WINDOW, retry_us=1, limits=self.limits)
         self.protocol = EPaxos(config, _NoChance(), self.log)
-        self.protocol.state.index = PyConflictIndex(self.n)  # this twin is smaller while it is nearly empty
+        self.protocol.state.index = PyConflictIndex(self.n)  # this version is smaller while it is nearly empty
         self.protocol.state.core = self.core
         if self.is_near:  # a fast quorum and no more, so that no PreAccept is thrifty
             self.protocol.state.peers.near = self.protocol.state.others[: self.protocol.state.quorums.fast - 1]
         self.saves: tuple[Save, ...] = ()
         """The saves that are not on disk, oldest first."""
         self.held: tuple[tuple[int, ReplicaId, What], ...] = ()
-        """(mark it waits for, target, message or mark)."""
+        """(write_seq it waits for, target, message or marker)."""
         self.urgent = 0
-        """The mark of the newest urgent save."""
+        """The `write_seq` of the newest urgent save."""
         self.durable = 0
         self.timers: frozenset[Timer] = frozenset()
         return self._carry_out(self.protocol.step(NOW, self._start()))
 
     def _start(self) -> Start:
-        """Return the first event. Earlier lives have executed nothing, unless a subclass executes."""
+        """Return the first event. Earlier incarnations have executed nothing, unless a subclass executes."""
         return Start(incarnation=1, executed=Frontier((0,) * self.n, frozenset()))
 
     def copy(self) -> Site:
@@ -235,11 +235,11 @@ class Site:
 
     # -- events
 
-    def take(self, event: Event) -> list[Said]:
+    def on_event(self, event: Event) -> list[Said]:
         """Take one event. Returns what leaves because of it."""
         match event:
             case Submit(batch, plan):
-                self.protocol.lead.contention.forced = plan
+                self.protocol.coordinator.contention.forced = plan
                 effects = self.protocol.step(NOW, Propose(batch=batch, deadline_us=0))
                 if self.is_near and not self.slow_disk:
                     said = [one for effect in effects for one in self._effect(effect)]
@@ -280,7 +280,7 @@ class Site:
                     return self._hold(after, [*((peer, message) for peer in peers), *self._own_answer(message)])
             case Decide(id=id_, payload=payload, order=tuple() as dep, after=after):
                 write_seq = self._hold(after, [(OUTSIDE, Decided(id_, payload, dep))])
-                return write_seq + self._tell_all(id_) if self.asked else write_seq
+                return write_seq + self._send_commits(id_) if self.asked else write_seq
             case Note(event="fast_commit", id=InstanceId() as id_):
                 instance = self.protocol.state.live[id_]
                 return [] if instance.kind else self._hold(NEWEST, [(OUTSIDE, FastCommit(id_, instance.dep))])
@@ -300,7 +300,7 @@ class Site:
             return []
         return [(OUTSIDE, evidence(self.protocol.state, self.protocol.state.live[message.id]))]
 
-    def _tell_all(self, id_: InstanceId) -> list[Said]:
+    def _send_commits(self, id_: InstanceId) -> list[Said]:
         """Answer the queries for this id, which was just decided."""
         query = CommitQuery(epoch=id_.epoch, ranges=(SlotRange(id_.lane, id_.slot, id_.slot),))
         peers = [peer for peer in range(self.n) if peer != self.me]

@@ -24,11 +24,11 @@ _STEPS_A_COLLECTION: Final = 64
 _LIMITS: Final = INTERNAL_LIMITS._replace(reserved_slots=0)
 """Only slots in use are reserved. Each further one would be one more instance after a restart."""
 NOWHERE: Final = -1
-"""The local state after a step that broke a law."""
+"""The local state after a step that broke an invariant."""
 
 
 class Flight(NamedTuple):
-    """A message that was sent, or a mark that a replica left of itself (target OUTSIDE)."""
+    """A message that was sent, or a marker that a replica left of itself (target OUTSIDE)."""
 
     source: ReplicaId
     target: ReplicaId
@@ -122,7 +122,7 @@ class Table:
         before = self.sites[local]
         after = before.copy()
         try:
-            said = after.take(event)
+            said = after.on_event(event)
             check_step(before, after, event, said, self.scope)
         except AssertionError as error:
             return Step(NOWHERE, (), error if isinstance(error, Broken) else Broken("assertion", str(error)))

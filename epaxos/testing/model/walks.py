@@ -6,7 +6,7 @@ that the walk drew for each kind. Few decisions arrive and recoveries are many, 
 several meet. In the second part a quorum survives, and one of its members recovers everything undecided. That must end,
 and the result must agree with what any replica, silent ones included, has decided and executed before.
 
-A walk is a function of (n, seed, number), and of its temper if one is given. Local states hardly recur here, so every
+A walk is a function of (n, seed, number), and of its profile if one is given. Local states hardly recur here, so every
 step is made.
 """
 
@@ -44,7 +44,7 @@ _ROUNDS: Final = 12
 _SETTLING_MAX: Final = 1_000
 _CYCLE: Final = 16
 _SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 11: AMNESIA.name, 14: STANDOFF.name}
-"""The tempers of the walks with these places in each cycle, unless a temper is given. Only odd ones have kinds."""
+"""The profiles of the walks with these places in each cycle, unless a profile is given. Only odd ones have kinds."""
 _RESERVED_SLOTS: Final = (0, 2)
 """The values of `InternalLimits.reserved_slots`. Each reserved slot is one more instance after a restart."""
 _CORES: Final = 0.85
@@ -84,7 +84,7 @@ class Summary:
     wall_s: float = 0.0
     violation: Broken | None = None
     number: int | None = None
-    """The walk that broke a law."""
+    """The walk that broke an invariant."""
     way: tuple[Move, ...] = ()
     slow_disk: bool = False
     """True if the disks of that walk were slow."""
@@ -110,7 +110,7 @@ class Walker:
     ) -> None:
         """Without `inside` a walk fails only by what a user could notice: agreement, visibility, order, liveness.
 
-        All walks have the temper of that name, if one is given. Odd ones mix all kinds of instances, unless
+        All walks have the profile of that name, if one is given. Odd ones mix all kinds of instances, unless
         `is_classic`.
         """
         self.is_classic = is_classic
@@ -121,7 +121,7 @@ class Walker:
         self.judge = Judge(self.scope, inside=inside)
 
     def run(self, first: int, count: int) -> Summary:
-        """Make the walks first … first + count - 1, until one of them breaks a law."""
+        """Make the walks first … first + count - 1, until one of them breaks an invariant."""
         begun, summary = time.perf_counter(), Summary(self.scope.n)
         for number in range(first, first + count):
             walk = Walk(self, number)
@@ -144,7 +144,7 @@ class Walker:
 
 
 def walk_many(n: int, seed: int, first: int, count: int, jobs: int) -> Iterator[Summary]:
-    """Make the same walks in `jobs` processes, a few hundred at a time. Ends after a part in which a law was broken."""
+    """Make the same walks in `jobs` processes, a few hundred at a time. Ends after a part that broke an invariant."""
     chunks = [(n, seed, at, min(_CHUNK, first + count - at)) for at in range(first, first + count, _CHUNK)]
     if jobs == 1:
         results: Iterator[Summary] = map(_chunk, chunks)
@@ -267,7 +267,7 @@ class Walk:
             if (unsynced := self._unsynced) is None:
                 unsynced = self._unsynced = self._waiting_for_disks()
             if unsynced and rng.random() < _SYNC_COMES:
-                self._take(rng.choice(unsynced), Sync())
+                self._on_event(rng.choice(unsynced), Sync())
             elif self.under_way and rng.random() > self.alone:
                 self._deliver(-1 if self.brisk else int(rng.random() * len(self.under_way)))
             elif not self._something() and not self.under_way and not self.late and not unsynced:
@@ -292,14 +292,14 @@ class Walk:
         if self.submits and draw < self.eager:
             lane, which = self.submits.pop(0)
             if lane not in self.silent:
-                self._take(lane, Submit(self.scope.lanes[lane][which], self._kind()))
+                self._on_event(lane, Submit(self.scope.lanes[lane][which], self._kind()))
             return True
         draw = rng.random()
         if self._due is None:
             self._due = self._timers(i for i in range(self.n) if i not in self.silent)
         timers = self._due
         if timers and draw < 0.55:
-            self._take(*rng.choice(timers))
+            self._on_event(*rng.choice(timers))
         elif self.recoveries and draw < 0.9:
             self._recover()
         elif self.crashing is not None and draw < 0.95 and not (self.profile.crashes and self.submits):
@@ -324,14 +324,14 @@ class Walk:
             self.recovered += 1
             id_ = self.rng.choice(choices)
             is_early = self.sites[who].protocol.may_validate_early(id_) and self.rng.random() < _EARLY
-            self._take(who, Recover(id_, is_early))
+            self._on_event(who, Recover(id_, is_early))
 
     def _crash(self, who: int) -> None:
         self.crashing = None
         if self.crashes:
             self.crashing, self.fatal = self.crashes.pop(), self.rng.choice(self.profile.fatal)
         self.restarted += 1
-        self._take(who, Crash(self.rng.randint(0, len(self.sites[who].saves))))
+        self._on_event(who, Crash(self.rng.randint(0, len(self.sites[who].saves))))
         if self.inside:
             check_restart(self.sites[who], self.said[who])
 
@@ -346,13 +346,13 @@ class Walk:
         if self.rng.random() < self.duplicate:
             self.late.append(flight)
         if target not in self.silent:
-            self._take(target, Deliver(source, message))
+            self._on_event(target, Deliver(source, message))
 
-    def _take(self, who: int, event: Event) -> None:
+    def _on_event(self, who: int, event: Event) -> None:
         self._due = self._unsynced = None
         self._recoverable.clear()
         self.way.append(Move(who, event))
-        leaves = self.sites[who].take(event)
+        leaves = self.sites[who].on_event(event)
         for target, what in leaves:
             self.said[who].append(what)
             if isinstance(what, Message):
@@ -393,15 +393,15 @@ class Walk:
         self.under_way = self.under_way if rng.random() < 0.3 else []
         self._sync(survivors)
         for i in survivors:
-            self._take(i, Resend())
+            self._on_event(i, Resend())
         for _ in range(_ROUNDS):
             self._settle(leader.me, survivors)
             choices = leader.protocol.recoverable()
             if not choices and not leader.fetches:
                 break
             for id_ in choices:
-                self._take(leader.me, Recover(id_))
-            self._take(leader.me, Resend())
+                self._on_event(leader.me, Recover(id_))
+            self._on_event(leader.me, Resend())
         undecided = [str(id_) for id_, one in leader.protocol.state.live.items() if one.phase is not Phase.COM]
         if undecided:
             raise Broken(
@@ -414,7 +414,7 @@ class Walk:
         """Let the slow disks among the survivors write everything."""
         for i in self._waiting_for_disks():
             while i in survivors and self.sites[i].saves:
-                self._take(i, Sync())
+                self._on_event(i, Sync())
 
     def _settle(self, leader: int, survivors: list[int]) -> None:
         """Deliver everything between the survivors and the leader. Its timers fire when nothing is in flight."""
@@ -422,11 +422,11 @@ class Walk:
             flights, self.under_way = self.under_way, []
             for source, target, message in flights:
                 if target in survivors and source in survivors and leader in (source, target):
-                    self._take(target, Deliver(source, message))
+                    self._on_event(target, Deliver(source, message))
             self._sync(survivors)
             if not self.under_way:
                 timers = self._timers([leader])
                 if not timers:
                     return
-                self._take(*timers[0])
+                self._on_event(*timers[0])
         raise Broken("liveness", "messages without end")

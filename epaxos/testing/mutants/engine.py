@@ -10,7 +10,7 @@ from epaxos.testing.sim.faults import MEMBERS, SMALL_LIMITS
 ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="half-a-component",
-        story="the apply mark of a component is cut in the middle, and the rest runs alone after a restart (S39)",
+        story="the applied record of a component is cut in the middle, and the rest runs alone after a restart (S39)",
         edits=(
             (
                 "epaxos.engine.apply.applier",
@@ -23,7 +23,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="copies-in-the-log",
-        story="the apply marks leave out which commands had no effect, so consumers of the log read copies as well",
+        story="the applied records leave out which commands had no effect, so consumers of the log read copies as well",
         edits=(
             (
                 "epaxos.engine.apply.applied_log",
@@ -48,7 +48,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="applied-again",
-        story="after a restart what was applied from the apply marks is decided and applied a second time",
+        story="after a restart what was applied from the applied records is decided and applied a second time",
         edits=(("epaxos.engine.core", "self.executor.restore(ids)", "pass"),),
         quick=True,
     ),

@@ -48,7 +48,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
                 "            i.phase = Phase.PRE\n"
                 "            i.lead = Leading(deadline_us=0, sent_us=0)\n"
                 "            i.lead.acks[state.me] = i.ack_dep\n"
-                "            self.lead._deadlines[i.batch.name] = 0\n",
+                "            self.coordinator._deadlines[i.batch.name] = 0\n",
             ),
         ),
         quick=True,

@@ -54,7 +54,7 @@ async def disaster(world: World) -> None:
     for host in lost:
         world.wipe(host)
     if lost and world.rng.random() < 0.4:
-        await _found_twin(world, lost)
+        await _found_second(world, lost)
         await recover(world, left, [host.data for host in lost if host.disk])
     elif world.old_copies and world.rng.random() < 0.7:
         await recover(world, left, [world.rng.choice(world.old_copies)])
@@ -62,11 +62,11 @@ async def disaster(world: World) -> None:
     await restore(world) if world.backups else await world.found(3)
 
 
-async def _found_twin(world: World, hosts: Sequence[Host]) -> None:
+async def _found_second(world: World, hosts: Sequence[Host]) -> None:
     """Let wiped hosts come back with their files. They may found another cluster of the same name."""
-    twin = Cluster(Ledger("twin"), list(hosts))
+    second = Cluster(Ledger("twin"), list(hosts))
     for host in hosts:
-        world.start(host, cluster=twin).may_fail = True
+        world.start(host, cluster=second).may_fail = True
     await trio.sleep(2)
     await world.stop(*hosts)
 

@@ -34,7 +34,7 @@ def _plan(narrator: Narrator, words: Words) -> Iterator[str]:
         raise ScenarioError(f"{word!r} is no kind; there are {', '.join(KINDS)}")
     kind = KINDS.index(word)
     oq = 0 if kind == IMMEDIATE else _majority(narrator, words)
-    protocol.lead.contention.forced = Plan(kind, oq, duration_us(words.take("a duration")) if words else 0)
+    protocol.coordinator.contention.forced = Plan(kind, oq, duration_us(words.take("a duration")) if words else 0)
     return iter(())
 
 

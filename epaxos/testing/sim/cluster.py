@@ -156,9 +156,9 @@ class SimCluster:
         """Tell the peers of `node` its new epoch. A link loses that only by breaking; the next hello repeats it."""
         for peer in self.nodes:
             if peer is not node:
-                self.after(self.network.rtt_us(node.me, peer.me) // 2, self.tell_epoch, peer, node)
+                self.after(self.network.rtt_us(node.me, peer.me) // 2, self.send_epoch, peer, node)
 
-    def tell_epoch(self, node: Node, peer: Node) -> None:
+    def send_epoch(self, node: Node, peer: Node) -> None:
         """Tell a replica the epoch of another, if it can hear that one."""
         if node.up and peer.engine.epoch and not self.network.is_cut(peer.me, node.me):
             node.put(PeerEpoch(peer.me, peer.engine.epoch))
@@ -245,7 +245,7 @@ class SimCluster:
         node.linked[peer.me] = peer_incarnation
         self.disks.meet(node.me, node.disk, peer.me)
         self.disks.meet(peer.me, peer.disk, node.me)
-        self.tell_epoch(node, peer)
+        self.send_epoch(node, peer)
         node.put(PeerUp(peer=peer.me))
         if self.measured:
             self.measure(node, peer)

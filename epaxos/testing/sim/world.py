@@ -232,7 +232,7 @@ class World(SimCluster):
         elif strike.kind == faults.CLOCK:
             node.jump(strike.number % 20_000_001 - 10_000_000)
             if self.tells_clocks:
-                self.after(strike.lasts_us, self._tell_clocks)
+                self.after(strike.lasts_us, self._send_clocks)
         elif strike.kind == faults.OLD_DISK and node.up:
             self._age_disk(node, strike)
         elif strike.kind in SILENCES and self._silence is None and self.n > 2:
@@ -247,7 +247,7 @@ class World(SimCluster):
             self._silence.end()
             self._silence = None
 
-    def _tell_clocks(self) -> None:
+    def _send_clocks(self) -> None:
         for node in self.nodes:
             for peer in node.linked if node.up else ():
                 self.measure(node, self.nodes[peer])
@@ -490,7 +490,7 @@ class World(SimCluster):
             node.resume()
         for node, peer in permutations(self.nodes, 2):
             if node.linked.get(peer.me) == peer.incarnation:
-                self.tell_epoch(node, peer)
+                self.send_epoch(node, peer)
                 self.measure(node, peer)
             else:
                 self.call(node, peer)

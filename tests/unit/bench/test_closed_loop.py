@@ -83,7 +83,7 @@ def test_clients_write_keys_of_their_own_and_a_share_on_the_hot_one() -> None:
 def test_replies_may_come_in_any_pieces() -> None:
     speech, heard = RedisSpeech(0, SMALL), [0, 0]
     for byte in b"+OK\r\n-ERR no\r\n+OK\r\n":
-        applied, errors, _ = speech.hear(bytes((byte,)))
+        applied, errors, _ = speech.on_data(bytes((byte,)))
         heard = [heard[0] + applied, heard[1] + len(errors)]
     assert heard == [2, 1]
 
@@ -98,7 +98,7 @@ def test_a_put_of_etcd_that_has_no_message_was_refused() -> None:
     done = frame(1, 4, 1) + frame(0, 0, 1, b"\0\0\0\0\0") + frame(1, 5, 1)
     refused = frame(1, 5, 3)
     pinged = frame(6, 0, 0, b"12345678")
-    heard = [speech.hear(bytes((byte,))) for byte in done + refused + pinged]
+    heard = [speech.on_data(bytes((byte,))) for byte in done + refused + pinged]
     assert sum(applied for applied, _, _ in heard) == 1
     assert [errors for _, errors, _ in heard if errors] == [["etcd refused a request"]]
     assert b"".join(back for _, _, back in heard) == frame(6, 1, 0, b"12345678")
@@ -108,7 +108,7 @@ def test_etcd_is_given_no_more_than_its_flow_control_takes() -> None:
     speech = EtcdSpeech(0, ClosedLoad(clients=1, value_bytes=100_000, seconds=1, warmup_s=0))
     first, more = speech.ask(1), (1 << 16).to_bytes(4, "big")
     assert 65_000 < first.count(b"v") < 1 << 16
-    assert speech.hear(frame(8, 0, 0, more))[2] == b""
-    assert (first + speech.hear(frame(8, 0, 1, more))[2]).count(b"v") >= 100_000
+    assert speech.on_data(frame(8, 0, 0, more))[2] == b""
+    assert (first + speech.on_data(frame(8, 0, 1, more))[2]).count(b"v") >= 100_000
     with pytest.raises(ValueError, match="not HTTP/2"):
-        EtcdSpeech(0, SMALL).hear(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        EtcdSpeech(0, SMALL).on_data(b"HTTP/1.1 400 Bad Request\r\n\r\n")

@@ -59,7 +59,7 @@ def test_every_key_gets_the_prefix_and_a_reply_may_come_in_parts():
     resp, server = Resp(b"p:"), hiredis.Reader()
     server.feed(resp.ask([b"a", b"b"], b"v") + resp.ask([b"a"], None))
     assert [server.gets(), server.gets()] == [[b"MSET", b"p:a", b"v", b"p:b", b"v"], [b"GET", b"p:a"]]
-    assert [resp.hear(part)[0] for part in (b"$2\r\n", b"vv\r\n", b"$-1\r\n")] == [0, 1, 1]
+    assert [resp.on_data(part)[0] for part in (b"$2\r\n", b"vv\r\n", b"$-1\r\n")] == [0, 1, 1]
 
 
 @pytest.mark.parametrize(

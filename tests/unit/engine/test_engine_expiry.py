@@ -51,9 +51,9 @@ class Cluster(ByHand):
         for i in range(3):
             self.measure(i, 10_000, 10_000, 10_000)
         self.heal(3_000_000)
-        self.tell_clocks(0, 0, 0)
+        self.send_clocks(0, 0, 0)
 
-    def tell_clocks(self, *ahead_us: int) -> None:
+    def send_clocks(self, *ahead_us: int) -> None:
         """Let each site hear how far the clocks of the others are ahead."""
         for i in range(3):
             self.turn(i, *(Clock(peer, ahead_us[peer]) for peer in range(3) if peer != i))
@@ -75,9 +75,9 @@ def test_a_key_that_a_read_saw_gone_stays_gone_whatever_the_clocks_say(protocol:
     cluster = Cluster(protocol)
     assert cluster.ask(0, set_("k", "v"), command("expire k 60")) == b"+OK\r\n:1\r\n"
     assert cluster.ask(1, get("k"), command("ttl k")) == b"$1\r\nv\r\n:59\r\n"
-    cluster.tell_clocks(*[60_000_000] * 3)
+    cluster.send_clocks(*[60_000_000] * 3)
     assert cluster.ask(1, get("k")) == NIL
-    cluster.tell_clocks(*[-DAY_US] * 3)
+    cluster.send_clocks(*[-DAY_US] * 3)
     assert [cluster.ask(i, get("k")) for i in range(3)] == [NIL] * 3
     assert len({b"".join(state) for state in cluster.states()}) == 1
 
@@ -87,7 +87,7 @@ def test_one_clock_that_jumps_a_day_ends_no_key(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.ask(0, set_("k", "v"), command("expire k 60"))
     for jump_us in (DAY_US, -DAY_US):
-        cluster.tell_clocks(0, jump_us, 0)
+        cluster.send_clocks(0, jump_us, 0)
         assert [cluster.ask(i, get("k")) for i in range(3)] == [b"$1\r\nv\r\n"] * 3
 
 

@@ -23,10 +23,10 @@ Touches = tuple[tuple[int, int], ...]
 
 Decision = tuple[InstanceId, Batch, Vector]
 
-TWINS: dict[str, Any] = {"pure": PyGraphExecutor}
+VERSIONS: dict[str, Any] = {"pure": PyGraphExecutor}
 if importlib.util.find_spec("epaxos._ext.scc"):
-    TWINS["compiled"] = importlib.import_module("epaxos._ext.scc").GraphExecutor
-both = pytest.mark.parametrize("twin", [pytest.param(twin, id=name) for name, twin in TWINS.items()])
+    VERSIONS["compiled"] = importlib.import_module("epaxos._ext.scc").GraphExecutor
+both = pytest.mark.parametrize("version", [pytest.param(version, id=name) for name, version in VERSIONS.items()])
 
 
 def run(*commands: Touches) -> bytes:

@@ -1,4 +1,4 @@
-"""The graph executor, both twins: against the definition, against each other, and where naive ones break."""
+"""The graph executor, both versions: against the definition, against each other, and where naive ones break."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.execution.graphs import (
     C2,
     NAME,
     SLOTS,
-    TWINS,
+    VERSIONS,
     Scenario,
     arranged,
     batch,
@@ -78,9 +78,9 @@ def check(executor: Any, oracle: Oracle, sccs: list[SccIds], rng: random.Random,
 @both
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
-def test_after_every_call_all_is_as_the_definition_says(twin: Any, seed: int) -> None:
+def test_after_every_call_all_is_as_the_definition_says(version: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
-    executor, oracle, sccs = twin(case.n), Oracle(case.n), list[SccIds]()
+    executor, oracle, sccs = version(case.n), Oracle(case.n), list[SccIds]()
     for call in case.calls:
         sccs += play(executor, case, call, oracle)
         check(executor, oracle, sccs, rng, case.keys)
@@ -94,7 +94,7 @@ def test_after_every_call_all_is_as_the_definition_says(twin: Any, seed: int) ->
 def test_both_versions_return_the_same_sccs_in_the_same_order(seed: int) -> None:
     for each in range(seed, seed + 100):
         case = scenario(each)
-        executors = [twin(case.n) for twin in TWINS.values()]
+        executors = [version(case.n) for version in VERSIONS.values()]
         for call in case.calls:
             returned = [play(executor, case, call) for executor in executors]
             assert all(sccs == returned[0] for sccs in returned)
@@ -104,7 +104,7 @@ def test_both_versions_return_the_same_sccs_in_the_same_order(seed: int) -> None
 @both
 @settings(max_examples=100, deadline=None)
 @given(seed=st.integers(0, 1 << 32), shuffles=st.lists(st.integers(0, 1 << 32), min_size=4, max_size=4))
-def test_conflicting_ids_execute_in_one_order_however_they_arrive(twin: Any, seed: int, shuffles: list[int]) -> None:
+def test_conflicting_ids_execute_in_one_order_however_they_arrive(version: Any, seed: int, shuffles: list[int]) -> None:
     case = scenario(seed, whole=True)
     oracle = Oracle(case.n)
     for id_ in case.payloads:
@@ -114,7 +114,7 @@ def test_conflicting_ids_execute_in_one_order_however_they_arrive(twin: Any, see
         rng = random.Random(shuffle)
         events = [event for call in case.calls for event in call]
         rng.shuffle(events)
-        executor = twin(case.n)
+        executor = version(case.n)
         places = order_of(scc for event in events for scc in play(executor, case, [event]))
         assert places.keys() == case.payloads.keys()
         seen.add(tuple(places[a] < places[b] for a, b in pairs))
@@ -124,7 +124,7 @@ def test_conflicting_ids_execute_in_one_order_however_they_arrive(twin: Any, see
 
 @both
 @pytest.mark.parametrize("seed", range(12))
-def test_every_arrival_order_of_a_small_set_gives_the_same_order(twin: Any, seed: int) -> None:
+def test_every_arrival_order_of_a_small_set_gives_the_same_order(version: Any, seed: int) -> None:
     rng = random.Random(seed)
     ids = [A1, B1, C1, A2, B2]
     batches = {id_: some_batch(rng, 2) for id_ in ids}
@@ -135,7 +135,7 @@ def test_every_arrival_order_of_a_small_set_gives_the_same_order(twin: Any, seed
         oracle.decide(id_, batches[id_], deps[id_])
     pairs, seen = list(oracle.conflicting_pairs()), set()
     for order in itertools.permutations(ids):
-        executor = twin(3)
+        executor = version(3)
         places = order_of(scc for id_ in order for scc in executor.decide([(id_, batches[id_], deps[id_])]))
         assert len(places) == len(ids)
         seen.add(tuple(places[a] < places[b] for a, b in pairs))
@@ -156,8 +156,8 @@ def assert_nothing_left(executor: Any, n: int) -> None:
 
 
 @both
-def test_s21_a_nop_in_the_middle_leaves_the_outer_ones_ordered(twin: Any) -> None:
-    executor = twin(3)
+def test_s21_a_nop_in_the_middle_leaves_the_outer_ones_ordered(version: Any) -> None:
+    executor = version(3)
     assert executor.decide([(C1, write(7), (1, 1, 0))]) == []
     assert executor.missing() == (A1, B1)
     assert executor.decide([(B1, NOP, zero(3))]) == [[B1]]
@@ -166,19 +166,19 @@ def test_s21_a_nop_in_the_middle_leaves_the_outer_ones_ordered(twin: Any) -> Non
 
 @both
 @pytest.mark.parametrize("start", range(4))
-def test_s22_every_start_gives_the_order_of_ids(twin: Any, start: int) -> None:
+def test_s22_every_start_gives_the_order_of_ids(version: Any, start: int) -> None:
     a, b, c, d = ids = [id_at(lane, 1) for lane in range(4)]
     deps = {a: (0, 0, 1, 1), b: (1, 0, 1, 1), c: (0, 1, 0, 1), d: (1, 1, 1, 0)}
     order = ids[start:] + ids[:start]
-    executor = twin(4)
+    executor = version(4)
     assert [executor.decide([(id_, write(7), deps[id_])]) for id_ in order] == [[], [], [], [[a, b, c, d]]]
 
 
 @both
-def test_s23_with_a_window_components_stay_small_and_all_executes(twin: Any) -> None:
+def test_s23_with_a_window_components_stay_small_and_all_executes(version: Any) -> None:
     """Each new command enters the dependencies of the one before it, which is decided only then."""
     n, window, rounds = 3, 4, 50
-    executor, sccs = twin(n), list[SccIds]()
+    executor, sccs = version(n), list[SccIds]()
     submitted, executed = [0] * n, [0] * n
     open_: InstanceId | None = None
     for turn in itertools.cycle(range(n)):
@@ -199,7 +199,7 @@ def test_s23_with_a_window_components_stay_small_and_all_executes(twin: Any) -> 
 
 
 @both
-def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(twin: Any) -> None:
+def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(version: Any) -> None:
     x, y, z, later = A1, C1, B1, A2
     decisions = [
         (x, write(1, 3), (0, 1, 0)),
@@ -207,10 +207,10 @@ def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(twin: Any) -> N
         (z, write(2, 3), (0, 0, 1)),
         (later, write(1), (1, 1, 1)),
     ]
-    sccs = twin(3).decide(decisions)
+    sccs = version(3).decide(decisions)
     assert sccs == [[x, z, y], [later]]
     for cut in range(len(sccs) + 1):
-        executor = twin(3)
+        executor = version(3)
         executor.restore(id_ for scc in sccs[:cut] for id_ in scc)
         assert executor.decide(decisions) == sccs[cut:]
 
@@ -218,13 +218,13 @@ def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(twin: Any) -> N
 @both
 @settings(max_examples=50, deadline=None)
 @given(seed=st.integers(0, 1 << 32), data=st.data())
-def test_a_restart_between_sccs_changes_no_order(twin: Any, seed: int, data: st.DataObject) -> None:
+def test_a_restart_between_sccs_changes_no_order(version: Any, seed: int, data: st.DataObject) -> None:
     case = scenario(seed, whole=True)
     decisions = [case.decision(id_) for id_ in sorted(case.payloads)]
-    sccs = twin(case.n).decide(decisions)
+    sccs = version(case.n).decide(decisions)
     cut = data.draw(st.integers(0, len(sccs)))
     again = data.draw(st.permutations(decisions))
-    executor = twin(case.n)
+    executor = version(case.n)
     executor.restore([id_ for scc in sccs[:cut] for id_ in scc])
     rest = executor.decide(again)
     assert sorted(rest) == sorted(sccs[cut:])
@@ -237,11 +237,11 @@ def test_a_restart_between_sccs_changes_no_order(twin: Any, seed: int, data: st.
 
 @both
 @pytest.mark.parametrize("seed", range(100))
-def test_to_resume_from_a_frontier_is_to_restore_its_ids(twin: Any, seed: int) -> None:
+def test_to_resume_from_a_frontier_is_to_restore_its_ids(version: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
     before = [id_ for id_ in case.payloads if rng.random() < 0.5]
     early = [(id_, payload) for id_, payload in case.payloads.items() if payload is not NOP and rng.random() < 0.3]
-    restored, resumed = twin(case.n), twin(case.n)
+    restored, resumed = version(case.n), version(case.n)
     for executor in (restored, resumed):
         for id_, payload in early:
             executor.learn(id_, payload)
@@ -257,8 +257,8 @@ def test_to_resume_from_a_frontier_is_to_restore_its_ids(twin: Any, seed: int) -
 
 
 @both
-def test_a_high_watermark_is_resumed_at_once(twin: Any) -> None:
-    executor, high = twin(2), MAX_SLOT - 2
+def test_a_high_watermark_is_resumed_at_once(version: Any) -> None:
+    executor, high = version(2), MAX_SLOT - 2
     executor.resume(Frontier((high, 0), frozenset({id_at(0, high + 2)})))
     assert executor.reached((high, 0), write(7))
     assert executor.decide([(B1, write(7), (high + 2, 0))]) == []
@@ -271,15 +271,15 @@ def test_a_high_watermark_is_resumed_at_once(twin: Any) -> None:
 
 
 @both
-def test_a_known_id_that_does_not_conflict_is_not_waited_for(twin: Any) -> None:
-    executor = twin(2)
+def test_a_known_id_that_does_not_conflict_is_not_waited_for(version: Any) -> None:
+    executor = version(2)
     executor.learn(A1, write(1))
     assert executor.decide([(B1, write(2), (1, 0))]) == [[B1]]
 
 
 @both
-def test_what_learning_sets_free_comes_out_of_the_next_decide(twin: Any) -> None:
-    executor = twin(2)
+def test_what_learning_sets_free_comes_out_of_the_next_decide(version: Any) -> None:
+    executor = version(2)
     assert executor.decide([(B1, write(2), (1, 0))]) == []
     assert executor.missing() == (A1,)
     executor.learn(A1, write(1))
@@ -289,8 +289,8 @@ def test_what_learning_sets_free_comes_out_of_the_next_decide(twin: Any) -> None
 
 
 @both
-def test_an_unknown_id_that_turns_out_to_conflict_is_waited_for_by_name(twin: Any) -> None:
-    executor = twin(2)
+def test_an_unknown_id_that_turns_out_to_conflict_is_waited_for_by_name(version: Any) -> None:
+    executor = version(2)
     assert executor.decide([(B1, write(2), (1, 0))]) == []
     executor.learn(A1, write(2))
     assert executor.missing() == (A1,)
@@ -299,8 +299,8 @@ def test_an_unknown_id_that_turns_out_to_conflict_is_waited_for_by_name(twin: An
 
 
 @both
-def test_everything_waited_for_directly_is_missing_at_once(twin: Any) -> None:
-    executor = twin(3)
+def test_everything_waited_for_directly_is_missing_at_once(version: Any) -> None:
+    executor = version(3)
     executor.learn(A1, write(7))
     executor.learn(A2, write(8))
     executor.learn(id_at(0, 3), read(7))
@@ -309,8 +309,8 @@ def test_everything_waited_for_directly_is_missing_at_once(twin: Any) -> None:
 
 
 @both
-def test_only_the_lowest_gaps_of_a_lane_are_named_and_the_next_ones_follow(twin: Any) -> None:
-    executor, far = twin(2), 3 * GAPS_MAX
+def test_only_the_lowest_gaps_of_a_lane_are_named_and_the_next_ones_follow(version: Any) -> None:
+    executor, far = version(2), 3 * GAPS_MAX
     assert executor.decide([(B1, write(7), (far, 0))]) == []
     assert executor.missing() == tuple(id_at(0, slot) for slot in range(1, GAPS_MAX + 1))
     executor.decide([(id_at(0, slot), NOP, zero(2)) for slot in range(1, 11)])
@@ -318,9 +318,9 @@ def test_only_the_lowest_gaps_of_a_lane_are_named_and_the_next_ones_follow(twin:
 
 
 @both
-def test_a_cycle_that_waits_in_its_middle_is_not_stuck(twin: Any) -> None:
+def test_a_cycle_that_waits_in_its_middle_is_not_stuck(version: Any) -> None:
     """Both wait for the same unknown id, each parked through the other."""
-    executor = twin(3)
+    executor = version(3)
     assert executor.decide([(A1, write(1), (0, 1, 0))]) == []
     assert executor.decide([(B1, write(1, 2), (1, 0, 1))]) == []
     executor.learn(C1, write(2))
@@ -329,7 +329,7 @@ def test_a_cycle_that_waits_in_its_middle_is_not_stuck(twin: Any) -> None:
 
 
 @both
-def test_a_component_met_again_in_the_same_walk_is_over(twin: Any) -> None:
+def test_a_component_met_again_in_the_same_walk_is_over(version: Any) -> None:
     """The walk from A2 executes {A1, B1}, which saw each other on its stack; then C1 comes upon them once more."""
     decisions = [
         (A2, write(7), (1, 1, 1)),
@@ -337,12 +337,12 @@ def test_a_component_met_again_in_the_same_walk_is_over(twin: Any) -> None:
         (A1, write(7), (0, 1, 0)),
         (B1, write(7), (1, 0, 0)),
     ]
-    assert twin(3).decide(decisions) == [[A1, B1], [C1], [A2]]
+    assert version(3).decide(decisions) == [[A1, B1], [C1], [A2]]
 
 
 @both
-def test_reads_commute(twin: Any) -> None:
-    executor = twin(3)
+def test_reads_commute(version: Any) -> None:
+    executor = version(3)
     executor.learn(A1, read(7))
     assert executor.decide([(B1, read(7), (1, 0, 0))]) == [[B1]]
     assert executor.decide([(C1, write(7), (1, 1, 0))]) == []
@@ -363,11 +363,11 @@ def test_reads_commute(twin: Any) -> None:
     ],
 )
 def test_what_touches_the_whole_state_meets_everything_both_ways(
-    twin: Any, flags: int, other: Batch, conflict: bool
+    version: Any, flags: int, other: Batch, conflict: bool
 ) -> None:
     whole = batch(((0, flags),))
     for first, second in ((whole, other), (other, whole)):
-        executor = twin(2)
+        executor = version(2)
         executor.learn(A1, first)
         assert executor.contended(second.packed) == bytes([conflict])
         assert executor.reached((1, 0), second) is not conflict
@@ -377,8 +377,8 @@ def test_what_touches_the_whole_state_meets_everything_both_ways(
 
 
 @both
-def test_a_repeated_decision_is_ignored(twin: Any) -> None:
-    executor = twin(2)
+def test_a_repeated_decision_is_ignored(version: Any) -> None:
+    executor = version(2)
     assert executor.decide([(B1, write(7), (1, 0)), (B1, write(7), (1, 0))]) == []
     assert executor.decide([(B1, write(7), (1, 0))]) == []
     assert executor.waiting() == 1
@@ -389,8 +389,8 @@ def test_a_repeated_decision_is_ignored(twin: Any) -> None:
 
 
 @both
-def test_the_executed_set_is_a_watermark_and_a_tail(twin: Any) -> None:
-    executor = twin(2)
+def test_the_executed_set_is_a_watermark_and_a_tail(version: Any) -> None:
+    executor = version(2)
     executor.decide([(A2, write(1), zero(2)), (B1, write(2), zero(2)), (id_at(0, 4), NOP, zero(2))])
     assert executor.executed().watermark == (0, 1)
     assert executor.executed().beyond == {A2, id_at(0, 4)}
@@ -400,16 +400,16 @@ def test_the_executed_set_is_a_watermark_and_a_tail(twin: Any) -> None:
 
 
 @both
-def test_contended_is_one_byte_a_command(twin: Any) -> None:
-    executor = twin(2)
+def test_contended_is_one_byte_a_command(version: Any) -> None:
+    executor = version(2)
     executor.learn(A1, batch(((1, 0),), ((2, READ), (3, 0))))
     commands = run(((1, READ),), ((9, 0),), ((2, READ),), ((2, 0),), ((9, 0), (3, READ)), ((0, WHOLE | READ),))
     assert executor.contended(commands) == bytes([1, 0, 0, 1, 1, 1])
 
 
 @both
-def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(twin: Any) -> None:
-    executor = twin(2)
+def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(version: Any) -> None:
+    executor = version(2)
     twice = batch(((5, READ),), ((5, 0),), ((5, READ),))
     executor.learn(A1, read(5))
     executor.learn(A2, twice)
@@ -424,8 +424,8 @@ def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(twin: A
 
 @both
 @pytest.mark.parametrize("order", [(0,), (0, 0, 0), (0, -1), (0, MAX_SLOT + 1), (0, 1 << 64), 1, ()])
-def test_an_order_that_is_no_vector_is_refused_before_anything_is_taken(twin: Any, order: Any) -> None:
-    executor = twin(2)
+def test_an_order_that_is_no_vector_is_refused_before_anything_is_taken(version: Any, order: Any) -> None:
+    executor = version(2)
     with pytest.raises(ValueError, match="not a vector of 2"):
         executor.decide([(A1, write(7), zero(2)), (B1, write(7), order)])
     with pytest.raises(ValueError, match="not a vector of 2"):
@@ -437,8 +437,8 @@ def test_an_order_that_is_no_vector_is_refused_before_anything_is_taken(twin: An
 
 @both
 @pytest.mark.parametrize("id_", [id_at(2, 1), id_at(-1, 1), id_at(0, 0), id_at(0, 1 << 64), InstanceId(1, 1, 0)])
-def test_an_id_without_a_place_is_refused(twin: Any, id_: InstanceId) -> None:
-    executor = twin(2)
+def test_an_id_without_a_place_is_refused(version: Any, id_: InstanceId) -> None:
+    executor = version(2)
     executor.learn(B1, write(7))
     with pytest.raises(ValueError, match=r"no place|not of epoch 0"):
         executor.learn(id_, write(7))
@@ -447,8 +447,8 @@ def test_an_id_without_a_place_is_refused(twin: Any, id_: InstanceId) -> None:
 
 
 @both
-def test_ids_of_any_one_epoch_are_taken(twin: Any) -> None:
-    executor = twin(2)
+def test_ids_of_any_one_epoch_are_taken(version: Any) -> None:
+    executor = version(2)
     first, second = InstanceId(3, 1, 0), InstanceId(3, 1, 1)
     assert executor.decide([(second, write(7), (1, 0))]) == []
     assert executor.missing() == (first,)
@@ -456,8 +456,8 @@ def test_ids_of_any_one_epoch_are_taken(twin: Any) -> None:
 
 
 @both
-def test_nothing_is_restored_after_the_first_decision(twin: Any) -> None:
-    executor = twin(2)
+def test_nothing_is_restored_after_the_first_decision(version: Any) -> None:
+    executor = version(2)
     executor.restore([A1, A1])
     executor.decide([])
     with pytest.raises(ValueError, match="after the first decision"):
@@ -465,9 +465,9 @@ def test_nothing_is_restored_after_the_first_decision(twin: Any) -> None:
 
 
 @both
-def test_nothing_is_resumed_after_the_first_restored_id_or_decision(twin: Any) -> None:
+def test_nothing_is_resumed_after_the_first_restored_id_or_decision(version: Any) -> None:
     for begin in (lambda executor: executor.restore([A2]), lambda executor: executor.decide([])):
-        executor = twin(2)
+        executor = version(2)
         begin(executor)
         with pytest.raises(ValueError, match="after the first restored id or decision"):
             executor.resume(Frontier((1, 1), frozenset()))
@@ -483,16 +483,16 @@ def test_nothing_is_resumed_after_the_first_restored_id_or_decision(twin: Any) -
         (Frontier((1, 1), frozenset({id_at(2, 3)})), "no place"),
     ],
 )
-def test_a_frontier_of_other_lanes_is_refused_and_changes_nothing(twin: Any, frontier: Frontier, match: str) -> None:
-    executor = twin(2)
+def test_a_frontier_of_other_lanes_is_refused_and_changes_nothing(version: Any, frontier: Frontier, match: str) -> None:
+    executor = version(2)
     with pytest.raises(ValueError, match=match):
         executor.resume(frontier)
     assert executor.executed() == Frontier((0, 0), frozenset())
 
 
 @both
-def test_bytes_that_are_no_run_are_refused(twin: Any) -> None:
-    executor = twin(2)
+def test_bytes_that_are_no_run_are_refused(version: Any) -> None:
+    executor = version(2)
     cut = run(((1, 0),), ((2, 0),))[:-1]
     with pytest.raises(ProtocolError):
         executor.contended(cut)
@@ -501,17 +501,17 @@ def test_bytes_that_are_no_run_are_refused(twin: Any) -> None:
 
 
 @both
-def test_an_executor_has_at_least_one_lane(twin: Any) -> None:
+def test_an_executor_has_at_least_one_lane(version: Any) -> None:
     with pytest.raises(ValueError, match="0 lanes"):
-        twin(0)
+        version(0)
 
 
 # --------------------------------------------------------------------------------------------------------- large graphs
 
 
-def run_chain(twin: Any, kind: str, length: int, n: int, arrival: str, learned: bool) -> None:
+def run_chain(version: Any, kind: str, length: int, n: int, arrival: str, learned: bool) -> None:
     decisions = chain(kind, length, n)
-    executor, sccs = twin(n), list[SccIds]()
+    executor, sccs = version(n), list[SccIds]()
     if learned:
         for id_, payload, _ in decisions:
             executor.learn(id_, payload)
@@ -535,22 +535,22 @@ LONG = 50_000
 @both
 @pytest.mark.thorough
 def test_a_chain_executes_in_order_however_it_arrives(
-    twin: Any, n: int, kind: str, arrival: str, learned: bool
+    version: Any, n: int, kind: str, arrival: str, learned: bool
 ) -> None:
-    run_chain(twin, kind, DEEP, n, arrival, learned)
+    run_chain(version, kind, DEEP, n, arrival, learned)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["hot", "links"])
 @both
-def test_a_long_chain_executes_in_order(twin: Any, kind: str) -> None:
+def test_a_long_chain_executes_in_order(version: Any, kind: str) -> None:
     """Backward: the last id to arrive sets all of them free, in one walk."""
-    run_chain(twin, kind, LONG, 5, "backward", learned=False)
+    run_chain(version, kind, LONG, 5, "backward", learned=False)
 
 
-def run_component(twin: Any, kind: str, size: int, arrival: str) -> None:
+def run_component(version: Any, kind: str, size: int, arrival: str) -> None:
     decisions = component(kind, size, 5)
-    executor, sccs = twin(5), list[SccIds]()
+    executor, sccs = version(5), list[SccIds]()
     for decision in arranged(arrival, decisions):
         sccs += executor.decide([decision])
     assert sccs == [[id_ for id_, _, _ in decisions]]
@@ -560,21 +560,21 @@ def run_component(twin: Any, kind: str, size: int, arrival: str) -> None:
 @both
 @pytest.mark.parametrize("arrival", ARRIVALS)
 @pytest.mark.parametrize("kind", ["hot", "ring"])
-def test_a_component_is_one_scc_however_it_arrives(twin: Any, kind: str, arrival: str) -> None:
-    run_component(twin, kind, DEEP, arrival)
+def test_a_component_is_one_scc_however_it_arrives(version: Any, kind: str, arrival: str) -> None:
+    run_component(version, kind, DEEP, arrival)
 
 
 @pytest.mark.slow
 @both
 @pytest.mark.parametrize("kind", ["hot", "ring"])
-def test_a_component_of_20_000_ids_is_one_scc(twin: Any, kind: str) -> None:
-    run_component(twin, kind, 20_000, "shuffled")
+def test_a_component_of_20_000_ids_is_one_scc(version: Any, kind: str) -> None:
+    run_component(version, kind, 20_000, "shuffled")
 
 
 @both
-def test_ids_of_many_keys_come_and_go(twin: Any) -> None:
+def test_ids_of_many_keys_come_and_go(version: Any) -> None:
     """The keys of a blocked batch are known, and forgotten once it has executed."""
-    executor, many = twin(2), 5_000
+    executor, many = version(2), 5_000
     big = batch(*(((key, 0),) for key in range(many)))
     executor.learn(A1, big)
     assert executor.decide([(B1, write(many + 1), (1, 0))]) == [[B1]]

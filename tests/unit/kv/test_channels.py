@@ -1,4 +1,4 @@
-"""Publish and subscribe at both twins of the machine: who hears what, and a state that knows nothing of it."""
+"""Publish and subscribe at both versions of the machine: who hears what, and a state that knows nothing of it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The calendar of ended keys, in both twins: who removes what, and when."""
+"""The calendar of ended keys, in both versions: who removes what, and when."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ from tests.support.kv_tables import Tables, both
 def test_the_calendar_follows_the_table(make: Callable[[], Tables], keys: int) -> None:
     rng = Random(keys)
     values, expires = make()
-    twin = dict[bytes, int]()
+    model = dict[bytes, int]()
     for step in range(20_000):
         key = b"%d" % rng.randrange(keys)
         draw = rng.random()
         if draw < 0.5:
             values[key] = b"value"
-            expires[key] = twin[key] = rng.randrange(1, 30_000)
+            expires[key] = model[key] = rng.randrange(1, 30_000)
         elif draw < 0.7:
-            assert expires.pop(key, None) == twin.pop(key, None)
+            assert expires.pop(key, None) == model.pop(key, None)
         elif draw < 0.9:
             values.pop(key, None)
             expires.pop(key, None)
-            twin.pop(key, None)
+            model.pop(key, None)
         elif draw < 0.9005:
             values.clear()
             expires.clear()
-            twin.clear()
-        assert (len(expires), expires.get(key)) == (len(twin), twin.get(key))
+            model.clear()
+        assert (len(expires), expires.get(key)) == (len(model), model.get(key))
         if step % 50 == 0:
-            assert dict(expires.items()) == twin
+            assert dict(expires.items()) == model
             now_ms = rng.randrange(40_000)
-            wanted = {each for each, expires_at_ms in twin.items() if (expires_at_ms // 1000 + 1) * 1000 <= now_ms}
+            wanted = {each for each, expires_at_ms in model.items() if (expires_at_ms // 1000 + 1) * 1000 <= now_ms}
             found = expires.due(now_ms, 0, 1, 2 * keys)
             assert set(found) == wanted and len(found) == len(wanted)
             assert expires.due(now_ms, 0, 1, 2 * keys, set(found[::2])) == found[1::2]

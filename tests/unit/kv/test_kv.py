@@ -1,4 +1,4 @@
-"""The key-value machine, in both twins: what Redis answers, byte for byte, and a state that travels."""
+"""The key-value machine, in both versions: what Redis answers, byte for byte, and a state that travels."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
 from epaxos.kv.machine import Kv
 from epaxos.kv.saved import CHUNK_BYTES, save_records
 from epaxos.machines.interface import BatchMachine
-from tests.support.kv import TWINS, Machine, ask, batch, both, command
+from tests.support.kv import VERSIONS, Machine, ask, batch, both, command
 
 
 @both
@@ -277,7 +277,7 @@ COMMANDS = PLAIN | TRANSACTIONS
 @given(st.lists(st.lists(COMMANDS, min_size=1, max_size=8), min_size=1, max_size=4))
 @settings(max_examples=100, deadline=None)
 def test_the_versions_are_one_machine(batches: list[list[Command]]) -> None:
-    machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
+    machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class
     for commands in batches:
         packed = batch(*commands)
         answers = [kv.apply_batch(packed, [1] * len(commands)) for kv in machines]

@@ -17,7 +17,7 @@ from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
 from epaxos.kv.machine import PyKv
 from epaxos.kv.saved import save_records
 from epaxos.machines.interface import Unanswered
-from tests.support.kv import TWINS, Machine, both, command
+from tests.support.kv import VERSIONS, Machine, both, command
 from tests.support.kv_timed import T, as_write, ask, batch
 
 INVALID = "-ERR invalid expire time in '%s' command\r\n"
@@ -334,7 +334,7 @@ def some_command(rng: Random) -> Command:
 @pytest.mark.parametrize("seed", range(10))
 def test_the_versions_agree_while_clocks_jump(seed: int) -> None:
     rng = Random(seed)
-    machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
+    machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class
     unheard = PyKv()
     unanswered = 0
     for step in range(500):

@@ -1,4 +1,4 @@
-"""A frozen state of the key-value machine, in both twins: it is read while commands go on, and they do not show."""
+"""A frozen state of the key-value machine, in both versions: it is read while commands go on, and they do not show."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from epaxos.kv import saved
 from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.saved import save_records
-from tests.support.kv import TWINS, Machine, alive, ask, batch, both
+from tests.support.kv import VERSIONS, Machine, alive, ask, batch, both
 from tests.support.kv_types import command, random_commands
 
 
@@ -83,7 +83,7 @@ def test_equal_states_have_equal_digests_however_they_came_about(seed: int) -> N
     rng = Random(seed)
     words = [f"set s{at} {at}" for at in range(50)] + [f"hset h{at} a {at} b 2" for at in range(20)]
     digests = set()
-    for parameter in TWINS:
+    for parameter in VERSIONS:
         for _ in range(3):
             kv = parameter.values[0]()  # type: ignore[operator]  # each is a class
             rng.shuffle(words)

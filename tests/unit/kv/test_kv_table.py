@@ -1,4 +1,4 @@
-"""The table of the key-value machine, in both twins: a dictionary that can be frozen."""
+"""The table of the key-value machine, in both versions: a dictionary that can be frozen."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from epaxos.kv.keyspace.table import PyTable
 from tests.support.kv import Machine, ask, both as machines
 from tests.support.kv_tables import Tables, both as with_ends
 
-TWINS = [pytest.param(PyTable, id="pure")]
+VERSIONS = [pytest.param(PyTable, id="pure")]
 if importlib.util.find_spec("epaxos._ext.kv"):
-    TWINS.append(pytest.param(importlib.import_module("epaxos._ext.kv").Table, id="compiled"))
-both = pytest.mark.parametrize("make", TWINS)
-only_compiled = pytest.mark.parametrize("make", TWINS[1:])
+    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.kv").Table, id="compiled"))
+both = pytest.mark.parametrize("make", VERSIONS)
+only_compiled = pytest.mark.parametrize("make", VERSIONS[1:])
 Make = Callable[[], Any]
 
 
@@ -29,55 +29,55 @@ Make = Callable[[], Any]
 @pytest.mark.parametrize("keys", [6, 60, 5_000])
 def test_it_does_what_a_dictionary_does(make: Make, keys: int) -> None:
     rng = Random(keys)
-    table, twin = make(), dict[bytes, bytes]()
+    table, model = make(), dict[bytes, bytes]()
     for _ in range(20_000):
         key = b"%d" % rng.randrange(keys)
         draw = rng.random()
         if draw < 0.55:
-            table[key] = twin[key] = b"%d" % rng.randrange(1_000)
+            table[key] = model[key] = b"%d" % rng.randrange(1_000)
         elif draw < 0.8:
-            assert table.pop(key, None) == twin.pop(key, None)
+            assert table.pop(key, None) == model.pop(key, None)
         elif draw < 0.9:
-            assert table.get(key) == twin.get(key)
-            assert (key in table) == (key in twin)
+            assert table.get(key) == model.get(key)
+            assert (key in table) == (key in model)
         elif draw < 0.999:
-            assert len(table) == len(twin)
+            assert len(table) == len(model)
         else:
-            assert list(table.items()) == list(twin.items())
+            assert list(table.items()) == list(model.items())
             if draw > 0.9997:
                 table.clear()
-                twin.clear()
-    assert list(table) == list(twin)
-    assert all(table[key] == value for key, value in twin.items())
+                model.clear()
+    assert list(table) == list(model)
+    assert all(table[key] == value for key, value in model.items())
 
 
 @both
 @pytest.mark.parametrize("keys", [6, 60, 5_000])
 def test_a_view_is_of_its_moment(make: Make, keys: int) -> None:
     rng = Random(keys)
-    table, twin = make(), dict[bytes, bytes]()
+    table, model = make(), dict[bytes, bytes]()
     wanted = dict[bytes, bytes]()
     walk, walked = iter(table.freeze()), 0
     for _ in range(50_000):
         key = b"%d" % rng.randrange(keys)
         draw = rng.random()
         if draw < 0.4:
-            table[key] = twin[key] = b"%d" % rng.randrange(1_000)
+            table[key] = model[key] = b"%d" % rng.randrange(1_000)
         elif draw < 0.6:
-            assert table.pop(key, None) == twin.pop(key, None)
+            assert table.pop(key, None) == model.pop(key, None)
         elif draw < 0.9998:
             found = next(walk, None)
             if found is not None:
                 assert wanted.pop(found[0]) == found[1]
                 continue
             assert not wanted
-            walk, wanted = iter(table.freeze()), twin.copy()
+            walk, wanted = iter(table.freeze()), model.copy()
             walked += 1
         else:
             table.clear()
-            twin.clear()
+            model.clear()
     assert walked > 3
-    assert list(table.items()) == list(twin.items())
+    assert list(table.items()) == list(model.items())
 
 
 @with_ends
@@ -86,28 +86,28 @@ def test_a_view_is_of_its_moment(make: Make, keys: int) -> None:
 def test_it_is_whole_at_every_step_of_its_growth(make: Callable[[], Tables], seed: int) -> None:
     rng = Random(seed)
     values, ends = make()
-    twin, twin_ends, keys = dict[bytes, bytes](), dict[bytes, int](), list[bytes]()
+    model, model_ends, keys = dict[bytes, bytes](), dict[bytes, int](), list[bytes]()
     walk: Iterator[tuple[bytes, bytes | int]] = iter(())
     wanted, found, walked, made = list[Any](), list[Any](), 0, 0
     for size in (300, 20_000, 6_000, 12_000, 50, 3_000, 0):
-        growth = 0.8 if size > len(twin) else 0.2
-        while len(twin) != size:
+        growth = 0.8 if size > len(model) else 0.2
+        while len(model) != size:
             if not keys or rng.random() < growth:
                 made += 1
                 key = b"%d" % made
                 keys.append(key)
-                values[key] = twin[key] = b"%d" % (made % 1_000)
+                values[key] = model[key] = b"%d" % (made % 1_000)
                 if made % 4 == 0:
-                    ends[key] = twin_ends[key] = rng.randrange(100_000)
+                    ends[key] = model_ends[key] = rng.randrange(100_000)
             else:
                 at = int(rng.random() * len(keys))
                 keys[at], keys[-1] = keys[-1], keys[at]
                 key = keys.pop()
-                assert values.pop(key, None) == twin.pop(key)
+                assert values.pop(key, None) == model.pop(key)
                 ends.pop(key, None)
-                twin_ends.pop(key, None)
+                model_ends.pop(key, None)
             other = b"%d" % (rng.random() * made)
-            assert (values.get(other), ends.get(other)) == (twin.get(other), twin_ends.get(other))
+            assert (values.get(other), ends.get(other)) == (model.get(other), model_ends.get(other))
             if wanted:
                 found += islice(walk, 3)
                 if len(found) == len(wanted):
@@ -115,11 +115,11 @@ def test_it_is_whole_at_every_step_of_its_growth(make: Callable[[], Tables], see
                     assert set(found) == set(wanted)
                     wanted, found, walked = [], [], walked + 1
             elif made % 1_000 == 0:
-                wanted = [*twin.items(), *twin_ends.items()]
+                wanted = [*model.items(), *model_ends.items()]
                 walk = chain(values.freeze(), ends.freeze())
-        assert list(values.items()) == list(twin.items())
-        assert dict(ends.items()) == twin_ends
-        assert set(ends.due(10**6, 0, 1, made)) == set(twin_ends)
+        assert list(values.items()) == list(model.items())
+        assert dict(ends.items()) == model_ends
+        assert set(ends.due(10**6, 0, 1, made)) == set(model_ends)
     assert walked > 5
 
 

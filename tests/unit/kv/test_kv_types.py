@@ -1,7 +1,7 @@
-"""The key-value machine beyond strings, in both twins: types, all keys at once, transactions, a state that travels.
+"""The key-value machine beyond strings, in both versions: types, all keys at once, transactions, a state that travels.
 
-What each command answers is held against Redis elsewhere (`tests/e2e/test_redis.py`); here the twins are held against
-each other, and a state against what it was made from.
+What each command answers is held against Redis elsewhere (`tests/e2e/test_redis.py`); here the versions are held
+against each other, and a state against what it was made from.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from epaxos.kv.keyspace.numbers import format_float, parse_float
 from epaxos.kv.keyspace.store import MAX_MARKS
 from epaxos.kv.machine import OPERATIONS
 from epaxos.kv.saved import save_records
-from tests.support.kv import TWINS, Machine, batch, both
+from tests.support.kv import VERSIONS, Machine, batch, both
 from tests.support.kv_types import command, random_commands
 
 ALICE, BOB = b"a" * 16, b"b" * 16
@@ -44,7 +44,7 @@ def apply(kv: Any, packed: Command) -> bytes:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_the_versions_agree_on_commands_of_all_types(seed: int) -> None:
-    machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
+    machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class
     commands = random_commands(seed, 1000)
     for at in range(0, len(commands), 100):
         packed = batch(*commands[at : at + 100])
@@ -337,7 +337,7 @@ ENTRIES = st.builds(Entry, OPS, FLAGS, st.sampled_from([b"", b"a", b"b"]), WORDS
 @settings(max_examples=300, deadline=None)
 @pytest.mark.thorough
 def test_the_versions_stop_at_the_same_commands(commands: list[Command]) -> None:
-    machines = [parameter.values[0]() for parameter in TWINS]  # type: ignore[operator]  # each is a class
+    machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class
     for each in commands:
         answers = [_answer(kv, each) for kv in machines]
         assert all(answer == answers[0] for answer in answers)
@@ -376,8 +376,8 @@ def test_a_read_is_one_that_says_so() -> None:
 def test_the_versions_agree_on_additions_to_watched_frozen_and_large_containers() -> None:
     forms = ("hset K f# v#", "sadd K m# m", "lpush K # x", "rpush K # x", "zadd K #.5 m#", "zadd K # m", "xadd K * f #")
     seen = []
-    for twin in TWINS:
-        kv, said = twin.values[0](), []  # type: ignore[operator]  # each is a class
+    for version in VERSIONS:
+        kv, said = version.values[0](), []  # type: ignore[operator]  # each is a class
         for key, form in enumerate(forms):
             texts = [form.replace("K", str(key)).replace("#", str(at)) for at in range(140)]
             said += ask(kv, *texts[:70])

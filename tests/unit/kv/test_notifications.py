@@ -1,4 +1,4 @@
-"""Connections that wait for a change of a key, at both twins of the machine."""
+"""Connections that wait for a change of a key, at both versions of the machine."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from typing import Any
 import pytest
 
 from epaxos.kv.keyspace.channels import CHANNEL, Message
-from tests.support.kv import TWINS
+from tests.support.kv import VERSIONS
 from tests.support.kv_timed import T, ask
 
 
-@pytest.mark.parametrize("twin", TWINS)
-def test_a_listener_hears_of_its_keys_only(twin: Any) -> None:
-    kv, heard = twin(), []
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_listener_hears_of_its_keys_only(version: Any) -> None:
+    kv, heard = version(), []
     hear = heard.append
     kv.notifications.listen([b"a", b"b"], hear)
     ask(kv, T, "set a 1", "set c 1", "rpush b x", "incr a", "get a", "del a", "del a", "lpop b")
     assert heard == [b"a", b"b", b"a", b"a", b"b"]
 
 
-@pytest.mark.parametrize("twin", TWINS)
-def test_a_key_that_ends_is_notifications(twin: Any) -> None:
-    kv, heard = twin(), []
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_key_that_ends_is_notifications(version: Any) -> None:
+    kv, heard = version(), []
     ask(kv, T, "set a 1", "pexpire a 5")
     kv.notifications.listen([b"a"], heard.append)
     ask(kv, T + 10, "setnx a 2")
     assert heard == [b"a", b"a"]
 
 
-@pytest.mark.parametrize("twin", TWINS)
-def test_who_has_left_hears_nothing(twin: Any) -> None:
-    kv, heard, others = twin(), [], []
+@pytest.mark.parametrize("version", VERSIONS)
+def test_who_has_left_hears_nothing(version: Any) -> None:
+    kv, heard, others = version(), [], []
     hear, other = heard.append, others.append
     kv.notifications.listen([b"a"], hear)
     kv.notifications.listen([b"a"], other)
@@ -48,13 +48,13 @@ class Subscriber:
     def __init__(self) -> None:
         self.heard: list[tuple[bytes, ...]] = []
 
-    def hear(self, message: Message) -> None:
+    def on_message(self, message: Message) -> None:
         self.heard.append(message.args)
 
 
-@pytest.mark.parametrize("twin", TWINS)
-def test_subscribers_hear_of_changes_of_keys(twin: Any) -> None:
-    kv, of_key, of_event, everything = twin(), Subscriber(), Subscriber(), Subscriber()
+@pytest.mark.parametrize("version", VERSIONS)
+def test_subscribers_hear_of_changes_of_keys(version: Any) -> None:
+    kv, of_key, of_event, everything = version(), Subscriber(), Subscriber(), Subscriber()
     ask(kv, T, "set early 1")
     kv.channels.listen(CHANNEL + b"__keyspace@0__:a", of_key)
     kv.channels.listen_to_pattern(b"__keyevent@0__:*", of_event)
@@ -73,9 +73,9 @@ def test_subscribers_hear_of_changes_of_keys(twin: Any) -> None:
     assert everything.heard == []
 
 
-@pytest.mark.parametrize("twin", TWINS)
-def test_who_follows_no_key_any_more_hears_nothing(twin: Any) -> None:
-    kv, subscriber = twin(), Subscriber()
+@pytest.mark.parametrize("version", VERSIONS)
+def test_who_follows_no_key_any_more_hears_nothing(version: Any) -> None:
+    kv, subscriber = version(), Subscriber()
     kv.channels.listen_to_pattern(b"__key*", subscriber)
     kv.channels.listen(CHANNEL + b"__keyevent@0__:set", subscriber)
     kv.channels.leave_pattern(b"__key*", subscriber)

@@ -1,4 +1,4 @@
-"""The parser of what clients send, in both twins: framing, Redis's refusals, runs and their bounds."""
+"""The parser of what clients send, in both versions: framing, Redis's refusals, runs and their bounds."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class Parsed(NamedTuple):
     items: list[Item]
 
 
-def parse_by(buffer: bytes, secret: bytes, limits: ParseLimits, twin: type[PyParser]) -> Parsed:
+def parse_by(buffer: bytes, secret: bytes, limits: ParseLimits, version: type[PyParser]) -> Parsed:
     """What a client has sent by then, all at once."""
-    parser = twin(secret)
+    parser = version(secret)
     items = parser.feed(buffer, limits)
     return Parsed(len(buffer) - parser.held, items)
 
@@ -47,9 +47,9 @@ Parse = Callable[[bytes, bytes, ParseLimits], Parsed]
 PARSERS = {"pure": PyParser}
 if importlib.util.find_spec("epaxos._ext.resp"):
     PARSERS["compiled"] = importlib.import_module("epaxos._ext.resp").Parser
-TWINS: dict[str, Parse] = {name: partial(parse_by, twin=twin) for name, twin in PARSERS.items()}
-both = pytest.mark.parametrize("parse", TWINS.values(), ids=TWINS)
-both_parsers = pytest.mark.parametrize("twin", PARSERS.values(), ids=PARSERS)
+VERSIONS: dict[str, Parse] = {name: partial(parse_by, version=version) for name, version in PARSERS.items()}
+both = pytest.mark.parametrize("parse", VERSIONS.values(), ids=VERSIONS)
+both_parsers = pytest.mark.parametrize("version", PARSERS.values(), ids=PARSERS)
 
 
 def request(*words: bytes) -> bytes:
@@ -301,10 +301,10 @@ def test_of_a_stranger_little_is_held(parse: Parse) -> None:
 )
 @pytest.mark.thorough
 def test_a_command_that_is_too_large_is_dropped_as_it_comes_and_refused_when_it_ends(
-    twin: type[PyParser], words: list[bytes], why: bytes
+    version: type[PyParser], words: list[bytes], why: bytes
 ) -> None:
     assert command_bytes(LIMITS) == 2_097_104
-    parser = twin(SECRET)
+    parser = version(SECRET)
     sent = request(*words)
     held, items = 0, []
     for at in range(0, len(sent) - 1, 65_536):
@@ -399,7 +399,7 @@ TIMED = st.one_of(
 @settings(max_examples=400, deadline=None)
 def test_the_versions_agree_on_strings_that_end(commands: list[list[bytes]], limits: ParseLimits) -> None:
     buffer = b"".join(request(*words) for words in commands)
-    results = [parse(buffer, SECRET, limits) for parse in TWINS.values()]
+    results = [parse(buffer, SECRET, limits) for parse in VERSIONS.values()]
     assert all(result == results[0] for result in results)
 
 
@@ -407,7 +407,7 @@ def test_the_versions_agree_on_strings_that_end(commands: list[list[bytes]], lim
 @settings(max_examples=400, deadline=None)
 def test_the_versions_agree_on_everything(buffer: bytes, limits: ParseLimits, cut: int) -> None:
     for piece in (buffer, buffer[:-cut]):
-        results = [parse(piece, SECRET, limits) for parse in TWINS.values()]
+        results = [parse(piece, SECRET, limits) for parse in VERSIONS.values()]
         assert all(result == results[0] for result in results)
 
 
@@ -415,10 +415,10 @@ def test_the_versions_agree_on_everything(buffer: bytes, limits: ParseLimits, cu
 @given(buffer=BUFFERS, limits=st.sampled_from([LIMITS, TIGHT]), sizes=st.lists(st.integers(1, 40), min_size=1))
 @settings(max_examples=200, deadline=None)
 def test_it_does_not_matter_how_the_bytes_arrive(
-    twin: type[PyParser], buffer: bytes, limits: ParseLimits, sizes: list[int]
+    version: type[PyParser], buffer: bytes, limits: ParseLimits, sizes: list[int]
 ) -> None:
-    whole = parse_by(buffer, SECRET, limits, twin)
-    parser, at, gathered = twin(SECRET), 0, list[Item]()
+    whole = parse_by(buffer, SECRET, limits, version)
+    parser, at, gathered = version(SECRET), 0, list[Item]()
 
     def is_over() -> bool:
         """What follows is parsed with the next call, if at all."""
@@ -440,10 +440,10 @@ def test_it_does_not_matter_how_the_bytes_arrive(
 
 @both_parsers
 @pytest.mark.thorough
-def test_a_command_that_comes_byte_by_byte_is_not_looked_at_again_and_again(twin: type[PyParser]) -> None:
+def test_a_command_that_comes_byte_by_byte_is_not_looked_at_again_and_again(version: type[PyParser]) -> None:
     """Were it, this would not end: there are a million bytes, and a line of many."""
     command = request(b"MSET", *[b"%d" % i for i in range(60_000)])
-    parser = twin(SECRET)
+    parser = version(SECRET)
     for at in range(len(command) - 1):
         assert parser.feed(command[at : at + 1], LIMITS) == []
     assert parser.held == len(command) - 1
@@ -456,8 +456,8 @@ def test_a_command_that_comes_byte_by_byte_is_not_looked_at_again_and_again(twin
 
 
 @both_parsers
-def test_what_follows_a_change_of_dialect_is_left_for_the_next_call(twin: type[PyParser]) -> None:
-    parser = twin(SECRET)
+def test_what_follows_a_change_of_dialect_is_left_for_the_next_call(version: type[PyParser]) -> None:
+    parser = version(SECRET)
     hgetall = request(b"HGETALL", b"h")
     assert parser.feed(request(b"HELLO", b"3") + hgetall + b"*1\r\n", LIMITS) == [Local([b"HELLO", b"3"])]
     assert parser.held == len(hgetall) + 4
@@ -495,5 +495,5 @@ def test_the_versions_pack_every_command_alike(limits: ParseLimits) -> None:
     commands = [(name.upper(), *[b"1"] * count) for name, spec in TABLE.items() if spec.op for count in range(6)]
     commands += [(b"set", b"k", b"v", *words) for words in product((b"NX", b"xx", b"px", b"exat", b"5"), repeat=3)]
     for words in commands:
-        found = [parse(request(*words), SECRET, limits).items[0] for parse in TWINS.values()]
+        found = [parse(request(*words), SECRET, limits).items[0] for parse in VERSIONS.values()]
         assert len({getattr(item, "first", None) or repr(item) for item in found}) == 1, words

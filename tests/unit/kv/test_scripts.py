@@ -1,4 +1,4 @@
-"""EVAL in the machine, in both twins: what is undone, what stays, and what the state keeps."""
+"""EVAL in the machine, in both versions: what is undone, what stays, and what the state keeps."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from epaxos.kv.scripting import stored
 from epaxos.kv.scripting.calls import sha1
 from epaxos.packing import pack_commands
 from tests.e2e.redis_stream import Stream
-from tests.support.kv import SECRET, TWINS, alive
+from tests.support.kv import SECRET, VERSIONS, alive
 from tests.support.kv_scripts import VOCABULARY, evaluated
 from tests.support.kv_types import command
 
-pytestmark = pytest.mark.parametrize("make", TWINS)
+pytestmark = pytest.mark.parametrize("make", VERSIONS)
 
 LOOP = "local s = ('a'):rep(1e6) while true do s:find('b') end"
 NOW_MS = 1_700_000_000_000

@@ -1,4 +1,4 @@
-"""Streams in both twins: what needs a time, and how they are kept. `tests/e2e/test_redis.py` has their replies."""
+"""Streams in both versions: what needs a time, and how they are kept. `tests/e2e/test_redis.py` has their replies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sorted sets in the key-value machine, in both twins: equal states whatever their history, and ended sources.
+"""Sorted sets in the key-value machine, in both versions: equal states whatever their history, and ended sources.
 
 What each command answers is held against Redis elsewhere (`tests/e2e/test_redis.py`).
 """

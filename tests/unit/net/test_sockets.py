@@ -1,4 +1,4 @@
-"""Both twins give each socket its own result, and an error does not stop the others."""
+"""Both versions give each socket its own result, and an error does not stop the others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The conflict index, both twins, against a list of everything that was registered."""
+"""The conflict index, both versions, against a list of everything that was registered."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ N = 3
 A, B, C = 11, 22, (1 << 64) - 1
 NAME = BatchNumber(0, 1, 1)
 
-TWINS = [pytest.param(PyConflictIndex, id="pure")]
+VERSIONS = [pytest.param(PyConflictIndex, id="pure")]
 if importlib.util.find_spec("epaxos._ext.conflicts"):
-    TWINS.append(pytest.param(importlib.import_module("epaxos._ext.conflicts").ConflictIndex, id="compiled"))
-both = pytest.mark.parametrize("index_class", TWINS)
+    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.conflicts").ConflictIndex, id="compiled"))
+both = pytest.mark.parametrize("index_class", VERSIONS)
 
 REGISTERING: list[tuple[str, tuple[Vector, ...]]] = [("lead", ()), ("register", ()), ("preaccept", ((0, 0, 0),))]
 """The methods that register a batch, with what they take behind it."""
@@ -191,12 +191,16 @@ def test_a_copy_goes_its_own_way(index_class: Any) -> None:
     for slot in range(1, 1_200):
         index.register(at(0, slot), writes(slot))
     index.register(at(1, 1), touching((A, WHOLE)))
-    twin = index.copy()
-    twin.register(at(2, 7), reads(17))
+    version = index.copy()
+    version.register(at(2, 7), reads(17))
     index.register(at(2, 5), writes(18))
-    assert len(twin) == 1_199 and index.conflicts(writes(17)) == (17, 1, 0) and twin.conflicts(writes(17)) == (17, 1, 7)
-    assert index.conflicts(reads(18)) == (18, 1, 5) and twin.conflicts(reads(18)) == (18, 1, 0)
-    assert [twin.conflicts(writes(slot)) for slot in range(20, 1_200)] == [
+    assert (
+        len(version) == 1_199
+        and index.conflicts(writes(17)) == (17, 1, 0)
+        and version.conflicts(writes(17)) == (17, 1, 7)
+    )
+    assert index.conflicts(reads(18)) == (18, 1, 5) and version.conflicts(reads(18)) == (18, 1, 0)
+    assert [version.conflicts(writes(slot)) for slot in range(20, 1_200)] == [
         index.conflicts(writes(slot)) for slot in range(20, 1_200)
     ]
 

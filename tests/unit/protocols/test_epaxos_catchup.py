@@ -352,6 +352,6 @@ def test_a_link_that_only_flapped_costs_a_few_messages() -> None:
 def test_a_copy_catches_up_by_itself() -> None:
     origin = behind().sites[2].protocol
     assert isinstance(origin, EPaxos)
-    twin = origin.copy(origin.state.log)
-    twin.query.catching_up.begin(0, goal=MISSED)
-    assert twin.state.effects and not origin.state.effects
+    clone = origin.copy(origin.state.log)
+    clone.query.catching_up.begin(0, goal=MISSED)
+    assert clone.state.effects and not origin.state.effects

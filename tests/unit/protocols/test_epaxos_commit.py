@@ -314,13 +314,13 @@ def test_a_lost_accept_is_sent_again() -> None:
 
 
 def test_status_and_digest_tell_states_apart() -> None:
-    cluster, twin = ByHand(3), ByHand(3)
+    cluster, clone = ByHand(3), ByHand(3)
     digests = [site.protocol.digest() for site in cluster.sites]
-    assert digests == [site.protocol.digest() for site in twin.sites]
+    assert digests == [site.protocol.digest() for site in clone.sites]
     cluster.submit(0, set_("k", "x"))
     assert cluster.sites[0].protocol.digest() != digests[0]
-    twin.submit(0, set_("k", "x"))
-    assert cluster.sites[0].protocol.digest() == twin.sites[0].protocol.digest()
+    clone.submit(0, set_("k", "x"))
+    assert cluster.sites[0].protocol.digest() == clone.sites[0].protocol.digest()
     cluster.settle()
     status = cluster.sites[0].engine.status()
     assert status["executed"] == 1 and status["behind"] == 0 and status["in_flight"] == 0

@@ -67,17 +67,17 @@ def test_a_key_stays_contended_for_seconds() -> None:
     contend(cluster, 6)
     for pause_s, scheduled in ((5, 1), (13, 0)):
         contend(cluster, 1, pause_s * SECOND_US)
-        before = cluster.sites[0].protocol.lead.scheduled
+        before = cluster.sites[0].protocol.coordinator.scheduled
         contend(cluster, 1, sites=(0,))
-        assert cluster.sites[0].protocol.lead.scheduled - before == scheduled
+        assert cluster.sites[0].protocol.coordinator.scheduled - before == scheduled
 
 
 @pytest.mark.parametrize(("n", "way_ms"), [(3, 50), (5, 55)])
 def test_among_three_a_batch_does_not_wait_for_the_slowest_tenth_of_the_transits(n: int, way_ms: int) -> None:
     protocol = placed(*range(0, 100 * n, 100)).sites[0].protocol
     for number in range(100):
-        protocol.lead.contention.arrived(1, 55_000 if number % 20 == 0 else 50_000)
-    assert (protocol.lead.contention.time_us(0b10) - protocol.state.now.cluster_us) // 1_000 == way_ms
+        protocol.coordinator.contention.arrived(1, 55_000 if number % 20 == 0 else 50_000)
+    assert (protocol.coordinator.contention.time_us(0b10) - protocol.state.now.cluster_us) // 1_000 == way_ms
 
 
 @pytest.mark.parametrize("why", ["near", "off", "old version", "in turn", "one site"])

@@ -1,4 +1,4 @@
-"""The thread that writes the log: the compiled worker and its pure twin."""
+"""The thread that writes the log: the compiled worker and its pure version."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class OnDisks(Invariant):
         raise NotImplementedError
 
 
-class DurableWords(Invariant):
+class DurableMessages(Invariant):
     """Read the record that a message rests on. No power cut has to show that it was missing."""
 
     name = "durable_words"

@@ -21,11 +21,11 @@ from epaxos.protocols.epaxos.messages import (
 )
 from epaxos.protocols.epaxos.reservation import stored_limit
 from epaxos.testing.checkers.record import Incarnation
-from epaxos.testing.invariants.common.disks import DurableWords
+from epaxos.testing.invariants.common.disks import DurableMessages
 from epaxos.testing.invariants.epaxos.stored import stored
 
 
-class DurableInstances(DurableWords):
+class DurableInstances(DurableMessages):
     """Every request and answer rests on the record of its instance. An immediate PreAccept may rest on a limit (E1)."""
 
     messages = (PreAccept, PreAcceptOK, Accept, AcceptOK, Recover, RecoverOK, Validate, ValidateOK, ValidatePart)

@@ -21,8 +21,8 @@ Slots = list[int]
 class RegisteredForEver(Invariant):
     """Look at the first answer of each replica about each id; a repeated answer is the stored one.
 
-    An answer that an earlier life stored and never sent is not a first one either. It is on the disk that the present
-    life found.
+    An answer that an earlier incarnation stored and never sent is not a first one either. It is on the disk that the
+    present incarnation found.
     """
 
     name = "registered_for_ever"
@@ -44,7 +44,7 @@ class RegisteredForEver(Invariant):
         self._known: set[tuple[ReplicaId, InstanceId]] = set()
         """Each replica with each id that it has registered."""
         self._found: dict[ReplicaId, LogView] = {}
-        """The disk of each replica as its present life found it."""
+        """The disk of each replica as its present incarnation found it."""
 
     def began(self, incarnation: Incarnation) -> None:
         if incarnation.number > 1 and (replicas := self.record.replicas()):

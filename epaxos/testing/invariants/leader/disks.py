@@ -11,7 +11,7 @@ from epaxos.protocols.interface import LogView, Order
 from epaxos.protocols.leader.view import Holds
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
-from epaxos.testing.invariants.common.disks import DurableWords, OnDisks
+from epaxos.testing.invariants.common.disks import DurableMessages, OnDisks
 
 
 class _OfEntries(Invariant):
@@ -38,7 +38,7 @@ class EntriesOnDisks(_OfEntries, OnDisks):
         return None
 
 
-class DurableEntries(_OfEntries, DurableWords):
+class DurableEntries(_OfEntries, DurableMessages):
     """An acknowledged entry is on disk, unless a later term has replaced it."""
 
     def holds(self, incarnation: Incarnation, note: Holds) -> None:

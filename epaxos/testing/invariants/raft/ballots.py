@@ -9,7 +9,7 @@ from epaxos.protocols.raft.state import load_term
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
-from epaxos.testing.invariants.common.disks import DurableWords
+from epaxos.testing.invariants.common.disks import DurableMessages
 
 
 class OneVote(Invariant):
@@ -55,7 +55,7 @@ class OneVote(Invariant):
         self._leaders.add((incarnation, term))
 
 
-class DurableVotes(DurableWords):
+class DurableVotes(DurableMessages):
     """A vote is on disk when it leaves, unless a later term has replaced it."""
 
     messages = (Vote,)

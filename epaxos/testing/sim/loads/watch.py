@@ -68,7 +68,7 @@ class _Attempts:
         """As `Source.survey`."""
         return self._get(self.keys[0], self._tag())
 
-    def heard(self, call: Call) -> None:
+    def on_outcome(self, call: Call) -> None:
         """Take the outcome of a command. The attempt continues if it was the first or the second."""
         attempt = self.under_way.pop(_tag_of(call.form), None)
         if attempt is None or call.outcome is not Outcome.DONE or call.form.verb == "exec":
@@ -139,7 +139,7 @@ def optimistic(make_machine: Callable[[], BatchMachine] = Kv) -> Play:
         reason = "Each increment that was answered is one more than the one before it, so no two wrote the same."
 
         def answered(self, call: Call) -> None:
-            sources[0].heard(call)
+            sources[0].on_outcome(call)
 
         def finished(self, final: Final) -> None:
             written: dict[tuple[bytes, bytes], Call] = {}
