@@ -178,7 +178,7 @@ def _run(matrix: Matrix, load: Load, system: str, options: ContentionOptions, se
     core, _ = contended(matrix.rtt_us)
     victim = next(site for site in leaders if site in core or not core)
     bench = VirtualBench(matrix, protocol=spec.name, limits=limits, leader=leaders[0], seed=seed, detect_us=DETECT_US)
-    bench.tell_clocks()
+    bench.send_clocks()
     if load.fault is not None:
         bench.at(load.fault_us, load.fault, bench, victim)
     first_us = BEGIN_US + WARMUP_US

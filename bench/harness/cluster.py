@@ -125,16 +125,16 @@ class LocalCluster:
 
     async def launch(self, name: str, *options: str) -> None:
         """Start the process of one replica on its data directory as it is."""
-        words = [*self.spec.program, "replica", name, *options]
-        words += ["--config", str(self.config_at(name) if self.spec.wan is None else self._hidden(name))]
-        words += ["--data", str(self.spec.directory / name), "--exit-with-parent"]
+        args = [*self.spec.program, "replica", name, *options]
+        args += ["--config", str(self.config_at(name) if self.spec.wan is None else self._hidden(name))]
+        args += ["--data", str(self.spec.directory / name), "--exit-with-parent"]
         if self.spec.emulate is not None:
-            words += ["--emulate", self.spec.emulate]
+            args += ["--emulate", self.spec.emulate]
         if self.spec.lab is not None:
-            words = self.spec.lab.command_in(name, words)
+            args = self.spec.lab.command_in(name, args)
         with self._log(name).open("ab") as log:
             self._processes[name] = await trio.lowlevel.open_process(
-                words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
 
     async def kill(self, name: str) -> None:
@@ -149,12 +149,12 @@ class LocalCluster:
             await self.kill(name)
             await trio.to_thread.run_sync(shutil.rmtree, self.spec.directory / name)
 
-    async def administer(self, *words: str) -> str:
+    async def administer(self, *args: str) -> str:
         """Run a command of `epaxos` on this cluster, and return its output. Raises ClusterError if it fails."""
-        line = [*self.spec.program, *words, "--config", str(self.spec.directory / "cluster.toml")]
+        line = [*self.spec.program, *args, "--config", str(self.spec.directory / "cluster.toml")]
         done = await trio.run_process(line, capture_stdout=True, capture_stderr=True, check=False)
         if done.returncode:
-            raise ClusterError(f"`epaxos {' '.join(words)}` failed: {done.stderr.decode(errors='replace').strip()}")
+            raise ClusterError(f"`epaxos {' '.join(args)}` failed: {done.stderr.decode(errors='replace').strip()}")
         return done.stdout.decode()
 
     async def read_locally(self, prefix: bytes, *, within_s: float) -> None:
@@ -163,12 +163,12 @@ class LocalCluster:
         The command line cannot do that from outside a lab, so this method sends its admin command.
         """
         await self.wait_ready(within_s=within_s)
-        name, words = self.spec.names[0], ("EPAXOS", "CHANGE", secrets.token_hex(8))
+        name, args = self.spec.names[0], ("EPAXOS", "CHANGE", secrets.token_hex(8))
         plan = Plan(leases=LeaseChange(add=(prefix,)))
-        job = json.loads(await self.ask(name, *words, "START", str(within_s), *plan.words()))
+        job = json.loads(await self.ask(name, *args, "START", str(within_s), *plan.words()))
         while job["state"] in ("waiting", "proposed"):
             await trio.sleep(POLL_S)
-            job = json.loads(await self.ask(name, *words))
+            job = json.loads(await self.ask(name, *args))
         if job["error"]:
             raise ClusterError(f"local reads could not be turned on: {job['text']}")
 
@@ -271,13 +271,13 @@ class LocalCluster:
         plain = connected_socket(*self._client[name], socket.socket() if lab is None else lab.socket_in(name))
         return plain if self._tls is None else self._tls.wrap_socket(plain)
 
-    async def ask(self, name: str, *words: str) -> Any:
+    async def ask(self, name: str, *args: str) -> Any:
         """Return the reply of one replica to one command, over a new connection.
 
         Raises OSError, ErrorReply or ConnectionLost.
         """
         async with RespConnection(await self.connect(name)) as connection:
-            return await connection.call(*words)
+            return await connection.call(*args)
 
     async def status(self, name: str) -> dict[str, Any]:
         """Return the status of a replica. Raises as `ask`."""

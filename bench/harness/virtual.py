@@ -137,13 +137,13 @@ class VirtualBench(SimCluster):
         """Return the simulated time in microseconds."""
         return self.now_us
 
-    def tell_clocks(self) -> None:
+    def send_clocks(self) -> None:
         """From now on replicas hear their peers' clocks with every ping. A reading is as old as on a real link."""
         for node in self.nodes:
             for peer in node.linked:
                 sent_us = self.now_us - self.swarm.delay_us[peer][node.me]
                 node.put(Clock(peer, self.nodes[peer].wall_us(sent_us) - node.mono_us(self.now_us)))
-        self.after(PING_US, self.tell_clocks)
+        self.after(PING_US, self.send_clocks)
 
     def run_until(self, at_us: int) -> None:
         """Run the simulation up to a time."""

@@ -32,21 +32,21 @@ _LED_WITHIN_US: Final = 60 * SECOND_US
 class _Command(Asked):
     """One arrival. A read-modify-write is answered with its write."""
 
-    def __init__(self, lab: VirtualBench, site: int, arrival: Arrival, value: bytes) -> None:
-        super().__init__(site, arrival.key, lab.clock)
+    def __init__(self, bench: VirtualBench, site: int, arrival: Arrival, value: bytes) -> None:
+        super().__init__(site, arrival.key, bench.clock)
         self.arrival = arrival
-        self._lab, self._value = lab, value
+        self._bench, self._value = bench, value
         self._is_reading = arrival.kind is not Kind.WRITE
 
     def send(self) -> None:
         get, put = (Op.MGET, Op.MSET) if self.arrival.more else (Op.GET, Op.SET)
         op, flags, value = (get, READ, b"") if self._is_reading else (put, 0, self._value)
-        self._lab.submit(self, tuple(Entry(op, flags, key, value) for key in self.arrival.keys))
+        self._bench.submit(self, tuple(Entry(op, flags, key, value) for key in self.arrival.keys))
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         if self._is_reading and self.arrival.kind is Kind.READ_THEN_WRITE:
             self._is_reading = False
-            self._lab.after(0, self.send)
+            self._bench.after(0, self.send)
         elif not data.startswith(b"-"):
             super().reply(first, count, data)
 
@@ -67,35 +67,35 @@ def _run(
     matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress, *, local_reads: bool
 ) -> Cell:
     led_by = None if leader is None else matrix.index(leader)
-    lab = VirtualBench(matrix, protocol=protocol, leader=led_by, seed=load.seed)
-    lab.tell_clocks()
-    lab.run_until(LINKS_UP_US)
+    bench = VirtualBench(matrix, protocol=protocol, leader=led_by, seed=load.seed)
+    bench.send_clocks()
+    bench.run_until(LINKS_UP_US)
     if local_reads:
-        _lease_all_keys(lab)
-    while _leaders(lab) != {led_by} and lab.now_us < _LED_WITHIN_US:
-        lab.run_until(lab.now_us + SECOND_US)
+        _lease_all_keys(bench)
+    while _leaders(bench) != {led_by} and bench.now_us < _LED_WITHIN_US:
+        bench.run_until(bench.now_us + SECOND_US)
     plans, value = load.schedule(matrix.sites), b"v" * load.value_bytes
-    first_us = lab.now_us + lead_us(plans)
+    first_us = bench.now_us + lead_us(plans)
     commands = [
-        _Command(lab, site, arrival, value)
+        _Command(bench, site, arrival, value)
         for site, plan in enumerate(plans.values())
         for client in plan
         for arrival in client
     ]
     for each in commands:
         each.asked_us = first_us + each.arrival.at_us
-        lab.at(each.asked_us, each.send)
-    lab.run_until(first_us)
-    protocols = [{node.engine.protocol} for node in lab.nodes]  # each epoch has one, with counters of its own
+        bench.at(each.asked_us, each.send)
+    bench.run_until(first_us)
+    protocols = [{node.engine.protocol} for node in bench.nodes]  # each epoch has one, with counters of its own
     before = list(map(_counters, protocols))
-    reads_before = _leased_reads(lab)
+    reads_before = _leased_reads(bench)
     measured_us = load.seeds * load.seed_us
     for at_us in range(0, measured_us + 2 * REQUEST_TIMEOUT_US, SECOND_US):
-        lab.run_until(first_us + at_us)
-        for node in lab.nodes:
+        bench.run_until(first_us + at_us)
+        for node in bench.nodes:
             protocols[node.me].add(node.engine.protocol)
         progress(f"{at_us // SECOND_US} s of virtual time")
-        if _leaders(lab) != {led_by}:
+        if _leaders(bench) != {led_by}:
             raise CellError(f"the cell is about the leader {leader}, which did not lead all the time")
         if at_us >= measured_us and all(each.took_us is not None for each in commands):
             break
@@ -107,35 +107,35 @@ def _run(
         # The protocol counts batches. Below saturation nearly every batch is one command.
         seen[name] = Seen(samples, len(own) - len(samples), fast_share=fast_share(grown[site]))
     cell = summed(matrix, protocol, leader, load, seen)
-    held, local = map(sub, _leased_reads(lab), reads_before)
+    held, local = map(sub, _leased_reads(bench), reads_before)
     return replace(
         cell,
         recoveries=sum(each["recoveries"] for each in grown),
-        groups=_groups(lab, first_us),
+        groups=_groups(bench, first_us),
         local_share=local / held if held else None,
     )
 
 
-def _lease_all_keys(lab: VirtualBench) -> None:
+def _lease_all_keys(bench: VirtualBench) -> None:
     """Let every replica hold the empty prefix, with the default lease. Raises CellError."""
-    table = LeaseTable((LeasedPrefix(b""),), default_lease_us(max(map(max, lab.matrix.rtt_us))))
-    first, until_us = lab.nodes[0], lab.now_us + _LED_WITHIN_US
-    while any(node.engine.local_reads.current is None for node in lab.nodes):
-        if lab.now_us >= until_us:
+    table = LeaseTable((LeasedPrefix(b""),), default_lease_us(max(map(max, bench.matrix.rtt_us))))
+    first, until_us = bench.nodes[0], bench.now_us + _LED_WITHIN_US
+    while any(node.engine.local_reads.current is None for node in bench.nodes):
+        if bench.now_us >= until_us:
             raise CellError("local reads could not be turned on")
         if (present := first.engine.configuration) is not None and present.leases is None:
             first.put(Change(NO_CLIENT, present.successor()._replace(leases=table), first.mono_us(until_us)))
-        lab.run_until(lab.now_us + SECOND_US)
+        bench.run_until(bench.now_us + SECOND_US)
 
 
-def _leased_reads(lab: VirtualBench) -> tuple[int, int]:
+def _leased_reads(bench: VirtualBench) -> tuple[int, int]:
     """Return the reads of held keys at all replicas so far, and the local ones among them."""
-    counters = [node.engine.local_reads.counters for node in lab.nodes]
+    counters = [node.engine.local_reads.counters for node in bench.nodes]
     return sum(each.held for each in counters), sum(each.local for each in counters)
 
 
-def _leaders(lab: VirtualBench) -> set[object]:
-    return {node.engine.protocol.status().get("leader") for node in lab.nodes}
+def _leaders(bench: VirtualBench) -> set[object]:
+    return {node.engine.protocol.status().get("leader") for node in bench.nodes}
 
 
 def _counters(protocols: set[Protocol]) -> Counter[str]:
@@ -147,8 +147,8 @@ def _count(value: object) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _groups(lab: VirtualBench, from_us: int) -> dict[str, int | None]:
+def _groups(bench: VirtualBench, from_us: int) -> dict[str, int | None]:
     """Return the median and the largest size of the groups that executed under the measured load."""
-    sizes = sorted(ran.group for ran in lab.ran[0].values() if ran.at_us >= from_us)
+    sizes = sorted(ran.group for ran in bench.ran[0].values() if ran.at_us >= from_us)
     groups = [size for size, alike in groupby(sizes) for _ in range(len(list(alike)) // size)]
     return {"p50": groups[len(groups) // 2] if groups else None, "max": max(sizes, default=None)}

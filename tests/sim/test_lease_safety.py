@@ -434,7 +434,7 @@ def test_a_mutant_breaks_its_scenario(
 def test_a_pause_that_stops_both_clocks_gives_a_stale_read_and_is_reported() -> None:
     """This is outside the assumptions, and the manual warns of it."""
     s = Leased()
-    s.tell_clocks()
+    s.send_clocks()
     s.wait(2_000)
     assert not s.events("clocks_stood_still")
     for node in s.nodes[:C]:

@@ -158,7 +158,7 @@ def test_a_holder_forgets_the_reads_that_a_quorum_has_answered() -> None:
 
 def test_an_expired_key_is_removed_by_a_leased_write_before_a_client_sees_that() -> None:
     s = Leased()
-    s.tell_clocks()
+    s.send_clocks()
     s.done(s.other(A, (Entry(PEXPIRE, 0, b"k", pack_args([b"300"])),)))
     s.wait(50)
     assert s.is_local(C)
@@ -170,7 +170,7 @@ def test_an_expired_key_is_removed_by_a_leased_write_before_a_client_sees_that()
 
 def test_a_ttl_is_not_read_locally_while_the_cluster_time_is_unknown() -> None:
     s = Leased()
-    s.tell_clocks()
+    s.send_clocks()
     s.done(s.other(A, (Entry(PEXPIRE, 0, b"k", pack_args([b"20000"])),)))
     s.wait(5_200)
     ttl = (Entry(PTTL, READ, b"k", pack_args([])),)

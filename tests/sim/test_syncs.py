@@ -17,7 +17,7 @@ SYNC_US = 2_000
 def test_a_lone_write_waits_for_one_round_trip_and_few_syncs(n: int, rtt_us: int, syncs: int) -> None:
     rtts_us = tuple(tuple(rtt_us * (a != b) for b in range(n)) for a in range(n))
     bench = VirtualBench(Matrix(name="even", sites=tuple("ABCDE"[:n]), rtt_us=rtts_us))
-    bench.tell_clocks()
+    bench.send_clocks()
     bench.sync_us = 20
     for node in bench.nodes:
         node.lag_us = SYNC_US - bench.sync_us
