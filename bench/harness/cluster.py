@@ -165,7 +165,7 @@ class LocalCluster:
         await self.wait_ready(within_s=within_s)
         name, args = self.spec.names[0], ("EPAXOS", "CHANGE", secrets.token_hex(8))
         plan = Plan(leases=LeaseChange(add=(prefix,)))
-        job = json.loads(await self.ask(name, *args, "START", str(within_s), *plan.words()))
+        job = json.loads(await self.ask(name, *args, "START", str(within_s), *plan.args()))
         while job["state"] in ("waiting", "proposed"):
             await trio.sleep(POLL_S)
             job = json.loads(await self.ask(name, *args))
