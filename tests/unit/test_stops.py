@@ -24,7 +24,7 @@ QUOTES: Final = {quote.strip("` ") for cell in CELLS for quote in cell.split("`,
 unparse: Final = cache(ast.unparse)
 
 INPUT_FILES: Final = ("epaxos.backup", "epaxos.config", "epaxos.topology")
-REQUESTS: Final = ("epaxos.membership.changes", "epaxos.membership.plan")
+REQUESTS: Final = ("epaxos.membership.changes", "epaxos.membership.lease_change", "epaxos.membership.plan")
 """Their errors go to the operator who asked for a change."""
 
 GAP: Final = "…"
