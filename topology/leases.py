@@ -35,6 +35,7 @@ def leased(matrix: Matrix, choice: Choice, weights: Mapping[str, float], sites: 
     reads_us, writes_us = dict[str, float](), dict[str, float]()
     for site, usual_us in choice.clients_us.items():
         near_us, near = min((rtt_us(site, each), each) for each in choice.replicas)
+        read_us: float
         if leader is None:
             quorum_us = sorted(rtt_us(near, each) for each in choice.replicas)[
                 quorums(len(choice.replicas)).majority - 1

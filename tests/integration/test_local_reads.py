@@ -127,7 +127,7 @@ async def test_the_change_passes_the_preflight_check(autojump_clock: MockClock, 
 
 
 async def test_the_admin_command_changes_single_prefixes(autojump_clock: MockClock, cluster: Cluster) -> None:
-    await send(cluster, *Plan(leases=LeaseChange(add=(b"k", b"\xff %41"))).words())
+    await send(cluster, *Plan(leases=LeaseChange(add=(b"k", b"\xff %41"))).args())
     await send(cluster, "LEASE", "k:eu", "HOLDER", "IR", "LEASE-MS", "500")
     await send(cluster, "UNLEASE", "k")
     assert (holders(cluster), leases(cluster)["lease_ms"]) == ({"k:eu": "IR", "\\xff %41": "CA VA IR"}, 500)
