@@ -19,11 +19,11 @@ def test_no_key_comes_back(seed: int) -> None:
 class _OwnOpinion(PyKv):
     """Answers that an ended key is gone, and leaves it there."""
 
-    def _reads_ended(self, command: Command) -> bool:
+    def _reads_expired(self, command: Command) -> bool:
         return False
 
     def apply_at(self, position: int, command: Command) -> bytes:
-        return replies.NIL if super()._reads_ended(command) else super().apply_at(position, command)
+        return replies.NIL if super()._reads_expired(command) else super().apply_at(position, command)
 
 
 def test_a_machine_that_answers_by_the_clock_is_found() -> None:

@@ -135,7 +135,7 @@ def test_replicas_forget_and_fetch_states_in_walks_with_checkpoints() -> None:
 def test_a_walk_finds_a_snapshot_that_names_what_runs_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
     freeze = Checkpoints.freeze
     monkeypatch.setattr(Checkpoints, "freeze", lambda self, later: freeze(self, ()))
-    found = Walker(3, seed=1, profile="aged").run(0, 300)
+    found = Walker(3, seed=1, profile="aged").run(300, 1_000)
     assert found.violation is not None and found.violation.invariant == "I13 order"
 
 
@@ -162,7 +162,7 @@ def test_a_walk_finds_a_recovery_that_counts_an_answer_too_many(monkeypatch: pyt
         return found and (*found[:2], found[2] + 1)
 
     monkeypatch.setattr(verdict, "candidate", one_more)
-    found = Walker(5, seed=1).run(0, 2_000)
+    found = Walker(5, seed=1, profile="standoff").run(0, 2_000)
     assert found.violation is not None and found.violation.invariant == "I20"
 
 
@@ -260,6 +260,8 @@ def test_a_replica_of_a_walk_goes_on_behind_what_it_has_executed() -> None:
         (preaccept,) = (what for to, what in a.on_event(Submit(batch)) if to == 1 and isinstance(what, Message))
         (answer,) = (what for _, what in b.on_event(Deliver(0, preaccept)) if isinstance(what, Message))
         a.on_event(Deliver(1, answer))
+    while a.saves:  # a witnessed decision is saved lazily
+        a.on_event(Sync())
     ids = slots(0, 2)
     assert a.ran == ids and not any(id_ in a.protocol.state.live for id_ in ids)
     a.on_event(Crash(len(a.saves)))

@@ -53,8 +53,8 @@ _EARLY: Final = 0.6
 """The chance that a recovering member sends Validate with Recover, if it may (K7)."""
 _SLOW_DISKS: Final = 0.25
 """The chance that saves reach the disks by events of their own. Otherwise urgent ones do so at once."""
-_NEAR: Final = 0.5
-"""The chance that a PreAccept leaves before its record is durable (E1), if the disks are slow."""
+_NEAR: Final = 4
+"""In every second run of this many walks, a PreAccept does not wait for a slow disk to have its record (E1)."""
 _SYNC_COMES: Final = 0.5
 """The chance, before each move, that one of the waiting saves reaches its disk, if the disks are slow."""
 _LATE_COMES: Final = 0.04
@@ -181,7 +181,7 @@ class Walk:
         self.core = self._majority() if self.has_kinds and rng.random() < _CORES else 0
         self.profile = profile = draw(rng, walker.profile or _SELECTED.get(number % _CYCLE), has_kinds=self.has_kinds)
         self.slow_disk |= bool(profile.crashes)
-        is_near = bool(profile.crashes) or (self.slow_disk and rng.random() < _NEAR)
+        is_near = bool(profile.crashes) or (self.slow_disk and number // _NEAR % 2 == 1)
         limits = INTERNAL_LIMITS._replace(reserved_slots=rng.choice(_RESERVED_SLOTS)) if is_near else INTERNAL_LIMITS
         if profile.competitors:
             limits = limits._replace(competitors=rng.choice(profile.competitors))
