@@ -405,6 +405,18 @@ def test_a_stop_keeps_a_dead_holder_revoked() -> None:
     assert s.status(A)["revoked"] == {"C": "silent"}
 
 
+def test_a_change_does_not_delay_the_return_of_a_holder_that_it_keeps_revoked() -> None:
+    s = Leased(limits=soon(return_epoch_us=60_000_000))
+    s.nodes[C].pause(s.now_us + 3_000_000)
+    s.done(s.set(A))
+    s.wait(3_000)
+    s.change(table(900))
+    s.until(lambda: s.nodes[C].engine.epoch > s.first_epoch)
+    assert s.status(C)["state"] == "revoked"
+    s.wait(4_000)
+    assert s.is_local(C) and s.latest.epoch == s.first_epoch + 2
+
+
 def test_a_holder_gives_up_for_an_entry_that_a_new_leader_has_dropped() -> None:
     s = Leased("raft", limits=soon())
     s.drops = lambda source, peer, kind: source == A and peer == B

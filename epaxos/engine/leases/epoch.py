@@ -100,6 +100,10 @@ class EpochLeases:
         """The time of the next probe, if this holder still needs one then."""
         self._began_us = 0
         """The earliest time at which some voter is known to have been in this epoch."""
+        is_carried_over = lane in revoked and not table.is_automatic
+        self._return_age_us = 0 if is_carried_over else self._limits.return_epoch_us
+        """The age that the epoch must have before this holder ends it (LS3). A change that keeps a holder revoked
+        does not begin that wait again, or a series of changes would keep it revoked throughout."""
         self._well_us = 0
         """The time since which this holder has had a lease without a gap, and has been well."""
 
@@ -318,7 +322,7 @@ class EpochLeases:
             self._well_us = now_us
         elif (
             now_us - self._well_us >= self._limits.return_leases * self.lease_us
-            and now_us - self._began_us >= self._limits.return_epoch_us
+            and now_us - self._began_us >= self._return_age_us
         ):
             self._well_us = now_us
             self._propose_return()
