@@ -201,7 +201,8 @@ def restore(
     _warn(name_of(source), found["backup"], console)
     if prefixes := found["backup"]["local_reads"]:
         console.warn(
-            f"the new cluster has no local reads. For them, run `epaxos local-reads add {shlex.join(prefixes)}`"
+            f"the new cluster has no local reads. For them, run `epaxos local-reads add {shlex.join(prefixes)}`. "
+            "A backup keeps no --at and no --lease-ms, so give those again"
         )
     if found["skipped"]:
         console.warn(

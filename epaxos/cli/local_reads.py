@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from epaxos.cli import members
@@ -68,6 +69,19 @@ async def _print(config: Config, view: members.View, console: Console) -> None:
     ]
     result = {"lease_ms": leases["lease_ms"], "prefixes": leases["prefixes"], "replicas": replicas}
     console.result(result, "\n".join(lines))
+    for overlap in _overlaps(leases["prefixes"]):
+        console.warn(overlap)
+
+
+def _overlaps(rows: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield a warning for each prefix whose keys have more holders than its row names, because of a shorter prefix."""
+    for row in rows:
+        for shorter in (each for each in rows if row["prefix"].startswith(each["prefix"])):
+            if more := [name for name in shorter["holders"] if name not in row["holders"]]:
+                yield (
+                    f"{row['prefix']!r} lies under {shorter['prefix']!r}, so its keys are also held by "
+                    f"{' '.join(more)}, and its writes wait for them"
+                )
 
 
 def _replica(status: Status, found: list[Status]) -> dict[str, Any]:

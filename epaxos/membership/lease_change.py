@@ -16,6 +16,8 @@ from epaxos.errors import ConfigError
 
 VERBS: Final = ("lease", "unlease", "holder", "lease-ms")
 """The words of `EPAXOS CHANGE` that carry the fields of a `LeaseChange`."""
+_LOGGED_MAX: Final = 8
+"""The most prefixes that a line of the log names."""
 
 Prefixes = str | bytes | Iterable[str | bytes]
 """One key prefix, or several."""
@@ -28,6 +30,8 @@ def shown(prefix: bytes) -> str:
 
 def encoded(prefixes: Prefixes) -> tuple[bytes, ...]:
     """Return each prefix once, as bytes. Raises TypeError for anything but texts and bytes."""
+    if isinstance(prefixes, Mapping):
+        raise TypeError("the key prefixes are a list, and no mapping: `at` names the holders of all of them")
     found = list(prefixes) if isinstance(prefixes, Iterable) and not isinstance(prefixes, str | bytes) else [prefixes]
     unique: dict[bytes, None] = {}
     for each in found:
@@ -110,6 +114,17 @@ class LeaseChange(NamedTuple):
     def is_in_force(self, table: LeaseTable | None) -> bool:
         """True if the change would leave that table as it is."""
         return self.applied_to(table, 0) == (table and table.declared)
+
+
+def describe_leases(table: LeaseTable | None) -> str:
+    """Return the end of the log line of an epoch with this table, which is empty without one."""
+    if table is None:
+        return ""
+    rows = [f"{shown(prefix)!r} at {' '.join(holders) or 'every voter'}" for prefix, holders in table.prefixes]
+    if len(rows) > _LOGGED_MAX:
+        rows[_LOGGED_MAX:] = [f"{len(rows) - _LOGGED_MAX} more"]
+    text = f"; local reads of {', '.join(rows)}, with leases of {table.lease_us // 1_000} ms"
+    return f"{text}; a leaseholder has returned" if table.is_automatic else text
 
 
 def _listed(prefixes: Sequence[bytes]) -> str:

@@ -18,6 +18,7 @@ from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.fitness import Fitness, PeerFitness, has_little_lag
 from epaxos.engine.submission import PullFrom
+from epaxos.membership.lease_change import describe_leases
 from epaxos.membership.settings import SharedSettings
 from epaxos.observe.health import RESTORING
 from epaxos.observe.log import Log
@@ -116,6 +117,7 @@ class Membership:
         self.changes += before is None or not _is_automatic(before, configuration)
         self._follow()
         text = spec_of(configuration.protocol).describe(configuration.names, configuration.options)
+        text += describe_leases(configuration.leases)
         self._log.event("epoch_entered", text, epoch=configuration.epoch, role=self.role)
         if self._was_voter and not self.is_voter:
             self._log.event("removed", self._removal())

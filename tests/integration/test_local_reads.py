@@ -64,6 +64,8 @@ async def test_only_the_named_holders_read_locally(
         await trio.sleep(1)
         assert [await is_local(cluster, name) for name in ("CA", "VA", "IR")] == [False, False, True]
         assert "epaxos_local_reads_total 1" in cluster.replicas["IR"].prometheus()
+        entered = cluster.events("IR", "epoch_entered")[-1]["text"]
+        assert entered.endswith("; local reads of 'k' at IR, with leases of 1000 ms")
         await cluster.replicas["VA"].local_reads([])
         assert not await is_local(cluster, "IR")
 
@@ -92,8 +94,9 @@ async def test_a_program_declares_its_prefixes_at_every_start(autojump_clock: Mo
         ([f"{number}:" for number in range(1000)], {}, epaxos.ConfigError, "1 to 64 prefixes, not 1000"),
         ("k" * 257, {}, epaxos.ConfigError, "at most 256 bytes"),
         (None, {}, TypeError, "str or bytes"),
+        ({"k": "IR"}, {}, TypeError, "`at` names the holders"),
     ],
-    ids=["holder", "short", "zero", "text", "many", "long", "none"],
+    ids=["holder", "short", "zero", "text", "many", "long", "none", "mapping"],
 )
 async def test_bad_input_is_refused_with_its_cause(
     autojump_clock: MockClock, cluster: Cluster, prefixes: Any, options: Any, error: type[Exception], cause: str

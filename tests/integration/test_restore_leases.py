@@ -20,4 +20,4 @@ async def test_a_restore_names_the_prefixes_that_it_leaves_out(world: World) -> 
     plain, leased_run = [await world.run("restore", name, "--data", f"{name}-data") for name in ("plain", "leased")]
     assert (plain.code, leased_run.code) == (0, 0)
     assert "local-reads" not in plain.stderr.getvalue()
-    assert "`epaxos local-reads add '' flags:`" in leased_run.stderr.getvalue()
+    assert "`epaxos local-reads add '' flags:`. A backup keeps no --at" in leased_run.stderr.getvalue()

@@ -1,0 +1,16 @@
+"""What `epaxos local-reads` tells an operator, with virtual processes."""
+
+from __future__ import annotations
+
+from epaxos.testing.operations.world import World
+from tests.support.world import failure, in_a_world
+
+
+@in_a_world
+async def test_it_warns_that_a_shorter_prefix_adds_holders(world: World) -> None:
+    await world.found(3)
+    first, *others = (host.name for host in world.hosts)
+    assert "lies under" not in await failure(world, 0, "local-reads", "add", "config:eu", "eu:", "--at", first)
+    messages = await failure(world, 0, "local-reads", "add", "config:")
+    assert messages.count("lies under") == 1
+    assert f"'config:eu' lies under 'config:', so its keys are also held by {' '.join(others)}," in messages
