@@ -21,7 +21,7 @@ from epaxos.machines.interface import DescribedMachine
 
 SLOW_S: Final = 1.0
 """A command that runs for this long is reported. The replica answers neither calls nor peers meanwhile."""
-OVERFLOW: Final = "method_overflowed"
+OVERFLOW_EVENT: Final = "method_overflowed"
 """The event after which the replicas compare their states at once."""
 _CONTAINERS: Final = (dict, list, set, deque, bytearray)
 
@@ -93,7 +93,7 @@ class ObjectMachine(DescribedMachine):
                     raise MachineError(f"{method} raised {error!r}, which depends on the host") from error
             if isinstance(error, RecursionError) and method.writes:
                 text = "overflowed the stack, and replicas may differ in its changes up to there: correct the method"
-                self._warn(OVERFLOW, [call], text)
+                self._warn(OVERFLOW_EVENT, [call], text)
             if isinstance(error, TypeError):
                 method.bind_logged(args, kwargs)
             return raised(error, self._dumps(is_legacy), is_legacy=is_legacy)

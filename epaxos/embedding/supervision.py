@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 
 import trio
 
-from epaxos.embedding.machine import OVERFLOW, ObjectMachine
+from epaxos.embedding.machine import OVERFLOW_EVENT, ObjectMachine
 from epaxos.embedding.values import VALUES_SINCE
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import Rejected, Unknown
@@ -71,7 +71,7 @@ class Supervision:
         except Rejected:  # the replica is loading a snapshot
             return
         for subject, text in warnings.items():
-            self._is_urgent |= subject[0] == OVERFLOW
+            self._is_urgent |= subject[0] == OVERFLOW_EVENT
             if subject not in self._logged_s or now_s >= self._logged_s[subject] + REPEAT_S:
                 self._logged_s[subject] = now_s
                 self._replica.events.event(subject[0], text)

@@ -59,12 +59,12 @@ def test_columns() -> None:
     assert cells(PAGE.partition("## Events")[0], 1) == columns
 
 
-CALLS: Final = r"(?:\.event|\._complain|\._report|\.note|\.announce|\bNote|\bline)\(\s*(?:event=)?"
+CALLS: Final = r"(?:\.event|\._complain|\._report|\._warn|\.note|\.announce|\bNote|\bline)\(\s*(?:event=)?"
 
 
 def test_events() -> None:
     rooms = [path for path in (ROOT / "epaxos").rglob("*.py") if "testing" not in path.parts]
     source = "\n".join(path.read_text(encoding="utf-8") for path in rooms)
     named = re.findall(rf'{CALLS}"(\w+)"(?: if .+? else "(\w+)")?', source)
-    reported = re.findall(r'Progress\(\S+, "(\w+)"', source)
+    reported = re.findall(r'(?:Progress\(\S+,|_EVENT: Final =) "(\w+)"', source)
     assert cells(PAGE.partition("## Events")[2], 0) == {*reported, *(name for names in named for name in names if name)}
