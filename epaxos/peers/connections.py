@@ -300,4 +300,5 @@ class Heartbeat:
         self._outbox.arrived(self._queued)
         self._answered.set()
         self._rtts_us.append(now_us() - token)
+        self._peer.least_rtt_us = min(self._rtts_us)
         return self._rtts_us[-1]

@@ -273,7 +273,7 @@ class Links:
             peer.outbound = None
             peer.outbox.close()
             peer.up = False
-            peer.rtt_us = None
+            peer.rtt_us, peer.least_rtt_us = None, 0
             self._inbox.put(PeerDown(peer=peer.id))
             self._changed.set()
         self._log.event("peer_down", f"{peer.name}: {why}")

@@ -73,6 +73,8 @@ class Peer:
         """The number of reads that have brought data from the peer. The timeouts watch it for changes."""
         self.rtt_us: int | None = None
         """The last measured round-trip time, or None if the current outbound connection has measured none."""
+        self.least_rtt_us = 0
+        """The shortest of the last few round trips, which one stall of a process does not raise. 0 without any."""
         self.incarnation = 0
         """The peer's highest incarnation met since this replica started. Connections to an earlier one are dead."""
         self.seen = Signal()
@@ -214,8 +216,8 @@ class Roster:
 
     @property
     def longest_rtt_us(self) -> int:
-        """The longest round trip from this replica to a linked voter, or 0 if none is known."""
-        return max((peer.rtt_us or 0 for peer in self.others() if peer.is_linked), default=0)
+        """The longest round trip from this replica to a linked voter, without passing stalls, or 0 if none is known."""
+        return max((peer.least_rtt_us for peer in self.others() if peer.is_linked), default=0)
 
     def learners(self) -> list[Peer]:
         """Return the peers that have an inbound connection, and are not voters of the newest configuration."""

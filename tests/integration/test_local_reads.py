@@ -108,9 +108,17 @@ async def test_bad_input_is_refused_with_its_cause(
 
 async def test_a_lease_follows_the_longest_round_trip_of_any_voter(autojump_clock: MockClock, cluster: Cluster) -> None:
     cluster.network.wire("VA", "IR").delay_us = cluster.network.wire("IR", "VA").delay_us = 200_000
-    await trio.sleep(3)
+    await trio.sleep(10)
     await cluster.replicas["CA"].local_reads("k")
     assert 1_750 <= leases(cluster)["lease_ms"] <= 1_850
+
+
+async def test_one_late_pong_does_not_lengthen_the_lease(autojump_clock: MockClock, cluster: Cluster) -> None:
+    await trio.sleep(1)
+    cluster.network.wire("CA", "IR").delay_us = 600_000
+    await until(lambda: cluster.replicas["CA"].status()["peers"]["IR"]["rtt_us"] > 600_000)
+    await cluster.replicas["CA"].local_reads("k")
+    assert leases(cluster)["lease_ms"] == 1_000
 
 
 async def test_an_earlier_cluster_version_has_no_local_reads(
