@@ -23,16 +23,19 @@ pytestmark = pytest.mark.trio
 
 Cluster = VirtualCluster[History]
 
+WITNESSED_US = ROUND_US - SYNC_US
+"""The time of a write among distant replicas whose witness agrees. Its decision needs no sync."""
+
 
 def us_since(began_s: float) -> int:
     return round((trio.current_time() - began_s) * 1e6)
 
 
-async def test_a_proposal_takes_one_round_trip_and_three_syncs(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_a_proposal_takes_one_round_trip_and_two_syncs(autojump_clock: MockClock, cluster: Cluster) -> None:
     for number in range(1, 6):
         began_s = trio.current_time()
         assert await cluster.replicas["CA"].propose(b"%d" % number, writes=[b"k"]) == b"%d" % number
-        assert us_since(began_s) == ROUND_US
+        assert us_since(began_s) == WITNESSED_US
 
 
 async def test_the_nearest_majority_is_enough(autojump_clock: MockClock, cluster: Cluster) -> None:
@@ -40,14 +43,14 @@ async def test_the_nearest_majority_is_enough(autojump_clock: MockClock, cluster
     cluster.network.delay("VA", "IR", us=500_000)
     began_s = trio.current_time()
     await cluster.replicas["CA"].propose(b"command", writes=[b"k"])
-    assert us_since(began_s) == ROUND_US
+    assert us_since(began_s) == WITNESSED_US
 
 
 async def test_a_slow_disk_of_the_third_replica_holds_up_nobody(autojump_clock: MockClock, cluster: Cluster) -> None:
     cluster.disks["IR"].sync_us = 5_000_000
     began_s = trio.current_time()
     await cluster.replicas["CA"].propose(b"command", writes=[b"k"])
-    assert us_since(began_s) == ROUND_US
+    assert us_since(began_s) == WITNESSED_US
 
 
 async def test_commands_that_wait_for_one_sync_share_it(autojump_clock: MockClock, cluster: Cluster) -> None:
@@ -88,7 +91,7 @@ async def test_the_log_gives_an_entry_when_it_is_durable(autojump_clock: MockClo
         await trio.sleep(1)
         nursery.cancel_scope.cancel()
     lazy_us = cluster.config.limits.lazy_us
-    assert found == [(ROUND_US + lazy_us + SYNC_US, b"command")]
+    assert found == [(WITNESSED_US + lazy_us + SYNC_US, b"command")]
 
 
 async def test_the_same_key_at_all_sites_at_once_ends_in_one_order(autojump_clock: MockClock, cluster: Cluster) -> None:
