@@ -36,6 +36,7 @@ async def test_a_proposal_takes_one_round_trip_and_two_syncs(autojump_clock: Moc
         began_s = trio.current_time()
         assert await cluster.replicas["CA"].propose(b"%d" % number, writes=[b"k"]) == b"%d" % number
         assert us_since(began_s) == WITNESSED_US
+        await trio.sleep(1)  # the next record must not queue behind the sync of this decision
 
 
 async def test_the_nearest_majority_is_enough(autojump_clock: MockClock, cluster: Cluster) -> None:
@@ -74,6 +75,7 @@ async def test_a_read_sees_what_was_answered_elsewhere(autojump_clock: MockClock
 
 
 async def test_the_log_gives_an_entry_when_it_is_durable(autojump_clock: MockClock, cluster: Cluster) -> None:
+    cluster.network.delay("CA", "IR", us=500_000)  # the witness answers first, so the decision is not synced
     replica = cluster.replicas["CA"]
     found: list[tuple[int, bytes]] = []
     began_s = trio.current_time()
