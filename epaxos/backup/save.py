@@ -37,14 +37,14 @@ async def save(
         try:
             await _copy(ask, handle, draft, in_flight, progress)
         finally:
-            await _tell(ask, "END", handle)
+            await _send(ask, "END", handle)
         summary = await trio.to_thread.run_sync(draft.finish, lambda text: trio.from_thread.run_sync(progress, text))
     if summary["complete"] or (summary["age_ms"] is not None and not summary["disputed_state"]):
-        await _tell(ask, "DONE", str((summary["created_us"] // 1_000 - (summary["age_ms"] or 0)) // 1_000))
+        await _send(ask, "DONE", str((summary["created_us"] // 1_000 - (summary["age_ms"] or 0)) // 1_000))
     return summary
 
 
-async def _tell(ask: Ask, *arguments: str) -> None:
+async def _send(ask: Ask, *arguments: str) -> None:
     """Send a command on which the backup does not depend. Releases up to 0.2.0 refuse `DONE`."""
     with trio.move_on_after(END_WITHIN_S, shield=True), suppress(EpaxosError):
         await ask(*arguments)

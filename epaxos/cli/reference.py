@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from epaxos.cli.app import cli
-from epaxos.cli.commands.words import STRING_COMMANDS
+from epaxos.cli.commands.do import STRING_COMMANDS
 from epaxos.cli.options import client_options, json_option
 from epaxos.config.keys import key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages

@@ -279,7 +279,7 @@ def _row(status: Status, names: Sequence[str], *, aged: bool) -> list[str]:
         str(status["in_flight"]),
         percent(None if "leader" in status["detail"] else fast_share(status["commands"])),
         *(_latency(status[what], share) for what in ("commit_us", "execute_us") for share in ("p50", "p99")),
-        _kept(status.get("checkpoints")),
+        _held_checkpoint(status.get("checkpoints")),
         f"{status['disk']['used_bytes'] / 1e6:.1f}",
         str(status["disk"]["syncs"]),
         ms(status["disk"]["sync_us_max"]),
@@ -305,7 +305,7 @@ def _age(age_ms: int | None) -> str:
     return ABSENT if age_ms is None else str(age_ms)
 
 
-def _kept(checkpoints: dict[str, int] | None) -> str:
+def _held_checkpoint(checkpoints: dict[str, int] | None) -> str:
     """Return the checkpoint whose state a replica keeps, and the one that all keep if it is another."""
     if checkpoints is None:  # a replica of 0.1.0
         return ABSENT

@@ -93,7 +93,7 @@ class Route:
         """The command that logs in, or nothing."""
         self._has_met = False
         """True once a replica has passed the check of its identity."""
-        self._tell_ended, self._ended = trio.open_memory_channel[Link](1)
+        self._send_ended, self._ended = trio.open_memory_channel[Link](1)
         """A connection that was in use and has ended, for `_follow`."""
         self._timeout_s = connect_timeout_ms / 1_000
         self.silence_max_s = config.limits.request_timeout_ms / 1_000 + self._timeout_s
@@ -369,7 +369,7 @@ class Route:
                 if is_slow and link is self._link and self._nursery is not None:  # its disk may lag
                     self._nursery.start_soon(self.leave_if_not_ready)
         with suppress(trio.WouldBlock):
-            self._tell_ended.send_nowait(link)
+            self._send_ended.send_nowait(link)
 
     async def _suspect(self, link: Link) -> None:
         """Probe until the silent connection makes progress or is abandoned."""

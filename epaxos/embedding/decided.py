@@ -28,17 +28,17 @@ class KeyClock:
 
     def __init__(self, saved: Sequence[Any] | None = None) -> None:
         """`saved` is a result of `save`."""
-        floor_ms, times_ms = saved or (0, {})
-        self._floor_ms: int = floor_ms
+        default_ms, times_ms = saved or (0, {})
+        self._default_ms: int = default_ms
         """The time of every key that is not in `times_ms`."""
         self.times_ms: dict[bytes, int] = dict(times_ms)
-        self._latest_ms = max(self.times_ms.values(), default=self._floor_ms)
+        self._latest_ms = max(self.times_ms.values(), default=self._default_ms)
 
     def time_ms(self, proposed_ms: int, keys: Sequence[bytes]) -> int:
         """Return the time of a command on these keys, or on the whole state if there are none."""
         if not keys:
             return max(proposed_ms, self._latest_ms)
-        return max(proposed_ms, self._floor_ms, *(self.times_ms.get(key, 0) for key in keys))
+        return max(proposed_ms, self._default_ms, *(self.times_ms.get(key, 0) for key in keys))
 
     def advance(self, time_ms: int, keys: Sequence[bytes]) -> None:
         """Record the time of a write. A write of the whole state leaves one time for all keys, and frees the table."""
@@ -46,7 +46,7 @@ class KeyClock:
         if keys:
             self.times_ms.update(dict.fromkeys(keys, time_ms))
         else:
-            self._floor_ms, self.times_ms = self._latest_ms, {}
+            self._default_ms, self.times_ms = self._latest_ms, {}
 
     @property
     def is_used(self) -> bool:
@@ -55,7 +55,7 @@ class KeyClock:
 
     def save(self) -> list[Any] | None:
         """Return a copy for a snapshot, or None if the clock is not used."""
-        return [self._floor_ms, dict(self.times_ms)] if self.is_used else None
+        return [self._default_ms, dict(self.times_ms)] if self.is_used else None
 
 
 class Decided:

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple, TypeVar, cast, overload
 
 from epaxos.config import Config
 from epaxos.embedding.caller import Caller
+from epaxos.embedding.coalescer import AsyncioCoalescer, TrioCoalescer, open_coalescer
 from epaxos.embedding.context import Opening
 from epaxos.embedding.foreign import SyncReplica, asyncio_replica
-from epaxos.embedding.grouping import AsyncioGrouping, TrioGrouping, open_grouping
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.method import Method
 from epaxos.embedding.opening import open_replica
@@ -102,7 +102,7 @@ def replicate(
         raise ValueError(f"timeout_s is a number of seconds above 0, not {timeout_s!r}")
 
     @asynccontextmanager
-    async def opening() -> AsyncIterator[TrioGrouping]:
+    async def opening() -> AsyncIterator[TrioCoalescer]:
         factory = functools.partial(ObjectMachine, cls)
         async with open_replica(
             config,
@@ -119,32 +119,32 @@ def replicate(
             network=network,
         ) as replica:
             caller = Caller(replica, schema, timeout_s, reads_stale=replica.status()["role"] == READ_REPLICA)
-            async with bare_nursery() as nursery, open_grouping(caller) as grouping:
+            async with bare_nursery() as nursery, open_coalescer(caller) as coalescer:
                 nursery.start_soon(Supervision(replica).run)
-                yield grouping
+                yield coalescer
                 nursery.cancel_scope.cancel()
             await caller.close()
 
     return Opening(
         opening,
-        for_trio=lambda grouping: _awaited(schema, grouping, grouping.caller.replica, grouping.caller.ask_one),
+        for_trio=lambda coalescer: _awaited(schema, coalescer, coalescer.caller.replica, coalescer.caller.ask_one),
         for_asyncio=functools.partial(_under_asyncio, schema),
         for_threads=lambda bridge: cast(T, _blocking(schema, bridge)),
     )
 
 
-def _under_asyncio(schema: Schema, bridge: Bridge[TrioGrouping]) -> Proxy:
+def _under_asyncio(schema: Schema, bridge: Bridge[TrioCoalescer]) -> Proxy:
     caller = bridge.opened.result().caller
     ask_alone = functools.partial(bridge.wait, caller.ask_one)
-    return _awaited(schema, AsyncioGrouping(caller, bridge), asyncio_replica(caller.replica, bridge), ask_alone)
+    return _awaited(schema, AsyncioCoalescer(caller, bridge), asyncio_replica(caller.replica, bridge), ask_alone)
 
 
-def _awaited(schema: Schema, grouping: AsyncioGrouping | TrioGrouping, replica: Replica, ask_alone: _Ask) -> Proxy:
+def _awaited(schema: Schema, coalescer: AsyncioCoalescer | TrioCoalescer, replica: Replica, ask_alone: _Ask) -> Proxy:
     """`ask_alone` is as `Caller.ask_one`."""
-    caller = grouping.caller
+    caller = coalescer.caller
 
     def bind(method: Method, is_stale: bool) -> Any:
-        asking: _Ask = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else grouping.put
+        asking: _Ask = (lambda *call: ask_alone(*call, True)) if is_stale and not method.writes else coalescer.put
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             data, keys = method.encode(args, kwargs, caller.is_legacy())
@@ -157,15 +157,15 @@ def _awaited(schema: Schema, grouping: AsyncioGrouping | TrioGrouping, replica: 
     return Proxy(Binding(schema, replica, bind))
 
 
-def _blocking(schema: Schema, bridge: Bridge[TrioGrouping]) -> Proxy:
-    grouping = bridge.opened.result()
-    caller = grouping.caller
+def _blocking(schema: Schema, bridge: Bridge[TrioCoalescer]) -> Proxy:
+    coalescer = bridge.opened.result()
+    caller = coalescer.caller
 
     def call(method: Method, is_stale: bool, /, *args: Any, **kwargs: Any) -> Any:
         data, keys = method.encode(args, kwargs, caller.is_legacy())
         if is_stale and not method.writes:
             return result_of(schema.codec, bridge.block(caller.ask_one, data, keys, False, True))
-        return result_of(schema.codec, bridge.block(grouping.put, data, keys, method.writes))
+        return result_of(schema.codec, bridge.block(coalescer.put, data, keys, method.writes))
 
     return Proxy(Binding(schema, SyncReplica(caller.replica, bridge), functools.partial(functools.partial, call)))
 

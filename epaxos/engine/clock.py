@@ -39,7 +39,7 @@ class ClusterClock:
         self._majority = n // 2 + 1
         self._offsets_us: dict[PeerId, int] = {}
         """The offsets of the other voters."""
-        self._heard_us: dict[PeerId, int] = {}
+        self._received_offsets_us: dict[PeerId, int] = {}
         """The offsets of all peers. A learner's offset counts from its promotion on."""
         self._voters: Container[PeerId] = range(n)
         self._votes = True
@@ -57,7 +57,7 @@ class ClusterClock:
     def enter(self, n: int, others: Container[PeerId], *, votes: bool) -> None:
         """Count the clocks of an epoch's `n` voters: the `others`, and this replica if it `votes`."""
         self._majority, self._voters, self._votes = n // 2 + 1, others, votes
-        self._offsets_us = {peer: us for peer, us in self._heard_us.items() if peer in others}
+        self._offsets_us = {peer: us for peer, us in self._received_offsets_us.items() if peer in others}
         self._median_us = None
 
     def on_peer_clock(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> int:
@@ -66,13 +66,13 @@ class ClusterClock:
         A reading that has waited on a stalled link looks like a slow clock, and would shorten TTLs. So the known
         offset, at first the own one, changes only as far as no possible age of the reading explains it.
         """
-        is_first = peer not in self._heard_us
-        known_us = self._heard_us.get(peer, offset_us if self._own_us is None else self._own_us)
-        self._heard_us[peer] = min(max(known_us, offset_us), offset_us + age_us_max)
+        is_first = peer not in self._received_offsets_us
+        known_us = self._received_offsets_us.get(peer, offset_us if self._own_us is None else self._own_us)
+        self._received_offsets_us[peer] = min(max(known_us, offset_us), offset_us + age_us_max)
         if peer in self._voters:
-            self._offsets_us[peer] = self._heard_us[peer]
+            self._offsets_us[peer] = self._received_offsets_us[peer]
         self._median_us = None
-        return 0 if is_first else self._heard_us[peer] - known_us
+        return 0 if is_first else self._received_offsets_us[peer] - known_us
 
     def measured(self, peer: PeerId, rtt_us: int) -> None:
         """Record a round-trip time to the peer. The shortest recent one shows how long its readings travel."""
@@ -84,7 +84,7 @@ class ClusterClock:
         own_us = now.wall_us - now.mono_us
         if self._own_us is not None and abs(own_us - self._own_us) >= JUMP_US:
             self._offsets_us.clear()
-            self._heard_us.clear()
+            self._received_offsets_us.clear()
             self._median_us, self.jumped_us = None, now.mono_us
         self._own_us = own_us
 
@@ -126,7 +126,7 @@ class ClusterClock:
 
     def skew_us(self, peer: PeerId | None, now: Now, newest_ms: int) -> int | None:
         """Return how far the clock of a peer, or with None the own, is ahead of `time_ms`, if both are known."""
-        offset_us = now.wall_us - now.mono_us if peer is None else self._heard_us.get(peer)
+        offset_us = now.wall_us - now.mono_us if peer is None else self._received_offsets_us.get(peer)
         time_ms = self.time_ms(now, newest_ms)
         return None if offset_us is None or not time_ms else now.mono_us + offset_us - 1_000 * time_ms
 

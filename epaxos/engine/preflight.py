@@ -91,7 +91,7 @@ class Preflight:
         self.write_times = WriteTimes()
         self._reports: dict[PeerId, Fitness] = {}
         """The last report of each peer."""
-        self._heard_us: dict[PeerId, int] = {}
+        self._received_us: dict[PeerId, int] = {}
         """The time at which each peer's last report arrived."""
         self._lags: dict[PeerId, Lag] = defaultdict(Lag)
         self._unsynced: tuple[int | None, int] = (None, 0)
@@ -102,7 +102,7 @@ class Preflight:
     def on_peer_fitness(self, item: PeerFitness) -> None:
         """Take the report of a peer. Reports are regular, so they also time this replica's own measurements."""
         now_us = self._out.now.mono_us
-        self._reports[item.peer], self._heard_us[item.peer] = item.fitness, now_us
+        self._reports[item.peer], self._received_us[item.peer] = item.fitness, now_us
         most = self._most_executed()
         self._lags[self._peers.me].measure(now_us, self._applier.commands, most)
         if item.fitness.executed is not None:
@@ -247,7 +247,9 @@ class Preflight:
         if peer == self._peers.me or asked_us is None:
             return None
         lately_us = self._out.now.mono_us - 2 * (REPORT_US + self._peers.rtts_us.get(peer, 0))
-        is_heard = peer in self._heard_us and self._heard_us[peer] >= max(asked_us, lately_us, self._clock.jumped_us)
+        is_heard = peer in self._received_us and self._received_us[peer] >= max(
+            asked_us, lately_us, self._clock.jumped_us
+        )
         return None if is_heard else _no_answer(name)
 
     def _reach_obstacle(

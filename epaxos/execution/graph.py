@@ -128,7 +128,7 @@ class PyGraphExecutor:
         self._executed.restore(frontier)
         for lane, (low, nodes) in enumerate(zip(self._executed.low, self._nodes, strict=True)):
             for node in [node for slot, node in nodes.items() if self._executed.has(lane, slot)]:
-                self._forget(node)
+                self._remove(node)
             self._known[lane] = low
             if low + 1 in nodes:
                 self._became_known(lane, low + 1)
@@ -218,7 +218,7 @@ class PyGraphExecutor:
         lane, slot = id_.lane, id_.slot
         if node is not None:
             self._settle(node, EXECUTED)
-            self._forget(node)
+            self._remove(node)
         self._executed.add(lane, slot)
         self._became_known(lane, slot)
 
@@ -260,7 +260,7 @@ class PyGraphExecutor:
             key_index.want(node.deps, write)
         return key_index
 
-    def _forget(self, node: Node) -> None:
+    def _remove(self, node: Node) -> None:
         """Remove a node from the key indexes: it has executed."""
         lane, slot, touch = node.lane, node.slot, node.touch
         del self._nodes[lane][slot]
@@ -421,7 +421,7 @@ class PyGraphExecutor:
         if wait_list is not None:
             self._park(wait_list)
         for node in self._closed:
-            self._forget(node)
+            self._remove(node)
             self._executed.add(node.lane, node.slot)
         for trail in (self._path, self._stack, self._visited, self._closed):
             trail.clear()

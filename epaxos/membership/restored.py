@@ -28,7 +28,7 @@ STEP_S: Final = 0.05
 """The interval at which both steps check their progress."""
 RETRY_US: Final = 5_000_000
 """The deadline of a request for a checkpoint. The request is repeated after this time."""
-TELL_EVERY_S: Final = 10.0
+LOG_EVERY_S: Final = 10.0
 """The shortest interval between two progress lines in the event log."""
 
 
@@ -62,13 +62,13 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
 
 async def promote_members(membership: Membership, changes: Changes, log: Log) -> None:
     """Promote the other replicas of `cluster.toml`, except read replicas, and return when they are voters."""
-    roster, told_s = membership.roster, -math.inf
+    roster, logged_s = membership.roster, -math.inf
 
     def report(text: str) -> None:
-        nonlocal told_s
+        nonlocal logged_s
         membership.restore_step = text
-        if trio.current_time() >= told_s + TELL_EVERY_S:
-            told_s = trio.current_time()
+        if trio.current_time() >= logged_s + LOG_EVERY_S:
+            logged_s = trio.current_time()
             log.event("restoring", text)
 
     while membership.is_restoring:

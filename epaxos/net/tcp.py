@@ -188,7 +188,7 @@ async def reserve(address: Address, log: Log) -> AsyncIterator[Callable[[], Sequ
 async def _patiently(attempt: Callable[[], Awaitable[_T]], address: Address, log: Log | None) -> _T:
     """Repeat an attempt to take `address` while it fails for a reason that may pass. See `listen_on`."""
     began_s = trio.current_time()
-    told = False
+    is_logged = False
     while True:
         try:
             return await attempt()
@@ -197,10 +197,10 @@ async def _patiently(attempt: Callable[[], Awaitable[_T]], address: Address, log
             wait_s = NAME_WAIT_S if is_name else WAIT_S
             if error.errno not in _PASSING or trio.current_time() >= began_s + wait_s:
                 raise _unusable(address, error) from error
-            if log is not None and not told:
+            if log is not None and not is_logged:
                 text = f"cannot listen on {address}: {error.strerror or error}; trying for {wait_s:g} s"
                 log.event("address_busy" if error.errno == errno.EADDRINUSE else "address_unknown", text)
-                told = True
+                is_logged = True
         await trio.sleep(NAME_PAUSE_S if is_name else PAUSE_S)
 
 

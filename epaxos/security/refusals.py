@@ -16,15 +16,15 @@ class Refusals:
     """Lets each cause of each host into the log once in a period."""
 
     def __init__(self) -> None:
-        self._told: set[tuple[str, str]] = set()
+        self._logged: set[tuple[str, str]] = set()
         self._until_s = -math.inf
 
-    def is_news(self, address: str, why: str) -> bool:
+    def should_log(self, address: str, why: str) -> bool:
         """Take note of a refusal. Return True if it is to be logged."""
         if trio.current_time() >= self._until_s:
-            self._told, self._until_s = set(), trio.current_time() + PERIOD_S
+            self._logged, self._until_s = set(), trio.current_time() + PERIOD_S
         refusal = address.rpartition(":")[0], why
-        if refusal in self._told or len(self._told) >= LINES_MAX:
+        if refusal in self._logged or len(self._logged) >= LINES_MAX:
             return False
-        self._told.add(refusal)
+        self._logged.add(refusal)
         return True

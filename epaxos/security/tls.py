@@ -142,7 +142,7 @@ class Tls:
                 return stream
             except trio.BrokenResourceError as error:
                 why = reason(error)
-        if self._refusals.is_news(address, why):
+        if self._refusals.should_log(address, why):
             self._log.event("tls_refused", f"client {address}: {why}")
         return None
 

@@ -47,7 +47,7 @@ class Users:
             return user
         # An unknown name may be a password in the wrong place.
         why = "no such user" if user is None else f"wrong password for {user.name}"
-        if self._log is not None and self._refusals.is_news(address, why):
+        if self._log is not None and self._refusals.should_log(address, why):
             self._log.event("auth_failed", f"client {address}: {why}")
         return None
 

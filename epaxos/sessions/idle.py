@@ -40,8 +40,8 @@ class IdleSessions:
             queue.move_to_end(session)
         self.wake_us = self._soonest_us()
 
-    def forget(self, sessions: Iterable[SessionId]) -> None:
-        """Forget sessions that have ended."""
+    def remove(self, sessions: Iterable[SessionId]) -> None:
+        """Remove sessions that have ended."""
         for session in sessions:
             self._touched[session.origin != self._me].pop(session, None)
         self.wake_us = self._soonest_us()

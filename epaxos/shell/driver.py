@@ -385,12 +385,14 @@ class Driver:
 
     async def _watch_free_space(self) -> None:
         """Measure the free disk space periodically, since other programs use it too. Log each change of pressure."""
-        told = Pressure.NONE
+        logged = Pressure.NONE
         while True:
-            if self.pressure is not told:
-                told = self.pressure
-                if told:
-                    self.log.event("disk_full" if told is Pressure.FULL else "disk_low", advice(self.store.free_space))
+            if self.pressure is not logged:
+                logged = self.pressure
+                if logged:
+                    self.log.event(
+                        "disk_full" if logged is Pressure.FULL else "disk_low", advice(self.store.free_space)
+                    )
                 else:
                     self.log.event("disk_has_room")
             await trio.sleep(FREE_SPACE_EVERY_S)

@@ -23,7 +23,7 @@ from epaxos.storage.incarnations import KEY
 from epaxos.storage.recovery import recover
 from epaxos.storage.stages import POSITION
 
-_ROOM_BYTES: Final = 16 << 20
+_SPARE_BYTES: Final = 16 << 20
 """The most that the data file may grow while its records are dropped."""
 
 
@@ -50,7 +50,7 @@ def drop_records(path: Path) -> None:
         return
     check_length(path)
     try:
-        with lmdb.open(os.fspath(path), map_size=file.stat().st_size + _ROOM_BYTES, max_spare_txns=1) as env:
+        with lmdb.open(os.fspath(path), map_size=file.stat().st_size + _SPARE_BYTES, max_spare_txns=1) as env:
             recover(path, env)
             with env.begin(write=True) as transaction:
                 kept = [(key, value) for key in (KEY, POSITION) if (value := transaction.get(key)) is not None]

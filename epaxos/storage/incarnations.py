@@ -27,7 +27,7 @@ KEY: Final = b"disk"
 
 TOKEN_MAX: Final = (1 << 32) - 1
 """The largest incarnation token. Tokens begin at 1, since 0 means that there is none."""
-_ROOM_BYTES: Final = 1 << 20
+_SPARE_BYTES: Final = 1 << 20
 """The map space beyond the file's size with which a start opens LMDB, to store the new incarnation."""
 
 
@@ -43,7 +43,7 @@ def begin_incarnation(path: Path, identity: PeerRecord, *, may_lack: bool) -> tu
     _check_there(path, identity, may_lack=may_lack)
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else 0
-    with lmdb.open(os.fspath(path), map_size=size_bytes + _ROOM_BYTES, max_spare_txns=1) as env:
+    with lmdb.open(os.fspath(path), map_size=size_bytes + _SPARE_BYTES, max_spare_txns=1) as env:
         watch = SyncWatch(file)
         try:
             # A killed process may have left writes that can be read, but are not durable before this sync.

@@ -120,9 +120,9 @@ class MemoryDisk(Store):
         """The `write_seq` of each write batch that a power cut could lose, oldest first."""
         return tuple(self._unsynced)
 
-    def fit_log(self, *, has_room: bool) -> None:
+    def fit_log(self, *, has_free_space: bool) -> None:
         """Set whether the disk has space for a WAL that grows beyond what its largest write batch needs."""
-        self._stages.log.has_room = has_room
+        self._stages.log.has_free_space = has_free_space
 
     def sync(self, upto: int | None = None) -> int:
         """Make the write batches up to and including the `write_seq` `upto` durable, or all of them. Return `durable`.

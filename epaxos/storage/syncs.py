@@ -15,7 +15,7 @@ from typing import Final
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
 
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """The error numbers that mean a lack of space rather than lost writes."""
 
 
@@ -45,7 +45,7 @@ class SyncWatch:
         try:
             os.fsync(self._fd)
         except OSError as error:
-            self._lost = self._lost or error.errno not in NO_ROOM
+            self._lost = self._lost or error.errno not in NO_SPACE
         return self._lost
 
     def close(self) -> None:

@@ -117,7 +117,7 @@ class Wal:
         """The current size of the ring. It grows for large write batches, and shrinks again in `free`."""
         self.used_bytes = 0
         """The total size of the write batches that must not be overwritten."""
-        self.has_room = True
+        self.has_free_space = True
         """False if the disk is short of space. The ring then grows only as far as it must."""
         self._least_bytes = size_bytes
         self._page_bytes = page_bytes
@@ -161,7 +161,7 @@ class Wal:
 
     def _ring_bytes(self, largest_bytes: int) -> int:
         """Return the size that the ring should have if its largest write batch takes `largest_bytes`."""
-        usual_bytes = min(largest_bytes * BATCHES_USUAL, self._least_bytes * GROWTH_MAX) if self.has_room else 0
+        usual_bytes = min(largest_bytes * BATCHES_USUAL, self._least_bytes * GROWTH_MAX) if self.has_free_space else 0
         return max(self._least_bytes, usual_bytes, largest_bytes * BATCHES_MIN)
 
     def _room(self, size_bytes: int) -> int | None:

@@ -298,7 +298,7 @@ class WalStore(LiveStore):
     # -- inside
 
     def _fit_ring(self) -> None:
-        self._ring.has_room = self._table.free_space.free_bytes >= ROOMY_BYTES
+        self._ring.has_free_space = self._table.free_space.free_bytes >= ROOMY_BYTES
 
     def _note(self) -> None:
         """Clear the eventfd, and process the progress of both stages if it was signalled."""

@@ -98,10 +98,10 @@ async def process_group(
 def _start(
     command: Sequence[str], env: Mapping[str, str], stdout: TextIO | None, guard_fd: int
 ) -> subprocess.Popen[bytes]:
-    def tell_guard() -> None:  # in the child, so that the command never runs unguarded
+    def notify_guard() -> None:  # in the child, so that the command never runs unguarded
         os.write(guard_fd, b"%d\n" % os.getpid())
 
-    return subprocess.Popen(command, stdout=stdout, env=env, process_group=0, preexec_fn=tell_guard)
+    return subprocess.Popen(command, stdout=stdout, env=env, process_group=0, preexec_fn=notify_guard)
 
 
 async def _until(holds: Callable[[], bool]) -> None:

@@ -98,7 +98,7 @@ class Waiter:
 
 
 @dataclass(eq=False)
-class Flight:
+class InFlightMessage:
     """A message in flight."""
 
     source: ReplicaId
@@ -170,7 +170,7 @@ class ByHand:
         self.ahead_us = [0] * n
         """How far the clock of each site is ahead of `now_us`. Only `wake` and `take` move a single clock."""
         self._wall_ahead_us = [0] * n
-        self.flights: list[Flight] = []
+        self.flights: list[InFlightMessage] = []
         """The messages in flight, oldest first."""
         self.decided: dict[InstanceId, dict[tuple[Payload, Order], set[ReplicaId]]] = {}
         """Every decision that a site ever acted on, in any incarnation."""
@@ -286,7 +286,7 @@ class ByHand:
             self.configurations[out.epoch] = out.entered
             self.announce(i, sorted(site.engine.peers.linked))
         for peers, message in out.sends:
-            self.flights += [Flight(i, peer, message, out.epoch) for peer in peers]
+            self.flights += [InFlightMessage(i, peer, message, out.epoch) for peer in peers]
         if out.write is not None:
             site.disk.write(out.write)
             if out.ends:
@@ -305,7 +305,7 @@ class ByHand:
         """Send peers the epoch of site `i`, as its links would."""
         message = InEpoch(number=self.sites[i].engine.epoch)
         if message.number:
-            self.flights += [Flight(i, peer, message) for peer in peers]
+            self.flights += [InFlightMessage(i, peer, message) for peer in peers]
 
     def change(
         self,
@@ -390,7 +390,7 @@ class ByHand:
         """Cancel the commands of a client that goes away, or only the one at that position."""
         self.turn(i, Cancel(waiter, only))
 
-    def deliver(self, flight: Flight, *, again: bool = False) -> None:
+    def deliver(self, flight: InFlightMessage, *, again: bool = False) -> None:
         """Deliver one message. With `again` it stays in flight and can arrive once more."""
         if not again:
             self.flights.remove(flight)
@@ -407,7 +407,7 @@ class ByHand:
 
     def pick(
         self, kind: type[Message] | None = None, source: ReplicaId | None = None, target: ReplicaId | None = None
-    ) -> list[Flight]:
+    ) -> list[InFlightMessage]:
         """Return the matching messages in flight, oldest first."""
         return [
             flight

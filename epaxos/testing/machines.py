@@ -136,14 +136,14 @@ def run(make: Make, drawn: Sequence[Proposal], invariant: Check | None = None) -
         return replies, save(machine)
 
 
-def demand(invariant: Check, machine: StateMachine, past: Sequence[Proposal]) -> None:
-    """Raise MachineFault if the invariant does not hold. `past` are the commands that led to this state."""
+def demand(invariant: Check, machine: StateMachine, applied: Sequence[Proposal]) -> None:
+    """Raise MachineFault if the invariant does not hold. `applied` are the commands that led to this state."""
     try:
         holds = invariant(machine)
     except Exception as error:
-        raise MachineFault("invariant", f"{type(error).__name__}: {error}\n{_after(past)}") from error
+        raise MachineFault("invariant", f"{type(error).__name__}: {error}\n{_after(applied)}") from error
     if holds is False:
-        raise MachineFault("invariant", f"it returned False\n{_after(past)}")
+        raise MachineFault("invariant", f"it returned False\n{_after(applied)}")
 
 
 def examine(make: Make, drawn: Sequence[Proposal], rng: Random, *, window: int = _WINDOW) -> tuple[int, int]:
@@ -316,21 +316,21 @@ def _check_round_trip(
     chunks: tuple[bytes, ...],
     again: tuple[bytes, ...],
     another: tuple[bytes, ...],
-    past: Sequence[Proposal],
+    applied: Sequence[Proposal],
 ) -> None:
     if again != chunks:
-        raise MachineFault("save", f"saving twice gives different bytes\n{_states(chunks, again)}\n{_after(past)}")
+        raise MachineFault("save", f"saving twice gives different bytes\n{_states(chunks, again)}\n{_after(applied)}")
     with _loaded(make, chunks) as machine:
         loaded = save(machine)
     if loaded != chunks:
         text = "a loaded machine saves other bytes: something is lost, or equal states are not saved as equal bytes"
-        raise MachineFault("save and load", f"{text}\n{_states(chunks, loaded)}\n{_after(past)}")
+        raise MachineFault("save and load", f"{text}\n{_states(chunks, loaded)}\n{_after(applied)}")
     with _loaded(make, another) as machine:
         _load(machine, chunks)
         loaded = save(machine)
     if loaded != chunks:
         text = "load does not replace all of the state that a machine had"
-        raise MachineFault("load", f"{text}\n{_states(chunks, loaded)}\n{_after(past)}")
+        raise MachineFault("load", f"{text}\n{_states(chunks, loaded)}\n{_after(applied)}")
 
 
 # -------------------------------------------------------------------------------------------------------- footprints
@@ -367,10 +367,10 @@ def _in_order(
         return reply, save(machine), other
 
 
-def _accuse(make: Make, past: Sequence[Proposal], one: Proposal, other: Proposal) -> None:
+def _accuse(make: Make, applied: Sequence[Proposal], one: Proposal, other: Proposal) -> None:
     """Report the two commands that make a difference, after as few others as possible."""
-    past = _fewest(past, lambda fewer: _differ(make, run(make, fewer)[1], one, other))
-    before = run(make, past)[1]
+    applied = _fewest(applied, lambda fewer: _differ(make, run(make, fewer)[1], one, other))
+    before = run(make, applied)[1]
     here, there = _in_order(make, before, one, other), _in_order(make, before, other, one)
     lines = [
         "two commands that name no common key give something else in the other order",
@@ -379,24 +379,24 @@ def _accuse(make: Make, past: Sequence[Proposal], one: Proposal, other: Proposal
     ]
     if here[1] != there[1]:
         lines.append(_states(here[1], there[1]))
-    lines += [_after(past), "Name every key that a command reads or writes, or none at all."]
+    lines += [_after(applied), "Name every key that a command reads or writes, or none at all."]
     raise MachineFault("footprint", "\n".join(lines))
 
 
-def _fewest(past: Sequence[Proposal], fails: Callable[[Sequence[Proposal]], bool]) -> Sequence[Proposal]:
+def _fewest(applied: Sequence[Proposal], fails: Callable[[Sequence[Proposal]], bool]) -> Sequence[Proposal]:
     """Leave out commands, many at once and then one by one, while it still fails."""
-    tries, size = 0, len(past)
+    tries, size = 0, len(applied)
     while size:
         at = 0
-        while at < len(past) and tries < _SHRINKS:
+        while at < len(applied) and tries < _SHRINKS:
             tries += 1
-            fewer = [*past[:at], *past[at + size :]]
+            fewer = [*applied[:at], *applied[at + size :]]
             if fails(fewer):
-                past = fewer
+                applied = fewer
             else:
                 at += size
         size //= 2
-    return past
+    return applied
 
 
 def _reordered(drawn: Sequence[Proposal], rng: Random) -> list[Proposal]:
@@ -427,8 +427,8 @@ def _states(one: tuple[bytes, ...], other: tuple[bytes, ...]) -> str:
     return f"  state: {_short(a[start:])}\n  state: {_short(b[start:])}"
 
 
-def _after(past: Sequence[Proposal]) -> str:
-    if not past:
+def _after(applied: Sequence[Proposal]) -> str:
+    if not applied:
         return "as the first commands of an empty machine"
-    left_out = f"{len(past) - _SHOWN_COMMANDS} commands and " if len(past) > _SHOWN_COMMANDS else ""
-    return f"after {left_out}{', '.join(_short(each.command) for each in past[-_SHOWN_COMMANDS:])}"
+    left_out = f"{len(applied) - _SHOWN_COMMANDS} commands and " if len(applied) > _SHOWN_COMMANDS else ""
+    return f"after {left_out}{', '.join(_short(each.command) for each in applied[-_SHOWN_COMMANDS:])}"

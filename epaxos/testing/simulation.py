@@ -142,7 +142,7 @@ class _Watched(OpaqueMachine):
     def __init__(self, machine: StateMachine, invariant: Check | None) -> None:
         super().__init__(machine)
         self._invariant = invariant
-        self._past: list[Proposal] = []
+        self._applied: list[Proposal] = []
 
     def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
         return list(map(self._check, commands))
@@ -151,8 +151,8 @@ class _Watched(OpaqueMachine):
         try:
             (reply,) = super()._apply([command], b"\0")
             if self._invariant is not None:
-                self._past.append(Proposal(command, frozenset(), frozenset()))
-                demand(self._invariant, self.machine, self._past)
+                self._applied.append(Proposal(command, frozenset(), frozenset()))
+                demand(self._invariant, self.machine, self._applied)
         except MachineError as error:
             raise Violation("apply", str(error)) from error
         except MachineFault as fault:

@@ -111,13 +111,13 @@ async def test_a_peer_that_cannot_be_written_down_is_not_linked_until_there_is_r
 ) -> None:
     await idle.start("CA", "IR")
     await linked(idle)
-    idle.disks["CA"].room_bytes = 10
+    idle.disks["CA"].free_bytes = 10
     await idle.start("VA")
     await trio.sleep(5)
     assert not idle.replicas["CA"].status()["peers"]["VA"]["up"]
     assert any("VA cannot be written down" in event["text"] for event in idle.events("CA", "peer_refused"))
     assert any("No space left on device" in event["text"] for event in idle.events("VA", "peer_refused"))
-    idle.disks["CA"].room_bytes = None
+    idle.disks["CA"].free_bytes = None
     await linked(idle)
 
 
@@ -172,23 +172,23 @@ async def test_a_broken_disk_stops_the_replica_and_nothing_is_lost(autojump_cloc
         await linked(cluster)
 
 
-def leave(cluster: Cluster, room_bytes: int | None, *names: str) -> None:
+def leave(cluster: Cluster, free_bytes: int | None, *names: str) -> None:
     """Have that much room on the disks of these replicas, or of all."""
     for name in names or cluster.config.names:
-        cluster.disks[name].room_bytes = room_bytes
+        cluster.disks[name].free_bytes = free_bytes
 
 
 async def test_full_disks_take_reads_and_no_writes_until_there_is_room(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     outcomes = Outcomes()
-    for number, (room_bytes, pressure) in enumerate([(5 * 10**9, 1), (10**8, 2), (None, 0)]):
-        leave(cluster, room_bytes)
+    for number, (free_bytes, pressure) in enumerate([(5 * 10**9, 1), (10**8, 2), (None, 0)]):
+        leave(cluster, free_bytes)
         await trio.sleep(2)
         for name, replica in cluster.replicas.items():
             disk = replica.status()["disk"]
             assert disk["shortage"] == pressure
-            assert ("MB are left on the disk" in disk["advice"]) is (room_bytes is not None)
+            assert ("MB are left on the disk" in disk["advice"]) is (free_bytes is not None)
             await outcomes.propose(replica, b"%d %s" % (number, name.encode()))
             assert await replica.read(b"?", reads=[b"k"]) == b"%d" % len(outcomes.replies)
     assert outcomes.rejected == [b"1 CA", b"1 VA", b"1 IR"] and len(outcomes.replies) == 6
@@ -205,19 +205,19 @@ async def test_a_disk_without_any_room_holds_its_replica_up_and_nothing_is_lost(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     outcomes = Outcomes()
-    for room_bytes in range(0, 5_000, 1_000):
+    for free_bytes in range(0, 5_000, 1_000):
         async with trio.open_nursery() as nursery:
             for number in range(200):
-                nursery.start_soon(outcomes.propose, cluster.replicas["CA"], b"%d %d" % (room_bytes, number))
+                nursery.start_soon(outcomes.propose, cluster.replicas["CA"], b"%d %d" % (free_bytes, number))
                 await trio.sleep(0.001)
                 if number == 100:
-                    leave(cluster, room_bytes, "CA")
+                    leave(cluster, free_bytes, "CA")
         assert outcomes.unknown and outcomes.rejected
-        await outcomes.propose(cluster.replicas["VA"], b"beside %d" % room_bytes)
+        await outcomes.propose(cluster.replicas["VA"], b"beside %d" % free_bytes)
         leave(cluster, None, "CA")
         await trio.sleep(2)
-        await outcomes.propose(cluster.replicas["CA"], b"after %d" % room_bytes)
-        assert b"after %d" % room_bytes in outcomes.replies
+        await outcomes.propose(cluster.replicas["CA"], b"after %d" % free_bytes)
+        assert b"after %d" % free_bytes in outcomes.replies
     await caught_up(cluster)
     outcomes.check(cluster)
     await quiet(cluster)

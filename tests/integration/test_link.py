@@ -568,7 +568,7 @@ async def test_a_peer_without_proof_accepts_no_old_copy(autojump_clock: MockCloc
 async def test_a_full_disk_refuses_new_links_and_says_so(autojump_clock: MockClock, network: LinkNetwork) -> None:
     disk = VirtualDisk()
     va = Node(network, VA, disk=disk)
-    disk.room_bytes = 0
+    disk.free_bytes = 0
     why = "CA cannot be written down among the peers of VA: No space left on device"
     with pytest.raises(links.Refused, match=f"VA refuses us: {why}"):
         await call(network, CA, VA)
@@ -576,7 +576,7 @@ async def test_a_full_disk_refuses_new_links_and_says_so(autojump_clock: MockClo
     assert va.log() == [
         f"peer_refused an unknown address: CA is refused: {why}. See to the disk of VA; the link is tried again"
     ]
-    disk.room_bytes = None
+    disk.free_bytes = None
     await call(network, CA, VA)
 
 

@@ -131,7 +131,7 @@ async def test_an_earlier_cluster_version_has_no_local_reads(
 
 async def test_the_change_passes_the_preflight_check(autojump_clock: MockClock, cluster: Cluster) -> None:
     for name in ("VA", "IR"):
-        cluster.disks[name].room_bytes = 1_000_000
+        cluster.disks[name].free_bytes = 1_000_000
     await until(lambda: cluster.events("VA", "disk_full") and cluster.events("IR", "disk_full"))
     with pytest.raises(epaxos.Rejected, match="would lose the quorum, because the disk of VA is full"):
         await cluster.replicas["CA"].local_reads("k", timeout_s=6)

@@ -82,7 +82,7 @@ async def test_a_wrong_clock_gets_no_say_and_its_voter_can_be_replaced(
 async def test_a_voter_with_a_full_disk_is_no_part_of_the_next_quorum(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
-    cluster.disks["VA"].room_bytes = 1_000_000
+    cluster.disks["VA"].free_bytes = 1_000_000
     await until(lambda: cluster.events("VA", "disk_full"))
     with pytest.raises(epaxos.Rejected, match="would lose the quorum, because the disk of VA is full"):
         await cluster.replicas["CA"].remove_members("IR")
@@ -125,7 +125,7 @@ async def test_a_learner_without_space_for_the_snapshot_is_refused(
     async with running(small(cluster_text(3))) as cluster:
         await write(cluster, "CA", 0, 50)
         cluster.add("OR")
-        cluster.disks["OR"].room_bytes = 100_000
+        cluster.disks["OR"].free_bytes = 100_000
         cluster.launch("OR", join=True)
         await until(lambda: cluster.events("OR", "fetch_failed"))
         with pytest.raises(epaxos.Rejected, match="no_room: OR has no space for the snapshot of 1 MB"):

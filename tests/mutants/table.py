@@ -406,7 +406,9 @@ _NEW: Final = (
         Mutant(
             name="every-voter-holds-it",
             story="a vote for a Nop is taken for a sign that its sender holds the command",
-            edits=((_EPAXOS + "vote", "instance.lead is not None and not message.nop", "instance.lead is not None"),),
+            edits=(
+                (_EPAXOS + "vote", "instance.leading is not None and not message.nop", "instance.leading is not None"),
+            ),
         ),
     ),
     (

@@ -188,8 +188,8 @@ class _Recorder:
         real(coordinator, batch, deadline_us, plan)
         state = coordinator.state
         instance = state.live[InstanceId(EPOCH, coordinator.next_slot - 1, state.me)]
-        assert instance.lead is not None
-        init_dep = self._value((instance.lead.unsent or instance).init_dep or ())
+        assert instance.leading is not None
+        init_dep = self._value((instance.leading.unsent or instance).init_dep or ())
         mark = self._saved(state, instance)
         limits = self._incarnations[state.me].limits
         reserved = next((saved for saved, limit in limits if limit >= instance.id.slot and not plan.kind), NEVER)
@@ -237,8 +237,8 @@ class _Recorder:
             assert instance.recovery is not None
             calls = self._verdicts(state, instance.id, instance.recovery, value)
         else:
-            assert instance.lead is not None
-            calls = [("go_slow", instance.id, frozenset(instance.lead.acks), value)]
+            assert instance.leading is not None
+            calls = [("go_slow", instance.id, frozenset(instance.leading.acks), value)]
         self._step(state, instance.id, state.write_seq + 1, *calls)  # the proposer's own vote saves it
         real(state, instance, ballot, payload, dep, *rest)
 
@@ -302,8 +302,8 @@ class _Recorder:
         """Return the actions that may justify a decision. The replica's own vote counts only if it is durable."""
         me, id_, incarnation = state.me, instance.id, self._incarnations[state.me]
         if is_fast:
-            assert instance.lead is not None
-            acks = instance.lead.acks
+            assert instance.leading is not None
+            acks = instance.leading.acks
             return [("decide_fast", id_, frozenset(peer for peer in acks if self._value(acks[peer]) == value))]
         if incarnation.told is instance:
             return [("learn", me, id_, value)]
@@ -356,8 +356,8 @@ class _Recorder:
 
     def _verdicts(self, state: State, x: InstanceId, recovery: Recovery, value: Value) -> list[Call]:
         """Return the actions that may justify the proposal of a recovery, in the order in which the code tries them."""
-        b, heard = recovery.ballot, frozenset(recovery.replies)
-        quorum = recovery.quorum or heard
+        b, answers = recovery.ballot, frozenset(recovery.replies)
+        quorum = recovery.quorum or answers
         votes = [one.abal for one in recovery.replies.values() if one.phase == Phase.ACC]
         repetitions: list[Call] = [("repeat_vote", x, b, quorum, abal, value) for abal in votes]
         if value != NOP:
@@ -370,7 +370,7 @@ class _Recorder:
             *(("nop_outweighed", x, b, y, some) for y in against if y in state.facts for some in self._announced[y]),
             *repetitions,
             ("nop_voted", x, b, quorum),
-            ("nop_members_differ", x, b, heard),
+            ("nop_members_differ", x, b, answers),
             ("nop_coordinator", x, b, quorum),
             ("nop_too_few", x, b, quorum, disagreeing),
             ("nop_too_few_members", x, b, quorum, disagreeing),

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import MachineError
 from epaxos.messages import Part
-from epaxos.testing.byhand import ByHand, Flight, Waiter, get, set_
+from epaxos.testing.byhand import ByHand, InFlightMessage, Waiter, get, set_
 
 SOUND = [b"$5\r\nsound\r\n"]
 
@@ -26,7 +26,7 @@ def status(cluster: ByHand, i: int) -> dict[str, int]:
     return cluster.sites[i].engine.checkpoints.status()
 
 
-def run(cluster: ByHand, seconds: int, arrives: Callable[[Flight], bool] = lambda flight: True) -> None:
+def run(cluster: ByHand, seconds: int, arrives: Callable[[InFlightMessage], bool] = lambda flight: True) -> None:
     """Deliver the messages that `arrives` lets through. A replica that finds its state diverged goes down."""
     for _ in range(seconds * 10):
         try:

@@ -34,7 +34,7 @@ def explore(names: Sequence[str], *, states_max: int | None, out: Path, console:
         found.append(Explorer(SCOPES[name], states_max=states_max).run(console.progress))
         console.progress_done()
         if found[-1].violation is not None:
-            _tell(found[-1], out / f"{name}.txt", console)
+            _report(found[-1], out / f"{name}.txt", console)
     titles = ["states", "depth", "real steps", "local states", "s"]
     columns = [Column("scope", right=False), Column("", right=False), *map(Column, titles)]
     console.result([_value(each) for each in found], render(columns, [_row(each) for each in found]))
@@ -61,7 +61,7 @@ def _value(found: Found) -> dict[str, Any]:
     }
 
 
-def _tell(found: Found, path: Path, console: Console) -> None:
+def _report(found: Found, path: Path, console: Console) -> None:
     assert found.violation is not None
     where = f"epaxos model --scope {found.scope.name}"
     text = scenario(found.scope.n, found.way, found.violation, slow_disk=found.scope.slow_disk, where=where)

@@ -39,7 +39,7 @@ class SessionExpiry:
             if session in sessions:
                 self.idle.touch((session,), now_us)
             else:
-                self.idle.forget((session,))
+                self.idle.remove((session,))
         sessions.touched.clear()
 
     def expire(self, now_us: int) -> None:

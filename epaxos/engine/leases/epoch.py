@@ -209,7 +209,7 @@ class EpochLeases:
         if isinstance(message, Unseen):
             self._out.send((self._peers.voters[lane],), self._answer(writes))
             return
-        self.revocations.on_heard(now_us, lane, message.linked if isinstance(message, UnseenOK) else None)
+        self.revocations.on_message_from(now_us, lane, message.linked if isinstance(message, UnseenOK) else None)
         for write in writes:
             if write[0] not in self._executed or self.writes.is_waiting(write):
                 self.writes.on_seen(1 << lane, write)
@@ -289,7 +289,7 @@ class EpochLeases:
     def _accuse(self, silent: int) -> None:
         """Propose to revoke the `silent` holders and those without a link, if a majority has just answered (LS1)."""
         now_us, revocations = self._out.now.mono_us, self.revocations
-        has_majority = revocations.hears_majority(now_us) or self.lease.is_valid(self._out.now)
+        has_majority = revocations.has_majority_contact(now_us) or self.lease.is_valid(self._out.now)
         unlinked = revocations.unlinked(now_us, has_majority=has_majority)
         suspects = (silent | unlinked) & self.prefixes.holders if has_majority else 0
         for lane in self._peers.lanes.values():

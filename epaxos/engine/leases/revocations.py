@@ -57,7 +57,7 @@ class Revocations:
         self._lease_us = lease_us
         self._repeat_us: dict[Lane, int] = {}
         """The time before which no further revocation of each accused holder is proposed here."""
-        self._heard_us: dict[Lane, int] = {}
+        self._received_us: dict[Lane, int] = {}
         """The time of the last `Seen` or `UnseenOK` of each voter."""
         self._down_us: dict[Lane, int] = {}
         """The time since which the link to a voter is known to be down while a majority answers."""
@@ -70,9 +70,9 @@ class Revocations:
         peers = self._peers
         return self._me | sum(1 << lane for peer, lane in peers.lanes.items() if peer in peers.linked)
 
-    def on_heard(self, now_us: int, lane: Lane, linked: int | None = None) -> None:
+    def on_message_from(self, now_us: int, lane: Lane, linked: int | None = None) -> None:
         """Record a message of a voter, and its links if the message names them."""
-        self._heard_us[lane] = now_us
+        self._received_us[lane] = now_us
         if linked is not None:
             self._links[lane] = now_us, linked
 
@@ -85,9 +85,9 @@ class Revocations:
         """True if a revocation of that holder has taken effect, or was proposed recently."""
         return lane in self.revoked or self._repeat_us.get(lane, now_us) > now_us
 
-    def hears_majority(self, now_us: int) -> bool:
+    def has_majority_contact(self, now_us: int) -> bool:
         """True if a majority, this voter included, was heard within half a lease. A cut-off voter accuses no other."""
-        recent = sum(now_us - at_us <= self._lease_us // 2 for at_us in self._heard_us.values())
+        recent = sum(now_us - at_us <= self._lease_us // 2 for at_us in self._received_us.values())
         return recent + 1 >= quorums(len(self._peers.voters)).majority
 
     def unlinked(self, now_us: int, *, has_majority: bool) -> int:

@@ -148,7 +148,7 @@ class SnapshotFetcher:
         self.transfer: Transfer | None = None
         self.wake_us = NEVER
         """The time at which to call `ask` next, or NEVER."""
-        self.heard_us = 0
+        self.received_us = 0
         """The time at which the fetch began or last made progress."""
         self.offered_bytes = 0
         """The size of the last useful snapshot that a peer offered."""
@@ -159,7 +159,7 @@ class SnapshotFetcher:
     def ask(self, now_us: int, peers: Sequence[PeerId]) -> Requests:
         """Begin to fetch, or repeat what is unanswered. `peers` may have a snapshot."""
         if self.source is None:
-            self.heard_us = now_us
+            self.received_us = now_us
         found: Requests = []
         if self.transfer is not None and self.source is not None:
             found.append((self.source, self.transfer.probe(now_us)))
@@ -177,7 +177,7 @@ class SnapshotFetcher:
 
     def is_stalled(self, now_us: int) -> bool:
         """True if several requests in a row were not answered."""
-        return now_us - self.heard_us >= PATIENCE_US + self._patience_us()
+        return now_us - self.received_us >= PATIENCE_US + self._patience_us()
 
     def accepts(self, peer: PeerId, head: Head, now_us: int) -> bool:
         """Consider an offer. Return True if it should replace the transfer, or there is none."""
@@ -186,12 +186,14 @@ class SnapshotFetcher:
         if (peer, head) == (self.source, self.transfer.head):
             return False
         self._rival_us = min(self._rival_us, now_us)
-        return now_us - self._rival_us >= min(max(PATIENCE_US, self.heard_us - self.transfer.began_us), LOYALTY_US_MAX)
+        return now_us - self._rival_us >= min(
+            max(PATIENCE_US, self.received_us - self.transfer.began_us), LOYALTY_US_MAX
+        )
 
     def proceed(self, now_us: int, unsynced_bytes: int) -> Requests:
         """Return the next requests, after the offer, a new part or a wait for the disk."""
         assert self.transfer is not None and self.source is not None, "no transfer"
-        self.heard_us, self._rival_us = now_us, NEVER
+        self.received_us, self._rival_us = now_us, NEVER
         requests = self.transfer.requests(now_us) if unsynced_bytes < UNSYNCED_BYTES else []
         self.wake_us = NEVER if self.transfer.is_idle else now_us + self._patience_us()
         return [(self.source, each) for each in requests]

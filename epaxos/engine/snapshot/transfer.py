@@ -95,7 +95,7 @@ class SnapshotTransfer:
             if isinstance(message, Part):
                 (self._on_part if message.part else self._consider)(peer, message, now_us)
             elif self._fetcher.transfer is None:
-                self._fetcher.heard_us = now_us
+                self._fetcher.received_us = now_us
                 self._report("fetching", "waits for its peers to write a new snapshot", now_us)
             self._notify_protocol(now_us)
 

@@ -138,28 +138,28 @@ def persist(call: Call) -> bytes:
 @GENERIC.command(0x65, "ttl 2 1.0.0 readonly fast", since=2, timed=True)
 def ttl(call: Call) -> bytes:
     """Get the seconds until a key expires."""
-    return _tell(call, unit_ms=1000, since_ms=call.store.now_ms)
+    return _expiry_reply(call, unit_ms=1000, since_ms=call.store.now_ms)
 
 
 @GENERIC.command(0x66, "pttl 2 2.6.0 readonly fast", since=2, timed=True)
 def pttl(call: Call) -> bytes:
     """Get the milliseconds until a key expires."""
-    return _tell(call, unit_ms=1, since_ms=call.store.now_ms)
+    return _expiry_reply(call, unit_ms=1, since_ms=call.store.now_ms)
 
 
 @GENERIC.command(0x67, "expiretime 2 7.0.0 readonly fast", since=2)
 def expiretime(call: Call) -> bytes:
     """Get the expiry time of a key in seconds since 1970."""
-    return _tell(call, unit_ms=1000, since_ms=0)
+    return _expiry_reply(call, unit_ms=1000, since_ms=0)
 
 
 @GENERIC.command(0x68, "pexpiretime 2 7.0.0 readonly fast", since=2)
 def pexpiretime(call: Call) -> bytes:
     """Get the expiry time of a key in milliseconds since 1970."""
-    return _tell(call, unit_ms=1, since_ms=0)
+    return _expiry_reply(call, unit_ms=1, since_ms=0)
 
 
-def _tell(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
+def _expiry_reply(call: Call, *, unit_ms: int, since_ms: int) -> bytes:
     """Return the time from `since_ms` to the expiry time of the key, to the nearest unit."""
     if call.key not in call.store.values:
         return replies.integer(_NO_KEY)

@@ -40,7 +40,7 @@ DRAIN_S: Final = 4.0
 
 HINT_EVERY_S: Final = 3600.0
 """The shortest time between two log lines about scripts."""
-TELL_EVERY_S: Final = 60.0
+LOG_EVERY_S: Final = 60.0
 """The shortest time between two log lines about refused clients."""
 TURNING_AWAY_MAX: Final = 16
 """The most refused clients that get a TLS handshake at once, to read the reason. Each holds a file meanwhile."""
@@ -129,7 +129,7 @@ class Gateway:
         """The time of the last log line about a script that touches the whole state."""
         self.connections = 0
         self._turning_away = trio.CapacityLimiter(TURNING_AWAY_MAX)
-        self._told_s = -math.inf
+        self._logged_s = -math.inf
         """The time of the last log line about refused clients."""
         self._listening: set[Connection] = set()
         """The connections that get replies."""
@@ -224,11 +224,11 @@ class Gateway:
                     await admitted.send_all(TOO_MANY_CLIENTS)
 
     def _refuse(self) -> None:
-        """Count a refused client. Log it unless the log had such a line within `TELL_EVERY_S`."""
+        """Count a refused client. Log it unless the log had such a line within `LOG_EVERY_S`."""
         self.traffic.turned_away += 1
         now_s = trio.current_time()
-        if self._log is not None and now_s - self._told_s >= TELL_EVERY_S:
-            self._told_s = now_s
+        if self._log is not None and now_s - self._logged_s >= LOG_EVERY_S:
+            self._logged_s = now_s
             text = "the connection limit is reached"
             self._log.event("clients_refused", text, connected=self.connections, refused=self.traffic.turned_away)
 

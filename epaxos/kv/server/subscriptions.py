@@ -131,8 +131,8 @@ class Publications(Pending):
     def packed(self, publishes: Sequence[Command]) -> bytes:
         """Return the commands to submit."""
         tell, pairs = Op.TELL, zip(publishes, self._tokens, strict=True)
-        told = [(Entry(tell, flags, key, text + pack_args([token])),) for ((_, flags, key, text),), token in pairs]
-        return pack_commands(self._owner.secret, told)
+        publishes = [(Entry(tell, flags, key, text + pack_args([token])),) for ((_, flags, key, text),), token in pairs]
+        return pack_commands(self._owner.secret, publishes)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""
@@ -217,14 +217,14 @@ class Subscriptions:
             detail = f"a part between two stars that has ? or a class matches {MAX_SPAN} bytes at most"
             return Refused(replies.failure(Rejected("too_large", detail)))
         if not fresh:
-            return Refused(b"".join(self._told(kind + b"subscribe", kind, name) for name in names))
+            return Refused(b"".join(self._confirmation(kind + b"subscribe", kind, name) for name in names))
         if refused := too_large(_placing(kind, fresh, bytes(_TOKEN_BYTES)), self._limits):
             return refused
         subscription = Subscription(self, kind, fresh)
         text = []
         for name in names:
             of.setdefault(name, subscription)
-            text.append(self._told(kind + b"subscribe", kind, name))
+            text.append(self._confirmation(kind + b"subscribe", kind, name))
         return [(subscription.packed(b"".join(text)), subscription)]
 
     def _unsubscribe(self, kind: bytes, names: Sequence[bytes]) -> Iterator[bytes]:
@@ -233,7 +233,7 @@ class Subscriptions:
         for name in names or tuple(self._of.get(kind, ())) or (None,):
             if name is not None:
                 self._leave(kind, name)
-            yield self._told(arg, kind, name)
+            yield self._confirmation(arg, kind, name)
 
     def _leave(self, kind: bytes, name: bytes) -> None:
         subscription = self._of.get(kind, {}).pop(name, None)
@@ -245,7 +245,7 @@ class Subscriptions:
             self.channels.leave(_KEYS[kind] + name, subscription)
         self._count()
 
-    def _told(self, arg: bytes, kind: bytes, name: bytes | None) -> bytes:
+    def _confirmation(self, arg: bytes, kind: bytes, name: bytes | None) -> bytes:
         """Return the reply for one name, with the number of subscriptions that are left."""
         self._count()
         shards = len(self._of.get(_SHARDS, ()))

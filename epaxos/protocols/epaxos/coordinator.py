@@ -127,7 +127,7 @@ class Coordinator:
         self._deadlines[batch.name] = deadline_us
         instance = state.touch(id_)
         state.know(instance, batch)
-        instance.lead = leading = Leading(deadline_us=deadline_us, sent_us=state.now.mono_us, plan=plan)
+        instance.leading = leading = Leading(deadline_us=deadline_us, sent_us=state.now.mono_us, plan=plan)
         self.open[id_] = None
         if plan.kind == IMMEDIATE:
             instance.phase, instance.oq = Phase.PRE, plan.oq
@@ -202,10 +202,10 @@ class Coordinator:
 
     def own_ack_durable(self, instance: Instance) -> None:
         """Count this replica's own answer, now that it is on disk. A scheduled instance is sent now."""
-        leading = instance.lead
+        leading = instance.leading
         if leading is not None and leading.plan.kind != IMMEDIATE:
             message, leading.unsent = leading.unsent, None
-            if message is not None and leading.lead0:  # otherwise a recovery has begun, which finds no answer
+            if message is not None and leading.has_ballot0:  # otherwise a recovery has begun, which finds no answer
                 self._announce(instance, leading, message)
         elif leading is not None and instance.ack_dep is not None:
             leading.acks[self.state.me] = instance.ack_dep
@@ -219,22 +219,22 @@ class Coordinator:
         Answers about an immediate one count only in the incarnation that submitted it, at ballot 0.
         """
         instance = self.state.live.get(message.id)
-        if instance is not None and instance.lead is not None:
-            instance.lead.holders.add(peer)
-            if instance.lead.plan.kind == IMMEDIATE:
-                instance.lead.acks[peer] = message.dep
-                self._thrift.on_answer(peer, instance.lead.sent_us)
-                self._check(instance, instance.lead)
+        if instance is not None and instance.leading is not None:
+            instance.leading.holders.add(peer)
+            if instance.leading.plan.kind == IMMEDIATE:
+                instance.leading.acks[peer] = message.dep
+                self._thrift.on_answer(peer, instance.leading.sent_us)
+                self._check(instance, instance.leading)
                 return None
-            self.contention.arrived(peer, instance.lead.ahead_us + message.late_by)
+            self.contention.arrived(peer, instance.leading.ahead_us + message.late_by)
         return scheduled.on_answer(self.state, peer, message)
 
     def hurry(self, id_: InstanceId) -> None:
         """Stop waiting for a fast quorum: T_fast has passed."""
         instance = self.state.live.get(id_)
-        if instance is not None and instance.lead is not None:
-            instance.lead.hurry = True
-            self._check(instance, instance.lead)
+        if instance is not None and instance.leading is not None:
+            instance.leading.hurry = True
+            self._check(instance, instance.leading)
 
     def _check(self, instance: Instance, leading: Leading) -> None:
         """Decide fast if n − e replicas agree with initDep. Go slow once that is impossible or too late.
@@ -245,20 +245,20 @@ class Coordinator:
         state = self.state
         if leading.is_withheld and is_witnessed(state, instance, leading):
             state.reveal(instance)
-        if instance.phase is not Phase.PRE or not leading.lead0 or instance.bal or state.me not in leading.acks:
+        if instance.phase is not Phase.PRE or not leading.has_ballot0 or instance.bal or state.me not in leading.acks:
             return
         quorums = state.quorums
         acks = len(leading.acks)
         agree = sum(dep == instance.init_dep for dep in leading.acks.values())
-        is_heard = acks >= quorums.fast
+        has_answers = acks >= quorums.fast
         is_backed = True
         if instance.oq:  # K5
             core = [leading.acks[member] for member in members(instance.oq) if member in leading.acks]
-            is_heard &= len(core) >= quorums.f
+            has_answers &= len(core) >= quorums.f
             is_backed = sum(dep == instance.init_dep for dep in core) >= quorums.f
         if is_backed and agree >= quorums.fast:
             self._decide_fast(instance, leading)
-        elif acks >= quorums.slow and (is_heard or acks - agree > quorums.e or leading.hurry):
+        elif acks >= quorums.slow and (has_answers or acks - agree > quorums.e or leading.hurry):
             self._go_slow(instance, leading)
         elif acks >= quorums.slow and not leading.timed:
             leading.timed = True
@@ -294,7 +294,7 @@ class Coordinator:
 
     def _holders(self, instance: Instance) -> tuple[ReplicaId, ...]:
         """Return the peers that have the batch of an instance, or will have a large one before the next message."""
-        state, leading = self.state, instance.lead
+        state, leading = self.state, instance.leading
         if leading is None:
             return ()
         if instance.batch is None or len(instance.batch.data) <= state.limits.repeated_bytes:
@@ -309,15 +309,15 @@ class Coordinator:
         Only the incarnation that took the batch from its clients does that, and only before the batch's deadline.
         """
         self.open.pop(instance.id, None)
-        if instance.lead is None or instance.batch is None:
+        if instance.leading is None or instance.batch is None:
             return
-        instance.lead.lead0 = False
-        if instance.lead.plan.kind != IMMEDIATE:
+        instance.leading.has_ballot0 = False
+        if instance.leading.plan.kind != IMMEDIATE:
             self.state.effects.append(ClearTimer(timer=(SILENT, instance.id)))
         deadline_us = self._deadlines.pop(instance.batch.name)
         if self._replanned and instance.batch.name in self._replanned:
             self._replanned.remove(instance.batch.name)
-        elif instance.nop and instance.lead.plan.kind == UNANIMOUS:
+        elif instance.nop and instance.leading.plan.kind == UNANIMOUS:
             self._replanned.add(instance.batch.name)
         if instance.nop:
             self._again.append((instance.batch, deadline_us))
@@ -357,9 +357,9 @@ class Coordinator:
         """Avoid the members that have not answered a scheduled instance. Return the own instances to recover (L5)."""
         state = self.state
         instance = state.live.get(id_)
-        if instance is None or instance.lead is None or not instance.lead.lead0:
+        if instance is None or instance.leading is None or not instance.leading.has_ballot0:
             return []
-        silent = [p for p in members(instance.lead.plan.oq) if p not in instance.answers and p != state.me]
+        silent = [p for p in members(instance.leading.plan.oq) if p not in instance.answers and p != state.me]
         for peer in silent:
             state.peers.avoid(peer, state.now.mono_us, state.limits.avoid_us)
         return self.waiting_for(silent) or [instance]
@@ -367,15 +367,19 @@ class Coordinator:
     def waiting_for(self, peers: Iterable[ReplicaId]) -> list[Instance]:
         """Return the own scheduled instances at ballot 0 that have one of `peers` in their order quorum."""
         bits, own = bitmap(peers), (self.state.live[id_] for id_ in self.open)
-        return [one for one in own if one.lead and one.lead.lead0 and one.lead.plan.kind and one.lead.plan.oq & bits]
+        return [
+            one
+            for one in own
+            if one.leading and one.leading.has_ballot0 and one.leading.plan.kind and one.leading.plan.oq & bits
+        ]
 
     def widen(self) -> None:
         """Send a thrifty PreAccept that is still undecided to the peers that were skipped."""
         state = self.state
         for id_ in self.open:
             instance = state.live[id_]
-            leading = instance.lead
-            if leading is not None and leading.skipped and leading.lead0 and instance.phase is Phase.PRE:
+            leading = instance.leading
+            if leading is not None and leading.skipped and leading.has_ballot0 and instance.phase is Phase.PRE:
                 state.send(leading.skipped, self._preaccept(instance), leading.after)
                 self._thrift.overdue(state.others_than({*leading.skipped, *leading.acks}))
                 leading.skipped = ()
@@ -385,8 +389,8 @@ class Coordinator:
         state = self.state
         for id_ in self.open:
             instance = state.live[id_]
-            leading = instance.lead
-            if leading is not None and leading.lead0 and state.is_overdue(leading.sent_us, leading.resent):
+            leading = instance.leading
+            if leading is not None and leading.has_ballot0 and state.is_overdue(leading.sent_us, leading.resent):
                 leading.sent_us = state.now.mono_us
                 leading.resent += 1
                 self._send_again(instance, leading, state.others)
@@ -395,8 +399,8 @@ class Coordinator:
         """Resend at once the requests that `peer` has not answered: they may have been lost with the link."""
         for id_ in self.open:
             instance = self.state.live[id_]
-            if instance.lead is not None and instance.lead.lead0:
-                self._send_again(instance, instance.lead, (peer,))
+            if instance.leading is not None and instance.leading.has_ballot0:
+                self._send_again(instance, instance.leading, (peer,))
 
     def _send_again(self, instance: Instance, leading: Leading, peers: tuple[ReplicaId, ...]) -> None:
         if leading.plan.kind != IMMEDIATE or not self.state.may_send_again(instance):  # L5: it is recovered instead

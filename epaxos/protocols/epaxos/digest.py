@@ -43,10 +43,10 @@ def _instance(instance: Instance) -> tuple[object, ...]:
     batch = None if instance.batch is None else instance.batch.data
     registered = instance.init_dep is not None
     if instance.phase is Phase.COM:
-        acks = sorted(instance.lead.acks.items()) if instance.lead and instance.lead.is_withheld else None
+        acks = sorted(instance.leading.acks.items()) if instance.leading and instance.leading.is_withheld else None
         return tuple(instance.id), instance.nop, instance.dep, batch, registered, instance.executed, acks
     votes = sorted((value, sorted(voters)) for value, voters in instance.votes.items())
-    roles = (_leading(instance.lead), _recovery(instance.recovery), _scheduled(instance))
+    roles = (_leading(instance.leading), _recovery(instance.recovery), _scheduled(instance))
     return tuple(instance.id), *instance.durable_state(), batch, instance.learned, instance.stored_batch, votes, roles
 
 
@@ -60,7 +60,7 @@ def _scheduled(instance: Instance) -> tuple[object, ...]:
 def _leading(leading: Leading | None) -> tuple[object, ...] | None:
     if leading is None:
         return None
-    return (sorted(leading.acks.items()), leading.hurry, leading.unsent) if leading.lead0 else ()
+    return (sorted(leading.acks.items()), leading.hurry, leading.unsent) if leading.has_ballot0 else ()
 
 
 def _recovery(recovery: Recovery | None) -> tuple[object, ...] | None:

@@ -71,7 +71,7 @@ class Leading:
     """The peers to which a thrifty PreAccept has not gone."""
     resent: int = 0
     """The number of retransmissions so far."""
-    lead0: bool = True
+    has_ballot0: bool = True
     """True while the coordinator may act for ballot 0: until it joins a higher ballot or restarts."""
     timed: bool = False
     """True while T_fast runs, which starts when a slow quorum has answered."""
@@ -168,7 +168,7 @@ class Instance:
         "id",
         "init_dep",
         "kind",
-        "lead",
+        "leading",
         "learned",
         "nop",
         "oq",
@@ -213,7 +213,7 @@ class Instance:
         """Of a scheduled instance: the answers of its order quorum."""
         self.votes: dict[tuple[Ballot, bool, Vector], set[ReplicaId]] = {}
         """The replicas known to have voted for each (ballot, is NOP, dependencies)."""
-        self.lead: Leading | None = None
+        self.leading: Leading | None = None
         """Set while this incarnation coordinates the instance."""
         self.recovery: Recovery | None = None
         """Set while this replica leads a ballot above 0 of the instance."""
@@ -226,7 +226,7 @@ class Instance:
     @property
     def led(self) -> bool:
         """True if this replica leads the instance at any ballot, and so retransmits until it is answered."""
-        return self.recovery is not None or (self.lead is not None and self.lead.lead0)
+        return self.recovery is not None or (self.leading is not None and self.leading.has_ballot0)
 
     @property
     def idle(self) -> bool:
@@ -240,7 +240,7 @@ class Instance:
             setattr(clone, name, getattr(self, name))
         clone.answers = self.answers.copy()
         clone.votes = {value: voters.copy() for value, voters in self.votes.items()}
-        clone.lead = None if self.lead is None else self.lead.copy()
+        clone.leading = None if self.leading is None else self.leading.copy()
         clone.recovery = None if self.recovery is None else self.recovery.copy()
         return clone
 

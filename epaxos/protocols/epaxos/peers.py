@@ -51,7 +51,7 @@ class Peers:
         self.suspected.discard(peer)
         self.gone.pop(peer, None)
 
-    def heard_of(self, peer: ReplicaId, now_us: int) -> None:
+    def on_contact(self, peer: ReplicaId, now_us: int) -> None:
         """Stop taking `peer` for dead after a message from it, unless that may have left before the link broke.
 
         A link may be down in one direction only. A coordinator that is alive finishes its own instances.

@@ -334,7 +334,7 @@ class EPaxos(Protocol):
     def _receive(self, event: Receive) -> None:
         """Pass a message to its handler, unless it is of another epoch or is about compacted instances only."""
         if self.state.peers.gone:
-            self.state.peers.heard_of(event.peer, self.state.now.mono_us)
+            self.state.peers.on_contact(event.peer, self.state.now.mono_us)
         handler = _MESSAGES.get(type(event.message))
         if handler is None:
             return
@@ -409,7 +409,7 @@ class EPaxos(Protocol):
         voted = vote.chosen(self.state, instance)
         value = scheduled.weigh(self.state, instance) if voted is None and instance.answers else voted
         if value is not None:
-            proposer = instance.lead is not None or instance.recovery is not None
+            proposer = instance.leading is not None or instance.recovery is not None
             self.state.commit(instance, *value)
             if proposer:
                 self.coordinator.spread(instance, piggybacked=voted is None)

@@ -311,8 +311,8 @@ class State:
     def join(self, instance: Instance, ballot: Ballot) -> None:
         """Join `ballot`. One above 0 ends this replica's role at ballot 0 and its recoveries at lower ballots (I11)."""
         instance.bal = ballot
-        if ballot and instance.lead is not None:
-            instance.lead.lead0 = False
+        if ballot and instance.leading is not None:
+            instance.leading.has_ballot0 = False
         if instance.recovery is not None and instance.recovery.ballot < ballot:
             instance.recovery = None
 
@@ -336,17 +336,17 @@ class State:
         self.decided.add(instance.id.lane, instance.id.slot)
         write_seq = self.save(instance, urgent=withheld)
         if withheld:
-            assert instance.lead is not None
-            instance.lead.is_withheld = True
+            assert instance.leading is not None
+            instance.leading.is_withheld = True
             self.due.append((write_seq, instance.id, Own.DECISION, 0))
         else:
             self.effects.append(Decide(id=instance.id, payload=payload, order=dep, after=NOTHING))
 
     def reveal(self, instance: Instance) -> None:
         """Hand a withheld decision to the executor, unless that is done. It must be durable or witnessed by now."""
-        if instance.lead is not None and instance.lead.is_withheld:
+        if instance.leading is not None and instance.leading.is_withheld:
             assert instance.batch is not None
-            instance.lead.is_withheld = False
+            instance.leading.is_withheld = False
             self.effects.append(Decide(id=instance.id, payload=instance.batch, order=instance.dep, after=NOTHING))
 
     def _note_unregistered(self, instance: Instance) -> None:

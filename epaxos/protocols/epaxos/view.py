@@ -141,7 +141,7 @@ def _text(instance: Instance, words: Words) -> str:
         parts.append(f"{KINDS[instance.kind]} oq={''.join(map(words.replica, members(instance.oq)))}")
         if instance.tried:
             parts.append(f"tried={words.vector(instance.tried)}")
-    if instance.lead is not None and instance.lead.lead0 and instance.phase is not Phase.COM:
+    if instance.leading is not None and instance.leading.has_ballot0 and instance.phase is not Phase.COM:
         parts.append("lead0")
     if instance.recovery is not None:
         parts.append(_recovery(instance.recovery, words))

@@ -89,8 +89,8 @@ def on_accept_ok(state: State, peer: ReplicaId, message: AcceptOK) -> Instance |
     if message.id in state.decided:
         return None
     instance = state.touch(message.id)
-    if instance.lead is not None and not message.nop:
-        instance.lead.holders.add(peer)  # a vote for a NOP does not show that its sender has the payload
+    if instance.leading is not None and not message.nop:
+        instance.leading.holders.add(peer)  # a vote for a NOP does not show that its sender has the payload
     _count(instance, message.ballot, message.nop, message.dep, peer)
     return instance
 

@@ -52,5 +52,5 @@ def is_never_fast(state: State, id_: InstanceId, replies: Mapping[ReplicaId, Rec
     own = replies.get(id_.lane)
     if own is None:
         return False
-    heard = [replies[witness] for witness in witnesses(state.n, id_.lane, own.oq) if witness in replies]
-    return any(reply.phase != Phase.PRE or reply.dep != reply.init_dep for reply in heard)
+    answers = [replies[witness] for witness in witnesses(state.n, id_.lane, own.oq) if witness in replies]
+    return any(reply.phase != Phase.PRE or reply.dep != reply.init_dep for reply in answers)

@@ -108,7 +108,7 @@ class BallotElection(Election):
             elif self.state.role is not Role.RECOVERING:
                 if term > self.state.term or peer != self.state.leader:
                     self.follow(term, peer)
-                self.heard()
+                self.on_leader_contact()
                 handler(peer, message)
 
         return handle
@@ -123,7 +123,7 @@ class BallotElection(Election):
     def _stand(self, role: Role, term: int) -> None:
         """Leave the leader and any earlier campaign, and begin one in `term` with a new timeout."""
         self.follow(term)
-        self.state.role, self._heard_us = role, None
+        self.state.role, self._contact_us = role, None
         self._rest()
 
     def _relies_on(self, peer: ReplicaId) -> bool:

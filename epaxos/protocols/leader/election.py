@@ -31,7 +31,7 @@ class Election(abc.ABC):
         """The monotonic time at which the election timeout began to run."""
         self._timeout_us = 0
         """The length of the current timeout, which is drawn at random."""
-        self._heard_us: int | None = None
+        self._contact_us: int | None = None
         """The monotonic time at which this term's leader was last heard, or None if it is not known to be alive."""
         self._failures = 0
         """The number of failed campaigns in a row. Each doubles the timeout, up to `DOUBLINGS_MAX` times."""
@@ -69,9 +69,9 @@ class Election(abc.ABC):
     def _set_timer(self) -> None:
         self.state.effects.append(SetTimer(timer=ELECTION, at_us=self._since_us + self._timeout_us))
 
-    def heard(self) -> None:
+    def on_leader_contact(self) -> None:
         """Record that the leader is alive. The timer is not set again: `due` checks this time when it fires."""
-        self._since_us = self._heard_us = self.state.now.mono_us
+        self._since_us = self._contact_us = self.state.now.mono_us
         self._failures = 0
 
     def wake(self, timer: Timer) -> None:
@@ -100,7 +100,7 @@ class Election(abc.ABC):
         state = self.state
         state.unlinked.add(peer)
         if self._relies_on(peer):
-            self._heard_us = None
+            self._contact_us = None
             self._hurry(state.rng.randrange(0, state.round_trip_us()))
 
     def _relies_on(self, peer: ReplicaId) -> bool:
@@ -127,7 +127,7 @@ class Election(abc.ABC):
         state = self.state
         if state.role is Role.LEADER:
             return True
-        return self._heard_us is not None and state.now.mono_us < self._heard_us + state.election_us()
+        return self._contact_us is not None and state.now.mono_us < self._contact_us + state.election_us()
 
     # -- terms
 
@@ -137,12 +137,12 @@ class Election(abc.ABC):
         deposed = state.role is Role.LEADER
         if term > state.term:
             state.enter(term)
-            self._heard_us = None
+            self._contact_us = None
         if leader is not None and leader != state.leader:
             state.note("term", f"{term}, led by {leader}")
         state.role, state.leader = Role.FOLLOWER, leader
         if deposed:
-            self._heard_us = None
+            self._contact_us = None
             state.announce("deposed")
             self._rest()
 
@@ -155,4 +155,4 @@ class Election(abc.ABC):
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        return (self._since_us, self._timeout_us, self._heard_us, self._failures, sorted(self.state.unlinked))
+        return (self._since_us, self._timeout_us, self._contact_us, self._failures, sorted(self.state.unlinked))

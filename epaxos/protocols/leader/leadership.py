@@ -27,7 +27,7 @@ SPREAD: Final = "spread"
 class Progress:
     """The leader's record of one follower: how far its log matches, and which entry is sent next."""
 
-    __slots__ = ("heard_us", "match", "next", "probing", "round", "sent_commit", "window")
+    __slots__ = ("match", "next", "probing", "received_us", "round", "sent_commit", "window")
 
     def __init__(self, next_: int, now_us: int, window: Window) -> None:
         self.match = 0
@@ -37,7 +37,7 @@ class Progress:
         self.probing = False
         """True after a refusal. Only a question about `next - 1` is sent until the follower agrees."""
         self.window = window
-        self.heard_us = now_us
+        self.received_us = now_us
         """The monotonic time of the follower's last answer, or of the start of the term."""
         self.round = 0
         """The latest round that the follower has answered. It still followed this leader when that round began."""
@@ -75,7 +75,7 @@ class Progress:
 
     def state(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        fields = (self.match, self.next, self.probing, self.heard_us, self.round, self.sent_commit)
+        fields = (self.match, self.next, self.probing, self.received_us, self.round, self.sent_commit)
         return (*fields, self.window.state())
 
 
@@ -188,7 +188,7 @@ class Leadership(abc.ABC):
     def _on_reply(self, peer: ReplicaId, round_: int = 0) -> Progress:
         """Record an answer of this term, and return the follower's progress."""
         progress = self.progress[peer]
-        progress.heard_us = self.state.now.mono_us
+        progress.received_us = self.state.now.mono_us
         progress.round = max(progress.round, round_)
         return progress
 
@@ -220,8 +220,8 @@ class Leadership(abc.ABC):
 
     def is_cut_off(self) -> bool:
         """True if no quorum was heard for an election timeout (CheckQuorum), so another leader may exist."""
-        heard = (p.heard_us for p in self.progress.values())
-        latest = sorted((self.state.now.mono_us, *heard), reverse=True)[self.state.quorum - 1]
+        received = (p.received_us for p in self.progress.values())
+        latest = sorted((self.state.now.mono_us, *received), reverse=True)[self.state.quorum - 1]
         return latest + self.state.election_us() <= self.state.now.mono_us
 
     def digest(self) -> tuple[object, ...]:

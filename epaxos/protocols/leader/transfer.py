@@ -67,7 +67,9 @@ class Transfer:
         """True if an election quorum that includes `target` answers, and has the log up to `index`."""
         state = self.state
         since_us = state.now.mono_us - state.election_us() // 2
-        ready = [peer for peer, each in self.lead.progress.items() if each.heard_us > since_us and each.match >= index]
+        ready = [
+            peer for peer, each in self.lead.progress.items() if each.received_us > since_us and each.match >= index
+        ]
         return target in ready and 1 + len(ready) >= state.election_quorum
 
     def start(self, target: ReplicaId) -> None:

@@ -39,7 +39,7 @@ class Elect(Election):
         """Ask for votes. With `pre` only ask whether others would vote, and leave term and vote as they are."""
         state = self.state
         state.leader = None
-        self._heard_us = None
+        self._contact_us = None
         if pre:
             state.role = Role.PRECANDIDATE
             term = state.term + 1
@@ -124,7 +124,7 @@ class Elect(Election):
         if message.term == state.term and state.role is Role.LEADER:
             raise AssertionError(f"two leaders of term {state.term}: {state.me} and {peer}")
         self.follow(message.term, peer)
-        self.heard()
+        self.on_leader_contact()
         return True
 
     def digest(self) -> tuple[object, ...]:

@@ -84,7 +84,7 @@ class Elect(BallotElection):
     def _want(self, view: int) -> None:
         if view != self._wanted:
             self._wanted, self._wanting = view, {self.state.me}
-        self.state.leader = self._heard_us = None
+        self.state.leader = self._contact_us = None
         self._ask_all()
 
     def on_start_view_change(self, peer: ReplicaId, message: StartViewChange) -> None:
@@ -190,7 +190,7 @@ class Elect(BallotElection):
         view, has_primary = max((state.term, False), *self._responses.values())
         if has_primary and len(self._responses) + 1 >= state.quorum:
             self.follow(view, ballot_owner(view, state.n))
-            self.heard()
+            self.on_leader_contact()
 
     def digest(self) -> tuple[object, ...]:
         wishes = (self._wanted, sorted(self._wanting), sorted(self._linked))

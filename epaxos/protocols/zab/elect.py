@@ -114,7 +114,7 @@ class Elect(BallotElection):
             self.refuse(peer)
             return
         self.follow(message.epoch, state.leader if message.epoch == state.term else None)
-        self.heard()
+        self.on_leader_contact()
         self._rest()
         state.report(peer)
 

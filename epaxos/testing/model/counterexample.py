@@ -19,11 +19,11 @@ from epaxos.testing.scenarios.writing import write_scenario
 
 def scenario(n: int, way: Sequence[Move], broken: Broken, *, slow_disk: bool = False, where: str) -> str:
     """Return the file. `where` says how to find the violation again."""
-    told = list(_told(n, way, slow_disk))
-    return write_scenario(n, told, story=f"{broken}\nFound by: {where}")
+    steps = list(_events_of(n, way, slow_disk))
+    return write_scenario(n, steps, story=f"{broken}\nFound by: {where}")
 
 
-def _told(n: int, way: Sequence[Move], slow_disk: bool) -> Iterator[events.Event]:
+def _events_of(n: int, way: Sequence[Move], slow_disk: bool) -> Iterator[events.Event]:
     """Yield the moves as events."""
     if slow_disk:
         yield from map(events.HoldDisk, range(n))

@@ -27,7 +27,7 @@ NOWHERE: Final = -1
 """The local state after a step that broke an invariant."""
 
 
-class Flight(NamedTuple):
+class InFlightMessage(NamedTuple):
     """A message that was sent, or a marker that a replica left of itself (target OUTSIDE)."""
 
     source: ReplicaId
@@ -49,10 +49,10 @@ class Table:
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
         self.sites: list[Site] = []
-        self.flights: list[Flight] = []
+        self.flights: list[InFlightMessage] = []
         self.real_steps = 0
         self._numbers: dict[bytes, int] = {}
-        self._flight_numbers: dict[Flight, int] = {}
+        self._flight_numbers: dict[InFlightMessage, int] = {}
         self._steps: dict[tuple[int, Event], Step] = {}
         self._deliveries: dict[int, Step] = {}
         self._choices: dict[int, tuple[tuple[Event, ...], tuple[Recover, ...]]] = {}
@@ -129,7 +129,7 @@ class Table:
         after.drop_idle_timers()
         if self.scope.is_lean:
             said = [one for one in said if not isinstance(one[1], Nack)]
-        flights = tuple(dict.fromkeys(self._flight(Flight(before.me, target, what)) for target, what in said))
+        flights = tuple(dict.fromkeys(self._flight(InFlightMessage(before.me, target, what)) for target, what in said))
         return Step(self._number(after), flights)
 
     def _number(self, site: Site) -> int:
@@ -140,7 +140,7 @@ class Table:
             self.sites.append(site)
         return number
 
-    def _flight(self, flight: Flight) -> int:
+    def _flight(self, flight: InFlightMessage) -> int:
         number = self._flight_numbers.get(flight)
         if number is None:
             number = self._flight_numbers[flight] = len(self.flights)

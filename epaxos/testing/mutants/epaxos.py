@@ -46,8 +46,8 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
                 "        from epaxos.protocols.epaxos.state import Leading\n"
                 "        for i in unfinished:\n"
                 "            i.phase = Phase.PRE\n"
-                "            i.lead = Leading(deadline_us=0, sent_us=0)\n"
-                "            i.lead.acks[state.me] = i.ack_dep\n"
+                "            i.leading = Leading(deadline_us=0, sent_us=0)\n"
+                "            i.leading.acks[state.me] = i.ack_dep\n"
                 "            self.coordinator._deadlines[i.batch.name] = 0\n",
             ),
         ),
@@ -307,7 +307,7 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 _EPAXOS + "coordinator",
-                "if instance.phase is not Phase.PRE or not leading.lead0 or instance.bal or",
+                "if instance.phase is not Phase.PRE or not leading.has_ballot0 or instance.bal or",
                 "if instance.phase is not Phase.PRE or",
             ),
         ),

@@ -73,7 +73,7 @@ def main(argument: str) -> None:
     install(task["edits"])
     sys.path[0] = str(Path(__file__).resolve().parents[3])
     if "scenario" in task:
-        print(json.dumps({"told": _told(Path(task["scenario"]))}))
+        print(json.dumps({"told": _narrate(Path(task["scenario"]))}))
         return
     if "retell" in task:
         print(json.dumps(_as_scenario(task)))
@@ -150,7 +150,7 @@ def _retold_walk(task: dict[str, Any], number: int) -> str:
 _RETELL: Final = {"seeds": _retold_seed, "walks": _retold_walk}
 
 
-def _told(path: Path) -> str:
+def _narrate(path: Path) -> str:
     from epaxos.testing.scenarios.arguments import ScenarioError
     from epaxos.testing.scenarios.files import differences
 

@@ -184,7 +184,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             (
                 _EPAXOS + "coordinator",
                 "self.state.commit(instance, instance.batch, instance.init_dep, withheld=withheld)",
-                "self.state.commit(instance, instance.batch, instance.lead.equal, withheld=withheld)",
+                "self.state.commit(instance, instance.batch, instance.leading.equal, withheld=withheld)",
             ),
         ),
         where="walks",

@@ -20,8 +20,8 @@ from epaxos.testing.operations.world import World
 
 def fill_disk(world: World, host: Host) -> None:
     """Leave less room than the reserve."""
-    host.drive.room_bytes = 10_000_000
-    world.trouble("full disk", [host], partial(setattr, host.drive, "room_bytes", None))
+    host.drive.free_bytes = 10_000_000
+    world.trouble("full disk", [host], partial(setattr, host.drive, "free_bytes", None))
 
 
 def hang_disk(world: World, host: Host) -> None:

@@ -164,11 +164,11 @@ class World:
         """Start the replica of a host, and a client of it."""
         words = ["replica", host.name, "--config", str(host.file), "--data", str(host.data), *host.flags, *flags]
         self.tell(f"$ epaxos {' '.join(words)} &")
-        host.replica = Process(host, partial(self._tell_event, host) if self._trace else None)
+        host.replica = Process(host, partial(self._trace_event, host) if self._trace else None)
         self.nursery.start_soon(self._supervise, host.replica, words, cluster or self.cluster)
         return host.replica
 
-    def _tell_event(self, host: Host, line: str) -> None:
+    def _trace_event(self, host: Host, line: str) -> None:
         with suppress(ValueError):
             event = json.loads(line)
             self.tell(f"        {host}: {event['event']} {event.get('text', '')}")

@@ -15,7 +15,7 @@ from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.packing import check_packed
 from epaxos.protocols.registry import all_messages
 from epaxos.sessions.stamps import SessionId
-from epaxos.testing.byhand import LETTERS, Flight, InEpoch
+from epaxos.testing.byhand import LETTERS, InEpoch, InFlightMessage
 from epaxos.testing.scenarios.names import ID, NAME
 from epaxos.testing.scenarios.narrator import Narrator
 
@@ -35,7 +35,7 @@ class Words:
 
     def __init__(self, narrator: Narrator, words: Sequence[str], options: Sequence[str]) -> None:
         """`options` are the keys that may stand anywhere as `key=value`."""
-        self._told = narrator
+        self._narrator = narrator
         self._n = narrator.cluster.n
         self.options: dict[str, str] = {}
         self._rest: list[str] = []
@@ -95,14 +95,14 @@ class Words:
     def up(self) -> ReplicaId:
         """Return one replica that is running."""
         found = self.replica()
-        if not self._told.cluster.sites[found].up:
+        if not self._narrator.cluster.sites[found].up:
             raise ScenarioError(f"{LETTERS[found]} is down")
         return found
 
     def down(self) -> ReplicaId:
         """Return one replica that is not running."""
         found = self.replica()
-        if self._told.cluster.sites[found].up:
+        if self._narrator.cluster.sites[found].up:
             raise ScenarioError(f"{LETTERS[found]} is up")
         return found
 
@@ -119,14 +119,14 @@ class Words:
         word = self.take("a name")
         if NAME.fullmatch(word) is None:
             raise ScenarioError(f"{word!r} is no name; a name is a lower-case letter, then letters, digits or _")
-        if word in self._told.words.names or word in self._told.submissions:
+        if word in self._narrator.words.names or word in self._narrator.submissions:
             raise ScenarioError(f"the name {word} is taken")
         return word
 
     def id(self) -> InstanceId:
         """Return the id for a name, or for a lane and a slot."""
         word = self.take("an id")
-        known = self._told.words.names
+        known = self._narrator.words.names
         if word in known:
             return known[word]
         match = ID.fullmatch(word)
@@ -136,7 +136,7 @@ class Words:
 
     def session(self, word: str) -> tuple[SessionId, bool]:
         """Return the session of that name, and True if it is FIFO."""
-        known = self._told.sessions
+        known = self._narrator.sessions
         if word not in known:
             raise ScenarioError(f"{word!r} is no session; there are: {', '.join(known) or 'none'}")
         return known[word]
@@ -192,7 +192,7 @@ def number(key: str, text: str, low: int, high: int) -> int:
     return int(text)
 
 
-def fitting(narrator: Narrator, words: Words, *, once: bool = False) -> list[Flight]:
+def fitting(narrator: Narrator, words: Words, *, once: bool = False) -> list[InFlightMessage]:
     """Return the messages in flight that match FROM->TO [KIND [WORD…]].
 
     Each further word must stand in the message as `flights` shows it. With `once`, return the oldest of every link. A
@@ -211,7 +211,7 @@ def fitting(narrator: Narrator, words: Words, *, once: bool = False) -> list[Fli
     ]
     if not once:
         return found
-    oldest: dict[tuple[ReplicaId, ReplicaId], Flight] = {}
+    oldest: dict[tuple[ReplicaId, ReplicaId], InFlightMessage] = {}
     for flight in sorted(found, key=lambda flight: narrator.text(flight).split() != wanted):
         oldest.setdefault((flight.source, flight.target), flight)
     return list(oldest.values())
@@ -223,7 +223,7 @@ def has_words(message: str, wanted: Sequence[str]) -> bool:
     return all(wanted.count(word) <= words.count(word) for word in wanted)
 
 
-def under_way(narrator: Narrator, words: Words, *, once: bool = False) -> list[Flight]:
+def under_way(narrator: Narrator, words: Words, *, once: bool = False) -> list[InFlightMessage]:
     """As `fitting`. Raises ScenarioError if there is none."""
     found = fitting(narrator, words, once=once)
     if not found:

@@ -21,7 +21,7 @@ from epaxos.protocols.interface import PeerDown, PeerUp, Protocol, Rtt, Timer
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.sessions.stamps import Ended, Stamp, pack_end, pack_open, stamped
-from epaxos.testing.byhand import FOREVER_US, LETTERS, RETRY_US, SECRET, Flight
+from epaxos.testing.byhand import FOREVER_US, LETTERS, RETRY_US, SECRET, InFlightMessage
 from epaxos.testing.events import DiskSpace
 from epaxos.testing.scenarios import agreement, epochs, scheduling, snapshots
 from epaxos.testing.scenarios.arguments import (
@@ -140,7 +140,7 @@ def _deliver(narrator: Narrator, words: Words) -> Iterator[str]:
         yield "no such message is under way"
 
 
-def _arrives(narrator: Narrator, flight: Flight) -> Iterator[str]:
+def _arrives(narrator: Narrator, flight: InFlightMessage) -> Iterator[str]:
     """Deliver a message. Nothing happens if its target is down."""
     if flight not in narrator.cluster.flights:
         return
@@ -149,7 +149,7 @@ def _arrives(narrator: Narrator, flight: Flight) -> Iterator[str]:
     yield from narrator.event(partial(narrator.cluster.deliver, flight))
 
 
-def _there_and_back(narrator: Narrator, flight: Flight) -> Iterator[str]:
+def _there_and_back(narrator: Narrator, flight: InFlightMessage) -> Iterator[str]:
     """Deliver a message and the answers to it."""
     known = set(narrator.cluster.flights)
     yield from _arrives(narrator, flight)
@@ -173,7 +173,8 @@ def _drop(narrator: Narrator, words: Words) -> Iterator[str]:
 
 def _dup(narrator: Narrator, words: Words) -> Iterator[str]:
     twice = [
-        Flight(each.source, each.target, each.message, each.epoch) for each in under_way(narrator, words, once=True)
+        InFlightMessage(each.source, each.target, each.message, each.epoch)
+        for each in under_way(narrator, words, once=True)
     ]
     narrator.cluster.flights += twice
     return narrator.messages(twice, "twice: ")
@@ -363,7 +364,7 @@ def _log(narrator: Narrator, words: Words) -> Iterator[str]:
 
 def _history(narrator: Narrator, words: Words) -> Iterator[str]:
     for each in narrator.submissions.values():
-        answers = "; ".join(each.heard()) or "no answer"
+        answers = "; ".join(each.received()) or "no answer"
         yield f"{each.name} at {LETTERS[each.site]}: {each.text}: {answers}"
 
 

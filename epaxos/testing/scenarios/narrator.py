@@ -19,7 +19,7 @@ from epaxos.packing import unpack_commands
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.protocols.view import Row, View
 from epaxos.sessions.stamps import SessionId
-from epaxos.testing.byhand import FOREVER_US, ByHand, Flight, Site, Waiter
+from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Site, Waiter
 from epaxos.testing.scenarios.names import Namer, packed_text
 
 NOTHING: Final = "nothing"
@@ -75,7 +75,7 @@ class Submission:
         """The command as people type it."""
         return packed_text(self.packed)
 
-    def heard(self) -> list[str]:
+    def received(self) -> list[str]:
         """Return what the client was told so far."""
         replies = [reply for data in self.waiter.replies for reply in (_replies(data) if data else [DONE])]
         if self.waiter.ages:
@@ -109,9 +109,9 @@ class _Before:
     incarnations: list[int]
     notes: list[int]
     sccs: list[int]
-    heard: list[int]
+    received: list[int]
     stopped: int
-    flights: set[Flight] = field(default_factory=set)
+    flights: set[InFlightMessage] = field(default_factory=set)
 
 
 class Narrator:
@@ -170,7 +170,7 @@ class Narrator:
             incarnations=[site.incarnation for site in cluster.sites],
             notes=[len(site.notes) for site in cluster.sites],
             sccs=[len(site.sccs) for site in cluster.sites],
-            heard=[len(each.heard()) for each in self.submissions.values()],
+            received=[len(each.received()) for each in self.submissions.values()],
             stopped=len(cluster.stopped),
             flights=set(cluster.flights),
         )
@@ -214,8 +214,10 @@ class Narrator:
     def _answers(self, i: ReplicaId, before: _Before) -> Iterator[str]:
         for at, each in enumerate(self.submissions.values()):
             if each.site == i:
-                known = before.heard[at] if at < len(before.heard) else 0
-                yield from (f"{self.words.replica(i)}  answers {each.name}: {reply}" for reply in each.heard()[known:])
+                known = before.received[at] if at < len(before.received) else 0
+                yield from (
+                    f"{self.words.replica(i)}  answers {each.name}: {reply}" for reply in each.received()[known:]
+                )
 
     def _group(self, scc: SccIds) -> str:
         members = [f"{self.id(id_)}: {self.payload_text(id_)}" for id_ in scc]
@@ -244,14 +246,14 @@ class Narrator:
         """Return the name of an id that has its epoch."""
         return self.words_of(id_.epoch).id(id_) + _at(id_.epoch)
 
-    def text(self, flight: Flight) -> str:
+    def text(self, flight: InFlightMessage) -> str:
         """Return a message in flight. That of a protocol has its epoch."""
         epoch = flight.epoch if flight.epoch and flight.message.code not in ENGINE_CODES else 0
         return f"{self.words_of(epoch).message(flight.message)} {_at(epoch)}".rstrip()
 
-    def messages(self, flights: Iterable[Flight], mark: str = "") -> Iterator[str]:
+    def messages(self, flights: Iterable[InFlightMessage], mark: str = "") -> Iterator[str]:
         """Yield messages as lines behind `mark`. One message to several replicas is one line."""
-        sent: dict[int, list[Flight]] = {}
+        sent: dict[int, list[InFlightMessage]] = {}
         for flight in flights:
             sent.setdefault(id(flight.message), []).append(flight)
         for same in sent.values():

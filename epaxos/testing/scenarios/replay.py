@@ -23,7 +23,7 @@ from epaxos.messages import Message
 from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing import events
-from epaxos.testing.byhand import FOREVER_US, ByHand, Flight, Waiter
+from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Waiter
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Record, Violation, as_violation
 from epaxos.testing.events import Event
@@ -51,8 +51,8 @@ class _Watched(ByHand):
         self.record = record
         self.watch = watch
         self._machines: dict[ReplicaId, WatchedMachine] = {}
-        self.under_way: dict[tuple[ReplicaId, ReplicaId], list[Flight]] = defaultdict(list)
-        self.delivered: dict[tuple[ReplicaId, ReplicaId], list[Flight]] = defaultdict(list)
+        self.under_way: dict[tuple[ReplicaId, ReplicaId], list[InFlightMessage]] = defaultdict(list)
+        self.delivered: dict[tuple[ReplicaId, ReplicaId], list[InFlightMessage]] = defaultdict(list)
         super().__init__(**settings)
 
     def lend_machine(self, i: ReplicaId, incarnation: int, machine: BatchMachine) -> BatchMachine:

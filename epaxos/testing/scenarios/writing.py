@@ -99,8 +99,8 @@ def _cluster_line(n: int, protocol: str, settings: Mapping[str, Any]) -> str:
 class _Writer:
     """The blocks so far. Commands without output share a block with the next one that has some."""
 
-    def __init__(self, told: Narrator, head: list[str]) -> None:
-        self._told = told
+    def __init__(self, narrator: Narrator, head: list[str]) -> None:
+        self._narrator = narrator
         self._names: dict[int, str] = {}
         self._open = False
         self.blocks = [Block(head=head, commands=[(0, [])], expected=[QUIET])]
@@ -118,7 +118,7 @@ class _Writer:
         block.head.append(text)
         block.commands.append((0, []))
         block.expected = [QUIET]
-        lines = act(self._told, shlex.split(text))
+        lines = act(self._narrator, shlex.split(text))
         if lines:
             self.tell(lines)
 
@@ -145,9 +145,9 @@ class _Writer:
             case Turn():
                 yield self._turn(event)
             case Wake(site, timer):
-                yield f"wake {LETTERS[site]} {self._told.words.timer(timer)}"
+                yield f"wake {LETTERS[site]} {self._narrator.words.timer(timer)}"
             case Act(verb, site, id_):
-                yield f"{verb} {LETTERS[site]} {self._told.words.id(id_)}"
+                yield f"{verb} {LETTERS[site]} {self._narrator.words.id(id_)}"
             case SetWall(site, wall_us):
                 yield f"wall {LETTERS[site]} {wall_us}"
             case Line(text):
@@ -171,15 +171,15 @@ class _Writer:
 
     def _turn(self, event: Turn) -> str:
         site, after_us, timers = event
-        set_there = [timer for _, timer in self._told.cluster.sites[site].engine.timers() if timer in timers]
-        words = ", ".join(map(self._told.words.timer, set_there))
+        set_there = [timer for _, timer in self._narrator.cluster.sites[site].engine.timers() if timer in timers]
+        words = ", ".join(map(self._narrator.words.timer, set_there))
         return " ".join(["turn", LETTERS[site], *([_time(after_us)] if after_us else []), *([words] if words else [])])
 
     def _message(self, source: ReplicaId, target: ReplicaId, message: Message) -> str:
         """Return as few words as select this message among those in flight on its link, or else all of them."""
-        whole = self._told.words.message(message)
-        flights = self._told.cluster.pick(source=source, target=target)
-        there = [self._told.words.message(flight.message) for flight in flights]
+        whole = self._narrator.words.message(message)
+        flights = self._narrator.cluster.pick(source=source, target=target)
+        there = [self._narrator.words.message(flight.message) for flight in flights]
         words = whole.split()
         for few in (words[:1], words[:2]):
             if next((text for text in there if has_words(text, few)), None) == whole:

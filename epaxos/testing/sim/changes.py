@@ -52,69 +52,69 @@ class _Proposal:
 class Operator:
     """The changes of one run."""
 
-    def __init__(self, stage: SimCluster, clients: Clients) -> None:
-        self._stage = stage
+    def __init__(self, cluster: SimCluster, clients: Clients) -> None:
+        self._cluster = cluster
         self._clients = clients
-        self._rng = rng = stage.forks["changes"]
+        self._rng = rng = cluster.forks["changes"]
         self._proposals: list[_Proposal] = []
-        swarm = stage.swarm
+        swarm = cluster.swarm
         self._wanted = between(rng, CHANGES_MIN, CHANGES_MAX)
         self._pause_us = swarm.fault_us // self._wanted
         begin_us = max(swarm.upgraded_us, default=0) + 1
-        for node in stage.nodes[stage.founding.n :]:
-            stage.at(max(begin_us, between(rng, -swarm.fault_us // 2, swarm.fault_us)), stage.restart, node)
-        stage.at(begin_us + between(rng, 0, self._pause_us), self._act)
+        for node in cluster.nodes[cluster.founding.n :]:
+            cluster.at(max(begin_us, between(rng, -swarm.fault_us // 2, swarm.fault_us)), cluster.restart, node)
+        cluster.at(begin_us + between(rng, 0, self._pause_us), self._act)
 
     def _act(self) -> None:
-        stage = self._stage
-        if stage.now_us < stage.swarm.fault_us and stage.latest.epoch < self._wanted:
+        cluster = self._cluster
+        if cluster.now_us < cluster.swarm.fault_us and cluster.latest.epoch < self._wanted:
             for _ in range(pick(self._rng, (1, 1, 2))):
                 self._propose()
-            stage.after(between(self._rng, 1, self._pause_us), self._act)
+            cluster.after(between(self._rng, 1, self._pause_us), self._act)
 
     def _propose(self) -> None:
-        rng, stage = self._rng, self._stage
-        voters = [node for node in stage.nodes if node.serves]
-        current = [node for node in voters if node.engine.epoch == stage.latest.epoch]
+        rng, cluster = self._rng, self._cluster
+        voters = [node for node in cluster.nodes if node.serves]
+        current = [node for node in voters if node.engine.epoch == cluster.latest.epoch]
         if not voters:
             return
         node = pick(rng, current if current and chance(rng, 0.9) else voters)
         proposal = _Proposal(node, self._draw(node.engine.epoch_log.current.configuration))
         self._proposals.append(proposal)
         following = proposal.configuration
-        stage.trace.line(
-            f"{stage.now_us} {node.incarnation} proposes {following.epoch} {following.protocol} {following.names}"
+        cluster.trace.line(
+            f"{cluster.now_us} {node.incarnation} proposes {following.epoch} {following.protocol} {following.names}"
         )
-        deadline_us = node.mono_us(stage.now_us + log_between(rng, *self._clients.deadlines_us))
-        if chance(stage.forks["preflight"], CHECKED):
+        deadline_us = node.mono_us(cluster.now_us + log_between(rng, *self._clients.deadlines_us))
+        if chance(cluster.forks["preflight"], CHECKED):
             self._ask(node, following)
-            node.put(Change(proposal, following, deadline_us, node.mono_us(stage.now_us)))
+            node.put(Change(proposal, following, deadline_us, node.mono_us(cluster.now_us)))
         else:
             node.put(Change(proposal, following, deadline_us, is_forced=True))
         self._clients.visit(pick(rng, voters))
-        if stage.now_us > stage.swarm.fault_us and not stage.swarm.padding and chance(rng, 0.5):
-            stage.after(log_between(rng, 100, 3 * stage.swarm.calm_us), self._disturb, proposal)
+        if cluster.now_us > cluster.swarm.fault_us and not cluster.swarm.padding and chance(rng, 0.5):
+            cluster.after(log_between(rng, 100, 3 * cluster.swarm.calm_us), self._disturb, proposal)
 
     def _ask(self, node: Node, following: Configuration) -> None:
         """Let the peers that a replica can hear report to it, before a change that is checked."""
-        stage = self._stage
-        for hook in stage.watch.requested:
+        cluster = self._cluster
+        for hook in cluster.watch.requested:
             hook(node.incarnation, following, set(map(site_of, following.voters)))
-        for peer in stage.in_reach(node):
-            stage.report(node, stage.nodes[peer])
+        for peer in cluster.in_reach(node):
+            cluster.report(node, cluster.nodes[peer])
 
     def _disturb(self, proposal: _Proposal) -> None:
         """Crash a replica during a change that comes after the other faults."""
-        node = pick(self._rng, self._stage.nodes)
+        node = pick(self._rng, self._cluster.nodes)
         if proposal.is_open and node.up:
-            self._stage.kill(node, log_between(self._rng, 1_000, 300_000), forgets=chance(self._rng, 0.5))
+            self._cluster.kill(node, log_between(self._rng, 1_000, 300_000), forgets=chance(self._rng, 0.5))
 
     def _draw(self, present: Configuration) -> Configuration:
-        rng, kinds = self._rng, self._stage.swarm.kinds
+        rng, kinds = self._rng, self._cluster.swarm.kinds
         sites, protocol = list(map(site_of, present.voters)), present.protocol
         if faults.MEMBERS in kinds:
             size = pick(rng, (1, 2, 3, 3, 3, present.n, present.n, min(present.n + 1, VOTERS_MAX), 5))
-            sites = sorted(range(self._stage.n), key=lambda _: rng.random())[:size]
+            sites = sorted(range(self._cluster.n), key=lambda _: rng.random())[:size]
         if faults.PROTOCOL in kinds and chance(rng, 0.7):
             protocol = pick(rng, list(PROTOCOLS))
         options = faults.options(rng, PROTOCOLS[protocol], len(sites), (*kinds, *pick(rng, ((), (faults.QUORUMS,)))))
@@ -125,14 +125,14 @@ class Operator:
         """Make the missing changes, one at a time. Return True once all have their outcomes."""
         if any(proposal.is_open for proposal in self._proposals):
             return False
-        if self._stage.latest.epoch >= CHANGES_MIN:
+        if self._cluster.latest.epoch >= CHANGES_MIN:
             return True
         self._propose()
         return False
 
     def judge(self) -> None:
         """Raise Violation if an acknowledged change did not happen, or a rejected one did."""
-        made = {epoch.configuration.cluster_id for epoch in self._stage.epochs.values()}
+        made = {epoch.configuration.cluster_id for epoch in self._cluster.epochs.values()}
         for proposal in self._proposals:
             if proposal.outcome is (Outcome.REJECTED if proposal.configuration.cluster_id in made else Outcome.DONE):
                 raise Violation("answers", f"{proposal.configuration} is wrongly reported as {proposal.outcome.value}")
@@ -142,8 +142,8 @@ class Operator:
 
         A Stop that may still commit needs a majority of its voters too.
         """
-        stage, latest = self._stage, self._stage.latest
-        order = sorted(stage.nodes, key=lambda node: (node.engine.epoch, self._rng.random()))
+        cluster, latest = self._cluster, self._cluster.latest
+        order = sorted(cluster.nodes, key=lambda node: (node.engine.epoch, self._rng.random()))
         awake = [pick(self._rng, [node for node in order if node.engine.epoch == latest.epoch])]
         pending = [each.configuration for each in self._proposals if each.outcome is not Outcome.REJECTED]
         for each in (latest, *(each for each in pending if each.epoch > latest.epoch)):
@@ -151,26 +151,26 @@ class Operator:
             voters = [node for node in dict.fromkeys(awake + order) if node.me in sites]
             _, election = PROTOCOLS[each.protocol].quorums(each.n, each.options)
             awake += voters[:election]
-        return BareMajority(stage, self._clients, set(awake))
+        return BareMajority(cluster, self._clients, set(awake))
 
 
 class BareMajority:
     """The last fault of a run with changes. All other replicas are frozen until each of these voters has served."""
 
-    def __init__(self, stage: SimCluster, clients: Clients, awake: set[Node]) -> None:
-        self._stage = stage
+    def __init__(self, cluster: SimCluster, clients: Clients, awake: set[Node]) -> None:
+        self._cluster = cluster
         self._clients = clients
-        self._frozen = [node for node in stage.nodes if node not in awake]
-        self._awake = [node for node in stage.nodes if node in awake]
+        self._frozen = [node for node in cluster.nodes if node not in awake]
+        self._awake = [node for node in cluster.nodes if node in awake]
         self._calls: dict[Node, list[Call]] = {}
-        stage.trace.line(f"{stage.now_us} only {[node.me for node in self._awake]} run")
+        cluster.trace.line(f"{cluster.now_us} only {[node.me for node in self._awake]} run")
         for node in self._frozen:
             node.pause(NEVER)
 
     def unserved(self) -> list[object]:
         """Submit a command at each voter that has entered. Return what is still awaited."""
-        stage, found = self._stage, list[object]()
-        epoch, calls = stage.epochs[stage.latest.epoch], stage.record.calls
+        cluster, found = self._cluster, list[object]()
+        epoch, calls = cluster.epochs[cluster.latest.epoch], cluster.record.calls
         for node in self._awake:
             if node.me in epoch.lanes and node not in self._calls:
                 if node.up and node.epoch is epoch:
@@ -178,7 +178,7 @@ class BareMajority:
                     self._clients.visit(node)
                     self._calls[node] = calls[before:]
                 else:
-                    found.append(f"{node.incarnation}, which has not entered epoch {stage.latest.epoch},")
+                    found.append(f"{node.incarnation}, which has not entered epoch {cluster.latest.epoch},")
             if node.me in epoch.lanes:
                 found += [call for call in self._calls.get(node, ()) if call.outcome is Outcome.OPEN]
         return found

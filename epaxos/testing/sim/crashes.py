@@ -70,57 +70,57 @@ class Doom:
 class Aimed:
     """The faults `HOT_KEY` and `UNCONFIRMED` of one run."""
 
-    def __init__(self, stage: SimCluster, struck: Callable[[str], None], crash: Crash) -> None:
-        self._stage = stage
+    def __init__(self, cluster: SimCluster, struck: Callable[[str], None], crash: Crash) -> None:
+        self._cluster = cluster
         self._struck = struck
         self._crash = crash
-        self._rng = rng = stage.forks["aimed"]
-        kinds = stage.swarm.kinds
+        self._rng = rng = cluster.forks["aimed"]
+        kinds = cluster.swarm.kinds
         self._hot_odds = pick(rng, (0.15, 0.3, 0.6)) if faults.HOT_KEY in kinds else 0.0
         self._snapshot_odds = pick(rng, (0.2, 0.5)) if faults.UNCONFIRMED in kinds else 0.0
 
     def sent(self, node: Node, message: Message) -> None:
         """Perhaps strike while a scheduled batch is in flight, so that it is half answered and must be recovered."""
         if self._hot_odds and isinstance(message, PreAccept) and message.kind and chance(self._rng, self._hot_odds):
-            farthest_us = max(self._stage.swarm.delay_us[node.me])
-            self._stage.after(between(self._rng, 0, 2 * farthest_us), self._upset, node, farthest_us)
+            farthest_us = max(self._cluster.swarm.delay_us[node.me])
+            self._cluster.after(between(self._rng, 0, 2 * farthest_us), self._upset, node, farthest_us)
 
     def noted(self, node: Node, event: str) -> None:
         """Perhaps crash a replica whose snapshot has just become durable."""
         if self._snapshot_odds and event == "snapshot_kept" and chance(self._rng, self._snapshot_odds):
-            self._stage.after(0, self._crash_unconfirmed, node)
+            self._cluster.after(0, self._crash_unconfirmed, node)
 
     def _upset(self, coordinator: Node, delay_us: int) -> None:
-        stage, rng = self._stage, self._rng
-        other = pick(rng, [node for node in stage.nodes if node is not coordinator])
-        if stage.now_us >= stage.swarm.fault_us or not (coordinator.up and other.up):
+        cluster, rng = self._cluster, self._rng
+        other = pick(rng, [node for node in cluster.nodes if node is not coordinator])
+        if cluster.now_us >= cluster.swarm.fault_us or not (coordinator.up and other.up):
             return
         lasts_us = log_between(rng, delay_us, 15 * delay_us)
         what = pick(rng, ("crash", "crash", "flap", "pause", "jump", "loss"))
         self._struck(faults.HOT_KEY)
-        stage.trace.line(f"{stage.now_us} {what} at {coordinator.me} and {other.me} for {lasts_us}")
+        cluster.trace.line(f"{cluster.now_us} {what} at {coordinator.me} and {other.me} for {lasts_us}")
         if what == "flap":
-            stage.flap(coordinator, other, lasts_us)
+            cluster.flap(coordinator, other, lasts_us)
         elif what == "pause":
-            other.pause(stage.now_us + lasts_us)
+            other.pause(cluster.now_us + lasts_us)
         elif what == "jump":
             other.jump(between(rng, -_SKEW_US, _SKEW_US))
         else:
-            stage.lose_sent(other)
+            cluster.lose_sent(other)
             if what == "crash":
-                stage.lose_sent(coordinator)
+                cluster.lose_sent(coordinator)
                 self._crash(coordinator, lasts_us)
 
     def _crash_unconfirmed(self, node: Node) -> None:
-        stage, rng = self._stage, self._rng
-        if stage.now_us >= stage.swarm.fault_us or not node.up:
+        cluster, rng = self._cluster, self._rng
+        if cluster.now_us >= cluster.swarm.fault_us or not node.up:
             return
         self._struck(faults.UNCONFIRMED)
         if chance(rng, 0.5):  # its peers never hear of the snapshot from this incarnation
-            stage.lose_sent(node)
+            cluster.lose_sent(node)
         if chance(rng, 0.7):
             self._crash(node, log_between(rng, 1_000, 200_000))
             return
-        for each in stage.nodes:
+        for each in cluster.nodes:
             if each.up:
-                stage.kill(each, log_between(rng, 1_000, 200_000))
+                cluster.kill(each, log_between(rng, 1_000, 200_000))

@@ -147,7 +147,7 @@ class Node:
         """The additional time of each sync."""
         self._full = ""
         """How full the disk is, as in `FULL`, or an empty text."""
-        self._room_after_us = 0
+        self._full_for_us = 0
         self._pace = _MILLION + world.swarm.clock_ppm[me]
         """How far its clocks advance in a million microseconds."""
         self._mono_offset_us = 0
@@ -407,18 +407,18 @@ class Node:
         if not self.up:
             return
         if full == "for good":
-            self._room_after_us = lasts_us
+            self._full_for_us = lasts_us
             self.disk.fail("no space left")
             return
         self._full = full
-        self._has_room(0)
-        self._world.after(lasts_us, self.make_room, self.incarnation)
+        self._set_free_space(0)
+        self._world.after(lasts_us, self.free_disk, self.incarnation)
 
-    def make_room(self, incarnation: Incarnation) -> None:
+    def free_disk(self, incarnation: Incarnation) -> None:
         """Give the disk room again, if that incarnation lasts."""
         if self.up and incarnation == self.incarnation and self._full:
             self._full = ""
-            self._has_room(1 << 16)
+            self._set_free_space(1 << 16)
             self._sync()
 
     def hang_disk(self, is_hung: bool) -> None:
@@ -426,8 +426,8 @@ class Node:
         self._is_hung = is_hung
         self._sync()
 
-    def _has_room(self, megabytes: int) -> None:
-        self.disk.fit_log(has_room=megabytes > 0)
+    def _set_free_space(self, megabytes: int) -> None:
+        self.disk.fit_log(has_free_space=megabytes > 0)
         free_space = DiskSpace(self.me, megabytes).measured()
         for hook in self._world.watch.measured:
             hook(self.incarnation, free_space)
@@ -437,7 +437,7 @@ class Node:
         try:
             self.disk.write(batch)
         except StorageError:
-            self._world.kill(self, self._room_after_us)
+            self._world.kill(self, self._full_for_us)
             return
         self._report_backlog()
         self._sync()

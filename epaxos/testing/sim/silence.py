@@ -20,11 +20,11 @@ SILENCES: Final = (faults.FREEZE, faults.HUNG_DISK, faults.LARGE_STATE)
 class Silence:
     """One such fault. The links of the replica stay up, so its peers get no hint."""
 
-    def __init__(self, stage: SimCluster, node: Node, kind: str) -> None:
-        self._stage = stage
+    def __init__(self, cluster: SimCluster, node: Node, kind: str) -> None:
+        self._cluster = cluster
         self._node = node
         self._kind = kind
-        self._others = [other for other in stage.nodes if other is not node]
+        self._others = [other for other in cluster.nodes if other is not node]
         self._calls: list[Call] = []
 
     def begin(self) -> None:
@@ -32,8 +32,8 @@ class Silence:
         node = self._node
         if self._kind == faults.LARGE_STATE:
             for other in self._others:
-                self._stage.network.cut(node.me, other.me)
-                self._stage.network.cut(other.me, node.me)
+                self._cluster.network.cut(node.me, other.me)
+                self._cluster.network.cut(other.me, node.me)
         elif node.up and self._kind == faults.FREEZE:
             node.pause(NEVER)
         elif node.up:
@@ -44,9 +44,9 @@ class Silence:
         node = self._node
         if self._kind == faults.LARGE_STATE:
             for other in self._others:
-                self._stage.network.mend(node.me, other.me)
-                self._stage.network.mend(other.me, node.me)
-                self._stage.connect(node, other)
+                self._cluster.network.mend(node.me, other.me)
+                self._cluster.network.mend(other.me, node.me)
+                self._cluster.connect(node, other)
         elif self._kind == faults.FREEZE:
             node.resume()
         elif node.up:
@@ -55,7 +55,7 @@ class Silence:
     def outlast(self, clients: Clients) -> None:
         """Continue after all other faults were healed, and submit a command at every other replica."""
         self.begin()
-        calls = self._stage.record.calls
+        calls = self._cluster.record.calls
         before = len(calls)
         for other in self._others:
             clients.visit(other)

@@ -77,7 +77,7 @@ class Tape:
             self._walls_us[me] = ahead_us
             self.events.append(events.SetWall(me, self._clocks[me] + ahead_us))
         for _ in range(inputs):
-            self.events.extend(self._told(me, self._waiting[me].popleft()))
+            self.events.extend(self._events_of(me, self._waiting[me].popleft()))
         due = tuple(timer for at_us, timer in timers if at_us <= mono_us)
         self.events.append(events.Turn(me, mono_us - self._clocks[me], due))
         self._clocks[me] = mono_us
@@ -96,7 +96,7 @@ class Tape:
         durable = max((item.mark for item in waiting if isinstance(item, Durable)), default=self._durable[me])
         self.events.append(events.Crash(me, keep + durable - self._durable[me]))
 
-    def _told(self, me: ReplicaId, item: Input) -> Iterator[Event]:
+    def _events_of(self, me: ReplicaId, item: Input) -> Iterator[Event]:
         """Yield the events that replay an input. The type checker refuses a type of input that is missing here."""
         match item:
             case Receive(peer=peer, message=message):

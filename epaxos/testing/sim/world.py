@@ -483,7 +483,7 @@ class World(SimCluster):
         self.clients.deadlines_us = (2 * SETTLE_US, 2 * SETTLE_US)
         for node in self.nodes:
             node.lag_us = 0
-            node.make_room(node.incarnation)
+            node.free_disk(node.incarnation)
             if node.up and node.disk.failure is not None:
                 self.kill(node, 0)
             self.restart(node)

@@ -52,7 +52,7 @@ class VirtualDisk:
         """True while no sync returns."""
         self.broken = False
         """True if syncs fail."""
-        self.room_bytes: int | None = None
+        self.free_bytes: int | None = None
         """The bytes that may still be written, or None for any number. Syncs wait until the owner finds enough."""
         self._owner: Owner | None = None
         self.agreed = SCHEMA_VERSION
@@ -180,14 +180,14 @@ class VirtualDisk:
 
     def fits(self, size_bytes: int) -> bool:
         """True if there is room for so much."""
-        return self.room_bytes is None or size_bytes <= self.room_bytes
+        return self.free_bytes is None or size_bytes <= self.free_bytes
 
     def take(self, size_bytes: int) -> None:
         """Use up room. Raises StorageError if there is not enough."""
         if not self.fits(size_bytes):
             raise StorageError("No space left on device")
-        if self.room_bytes is not None:
-            self.room_bytes -= size_bytes
+        if self.free_bytes is not None:
+            self.free_bytes -= size_bytes
 
 
 class VirtualStore(LiveStore):
@@ -198,7 +198,7 @@ class VirtualStore(LiveStore):
         self._disk = disk
         self._max_bytes = max_bytes
         self._closed = False
-        self._told = False
+        self._failure_reported = False
         self._written = Signal()
         self._waiting: deque[tuple[int, int, int]] = deque()
         """(mark, records, bytes) of the write batches that are not durable."""
@@ -260,14 +260,14 @@ class VirtualStore(LiveStore):
 
     @property
     def max_bytes(self) -> int:
-        """As `LiveStore.max_bytes`; here it is `VirtualDisk.room_bytes` that ends."""
+        """As `LiveStore.max_bytes`; here it is `VirtualDisk.free_bytes` that ends."""
         return self._max_bytes
 
     @property
     def free_space(self) -> FreeSpace:
         """As `LiveStore.free_space`."""
-        room_bytes = self._volume.room_bytes
-        return FreeSpace(self._max_bytes if room_bytes is None else room_bytes, self._max_bytes, self._max_bytes)
+        free_bytes = self._volume.free_bytes
+        return FreeSpace(self._max_bytes if free_bytes is None else free_bytes, self._max_bytes, self._max_bytes)
 
     def measure_free_space(self) -> None:
         """As `LiveStore.measure_free_space`."""
@@ -285,7 +285,7 @@ class VirtualStore(LiveStore):
 
     async def moved(self) -> int:
         """As `LiveStore.moved`. It syncs once if there is something to sync."""
-        if self._disk.failure is not None and self._told:
+        if self._disk.failure is not None and self._failure_reported:
             await trio.sleep_forever()
         while not self._waiting and self._disk.failure is None:
             await self._written.wait()
@@ -298,7 +298,7 @@ class VirtualStore(LiveStore):
             self._sync(upto)
         took_us = now_us() - began_us
         self._counters = self._counters._replace(max_sync_us=max(self._counters.max_sync_us, took_us))
-        self._told = self._disk.failure is not None
+        self._failure_reported = self._disk.failure is not None
         return self.durable
 
     # -- inside

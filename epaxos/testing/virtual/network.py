@@ -66,7 +66,7 @@ class _Pipe:
         self.broken = False
         self.ended = False
         """True once the sender has closed. Data in flight still arrives."""
-        self._pieces: deque[tuple[int, bytes]] = deque()
+        self._chunks: deque[tuple[int, bytes]] = deque()
         """(time of arrival, bytes), in order."""
         self._held_bytes = 0
         self._free_us = 0
@@ -76,7 +76,7 @@ class _Pipe:
     def reset(self) -> None:
         """Tell both ends that the connection is broken."""
         self.broken = True
-        self._pieces.clear()
+        self._chunks.clear()
         self.wire.pipes.pop(self, None)
         self.changed.unpark_all()
 
@@ -97,18 +97,18 @@ class _Pipe:
                 raise trio.ClosedResourceError("this end was closed")
             if self.broken:
                 raise trio.BrokenResourceError("the connection is broken")
-            piece = bytes(data[at : at + self.wire.window_bytes - self._held_bytes])
-            at += len(piece)
-            self._put(piece)
+            chunk = bytes(data[at : at + self.wire.window_bytes - self._held_bytes])
+            at += len(chunk)
+            self._put(chunk)
 
-    def _put(self, piece: bytes) -> None:
+    def _put(self, chunk: bytes) -> None:
         now = now_us()
         if self.wire.bytes_per_s is not None:
-            self._free_us = max(self._free_us, now) + math.ceil(len(piece) * 1_000_000 / self.wire.bytes_per_s)
+            self._free_us = max(self._free_us, now) + math.ceil(len(chunk) * 1_000_000 / self.wire.bytes_per_s)
             now = self._free_us
-        earliest_us = self._pieces[-1][0] if self._pieces else 0
-        self._pieces.append((max(now + self.wire.delay_us, earliest_us), piece))
-        self._held_bytes += len(piece)
+        earliest_us = self._chunks[-1][0] if self._chunks else 0
+        self._chunks.append((max(now + self.wire.delay_us, earliest_us), chunk))
+        self._held_bytes += len(chunk)
         self.changed.unpark_all()
 
     async def receive(self, max_bytes: int) -> bytes:
@@ -116,23 +116,23 @@ class _Pipe:
         while True:
             if self.broken:
                 raise trio.BrokenResourceError("the connection is broken")
-            due_us = self._pieces[0][0] if self._pieces and not self.wire.stalled else None
+            due_us = self._chunks[0][0] if self._chunks and not self.wire.stalled else None
             if due_us is not None and due_us <= now_us():
                 return self._take(max_bytes)
-            if self.ended and not self._pieces:
+            if self.ended and not self._chunks:
                 self.wire.pipes.pop(self, None)
                 return b""
             with trio.move_on_at(math.inf if due_us is None else due_us / 1e6):
                 await self.changed.park()
 
     def _take(self, max_bytes: int) -> bytes:
-        due_us, piece = self._pieces.popleft()
-        if len(piece) > max_bytes:
-            self._pieces.appendleft((due_us, piece[max_bytes:]))
-            piece = piece[:max_bytes]
-        self._held_bytes -= len(piece)
+        due_us, chunk = self._chunks.popleft()
+        if len(chunk) > max_bytes:
+            self._chunks.appendleft((due_us, chunk[max_bytes:]))
+            chunk = chunk[:max_bytes]
+        self._held_bytes -= len(chunk)
         self.changed.unpark_all()
-        return piece
+        return chunk
 
 
 class VirtualStream(trio.abc.Stream):

@@ -17,7 +17,7 @@ from epaxos.messages import Fetch, Kept, KeptAs, Part, Retain
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Receive
 from epaxos.storage.interface import FreeSpace
-from epaxos.testing.byhand import SECRET, ByHand, Flight, Waiter, get, set_
+from epaxos.testing.byhand import SECRET, ByHand, InFlightMessage, Waiter, get, set_
 from tests.support.fetching import SOUND, balance, begun, checkpoint, half_fetched, left_behind, run, status
 from tests.support.rig import Kept as Committed
 
@@ -92,7 +92,7 @@ def test_a_flipped_bit_in_head_state_or_protocol_memory_is_never_installed(proto
     cluster = left_behind(protocol)
     first, flipped = cluster.restart(2), []
 
-    def flip(flight: Flight) -> bool:
+    def flip(flight: InFlightMessage) -> bool:
         if isinstance(flight.message, Part) and flight.message.part == part and not flipped:
             data = bytearray(flight.message.data)
             data[at] ^= 1
@@ -127,7 +127,7 @@ def test_a_fetch_resumes_after_a_stall_in_which_checkpoints_pass(protocol: str) 
         run(cluster, 5, lambda flight: 2 not in (flight.source, flight.target))
     assert "fetch_stalled" in cluster.events(2)
 
-    def count(flight: Flight) -> bool:
+    def count(flight: InFlightMessage) -> bool:
         if isinstance(flight.message, Part) and flight.message.part:
             parts.append(flight.message.part)
         return True
@@ -169,7 +169,7 @@ def test_a_long_log_is_replaced_by_a_new_snapshot_if_there_is_a_quorum(protocol:
     cluster.restart(2)
     offered = set()
 
-    def watch(flight: Flight) -> bool:
+    def watch(flight: InFlightMessage) -> bool:
         if isinstance(flight.message, Part):
             offered.add(flight.message.number)
         return True

@@ -20,7 +20,7 @@ from epaxos.protocols.leader.election import ELECTION
 from epaxos.protocols.paxos.messages import Accept
 from epaxos.protocols.registry import build
 from epaxos.quorums import MAX_REPLICAS, commit_options, flexible
-from epaxos.testing.byhand import FOREVER_US, ByHand, Flight, Waiter, append, get, set_
+from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Waiter, append, get, set_
 
 A, B, C, D, E = range(5)
 EACH = pytest.mark.parametrize("protocol", ["paxos", "vr", "zab"])
@@ -129,7 +129,7 @@ def test_salvage_merges_votes_and_reports_gaps() -> None:
     assert found == [(False, Evidence.ACCEPTED), (True, Evidence.MISSING), (False, Evidence.ACCEPTED)]
 
 
-def disturb(cluster: ByHand, rng: Random, old: list[Flight]) -> None:
+def disturb(cluster: ByHand, rng: Random, old: list[InFlightMessage]) -> None:
     """Take one random step. Every message that was ever sent may arrive again."""
     i, peer = rng.sample(range(cluster.n), 2)
     draw = rng.random()
@@ -165,7 +165,7 @@ def test_messages_of_earlier_terms_and_incarnations_change_no_decision(
     small = {"page_bytes": 2 * flow.ENTRY_BYTES, "log_bytes": 0, "away_bytes": 0}
     for seed in range(int(os.environ.get("EPAXOS_LATE_SEEDS", "4"))):
         cluster = led(protocol, n, quorum, checkpoint_bytes=300 if seed % 2 else 1 << 30, **small)
-        rng, old = Random(seed), list[Flight]()
+        rng, old = Random(seed), list[InFlightMessage]()
         for _ in range(800):
             disturb(cluster, rng, old)
         cluster.hold_disk.clear()

@@ -349,8 +349,8 @@ class Recoverer:
             return
         self.outbid[instance.id] = max(message.ballot, self.outbid.get(instance.id, 0))
         instance.recovery = None
-        if instance.lead is not None:
-            instance.lead.lead0 = False
+        if instance.leading is not None:
+            instance.leading.has_ballot0 = False
 
     def retransmit(self) -> None:
         """Send unanswered messages again, after a round trip and then ever more rarely.

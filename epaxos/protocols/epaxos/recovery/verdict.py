@@ -41,10 +41,10 @@ def _vote_of(reply: RecoverOK) -> Verdict:
 def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch, Vector, int] | None:
     """Apply R3, K2 and K5: return the value that may have been decided fast, and how many answers agree with it."""
     core = members(max(reply.oq for reply in replies.values()))
-    heard = [replies[member] for member in core if member in replies]
+    answers = [replies[member] for member in core if member in replies]
     if any(reply.kind != IMMEDIATE for reply in replies.values()):
-        return _unanimous(heard)
-    against = sum(r.phase != Phase.PRE or r.dep != r.init_dep for r in heard)
+        return _unanimous(answers)
+    against = sum(r.phase != Phase.PRE or r.dep != r.init_dep for r in answers)
     if core and len(core) - against < state.quorums.f:  # K5
         return None
     agree = [r for r in replies.values() if r.phase == Phase.PRE and r.dep == r.init_dep]
@@ -55,13 +55,13 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
     return payload, agree[0].init_dep, len(agree)
 
 
-def _unanimous(heard: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
+def _unanimous(answers: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
     """Apply K2 to the members in Q. Q has at least one, since both are majorities."""
-    first = heard[0]
-    if any(reply.phase != Phase.PRE or reply.dep != first.dep for reply in heard):
+    first = answers[0]
+    if any(reply.phase != Phase.PRE or reply.dep != first.dep for reply in answers):
         return None
     assert first.payload is not None, f"{first.id}: answered without its payload"
-    return first.payload, first.dep, len(heard)
+    return first.payload, first.dep, len(answers)
 
 
 def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:

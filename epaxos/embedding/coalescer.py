@@ -1,7 +1,7 @@
 """Concurrent calls share a command, and so its session number, header, reply and trip to the replica.
 
-`Grouping` collects the calls of one pass of an event loop. `AsyncioGrouping` runs in the program's loop, and
-`TrioGrouping` in that of the replica, for tasks of trio and for threads.
+`CallCoalescer` collects the calls of one pass of an event loop. `AsyncioCoalescer` runs in the program's loop, and
+`TrioCoalescer` in that of the replica, for tasks of trio and for threads.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from epaxos.runtime.bridge import Bridge
 from epaxos.runtime.nursery import bare_nursery
 
 ALONE_MAX: Final = 4
-"""Under trio, this many concurrent calls get commands of their own. Grouping so few costs more than it saves."""
+"""Under trio, this many concurrent calls get commands of their own. Coalescing so few costs more than it saves."""
 CALLS_MAX: Final = 256
 """The most calls in a command."""
 BYTES_MAX: Final = 1 << 16
@@ -31,7 +31,7 @@ _KEY_BYTES: Final = 16
 
 
 class _TrioFuture:
-    """The part of `asyncio.Future` that `Grouping` uses, for a task of trio."""
+    """The part of `asyncio.Future` that `CallCoalescer` uses, for a task of trio."""
 
     def __init__(self) -> None:
         self._ended = trio.Event()
@@ -62,7 +62,9 @@ class _TrioFuture:
 _Future = _TrioFuture | asyncio.Future[Any]
 
 
-class _Group:
+class _CallBatch:
+    """The calls that share one command."""
+
     def __init__(self, writes: bool) -> None:
         self.writes = writes
         self.calls: list[bytes] = []
@@ -72,7 +74,7 @@ class _Group:
         self.size = 0
 
 
-class Grouping(abc.ABC):
+class CallCoalescer(abc.ABC):
     """The calls of one event loop."""
 
     def __init__(self, caller: Caller) -> None:
@@ -83,59 +85,59 @@ class Grouping(abc.ABC):
         """Keys of unanswered writes. Calls on them may have to wait, so they share no command with other calls."""
 
     @abc.abstractmethod
-    def _ask(self, group: _Group) -> None:
-        """Begin `Caller.ask` for a group, and have `_answer` called when it ends."""
+    def _ask(self, batch: _CallBatch) -> None:
+        """Begin `Caller.ask` for a call batch, and have `_answer` called when it ends."""
 
     def _flush(self) -> None:
         queued, self._queued = self._queued, []
-        groups: dict[tuple[bool, bool, bool], _Group] = {}
+        batches: dict[tuple[bool, bool, bool], _CallBatch] = {}
         for call, keys, writes, future in queued:
             if future.done():
                 continue
             kind = writes, not keys, self._in_flight.isdisjoint(keys)
             size = len(call) + _KEY_BYTES * len(keys) + len(b"".join(keys))
-            group = groups.get(kind)
-            if group is None or group.size + size > self._bytes_max or len(group.calls) == CALLS_MAX:
-                if group is not None:
-                    self._send(group)
-                group = groups[kind] = _Group(writes)
-            group.calls.append(call)
-            group.keys += keys
-            group.keys_of_calls.append(keys)
-            group.futures.append(future)
-            group.size += size
-        for group in groups.values():
-            self._send(group)
+            batch = batches.get(kind)
+            if batch is None or batch.size + size > self._bytes_max or len(batch.calls) == CALLS_MAX:
+                if batch is not None:
+                    self._send(batch)
+                batch = batches[kind] = _CallBatch(writes)
+            batch.calls.append(call)
+            batch.keys += keys
+            batch.keys_of_calls.append(keys)
+            batch.futures.append(future)
+            batch.size += size
+        for batch in batches.values():
+            self._send(batch)
 
-    def _send(self, group: _Group) -> None:
-        if group.writes:
-            self._in_flight.update(group.keys)
-        self._ask(group)
+    def _send(self, batch: _CallBatch) -> None:
+        if batch.writes:
+            self._in_flight.update(batch.keys)
+        self._ask(batch)
 
-    def _send_singly(self, group: _Group) -> None:
-        for call, keys, future in zip(group.calls, group.keys_of_calls, group.futures, strict=True):
+    def _send_singly(self, batch: _CallBatch) -> None:
+        for call, keys, future in zip(batch.calls, batch.keys_of_calls, batch.futures, strict=True):
             if not future.done():
-                single = _Group(group.writes)
+                single = _CallBatch(batch.writes)
                 single.calls, single.keys, single.futures = [call], keys, [future]
                 self._send(single)
 
-    def _answer(self, group: _Group, answer: list[Any] | BaseException) -> None:
-        if group.writes:
-            self._in_flight.difference_update(group.keys)
+    def _answer(self, batch: _CallBatch, answer: list[Any] | BaseException) -> None:
+        if batch.writes:
+            self._in_flight.difference_update(batch.keys)
         if isinstance(answer, list):
-            for future, outcome in zip(group.futures, answer, strict=True):
+            for future, outcome in zip(batch.futures, answer, strict=True):
                 if not future.done():
                     future.set_result(outcome)
-        elif isinstance(answer, Rejected) and answer.reason == "too_new" and len(group.calls) > 1:
-            self._send_singly(group)  # the other calls may be ones that every voter can run
+        elif isinstance(answer, Rejected) and answer.reason == "too_new" and len(batch.calls) > 1:
+            self._send_singly(batch)  # the other calls may be ones that every voter can run
         else:
-            for future in group.futures:
+            for future in batch.futures:
                 if not future.done():
                     future.set_exception(copy.copy(answer))
 
 
-class AsyncioGrouping(Grouping):
-    """Groups the calls of tasks of asyncio, and passes each group to the replica's thread."""
+class AsyncioCoalescer(CallCoalescer):
+    """Coalesces the calls of tasks of asyncio, and passes each call batch to the replica's thread."""
 
     def __init__(self, caller: Caller, bridge: Bridge[Any]) -> None:
         super().__init__(caller)
@@ -152,18 +154,18 @@ class AsyncioGrouping(Grouping):
         self._queued.append((call, keys, writes, future))
         return future
 
-    def _ask(self, group: _Group) -> None:
-        asked = asyncio.wrap_future(self._bridge.call(self.caller.ask, group.calls, group.keys, group.writes))
-        asked.add_done_callback(lambda _: self._answer(group, asked.exception() or asked.result()))
+    def _ask(self, batch: _CallBatch) -> None:
+        asked = asyncio.wrap_future(self._bridge.call(self.caller.ask, batch.calls, batch.keys, batch.writes))
+        asked.add_done_callback(lambda _: self._answer(batch, asked.exception() or asked.result()))
 
 
-class TrioGrouping(Grouping):
-    """Groups the calls of tasks in the replica's own event loop. Made by `open_grouping`."""
+class TrioCoalescer(CallCoalescer):
+    """Coalesces the calls of tasks in the replica's own event loop. Made by `open_coalescer`."""
 
     def __init__(self, caller: Caller, nursery: trio.Nursery) -> None:
         super().__init__(caller)
         self.nursery: trio.Nursery | None = nursery
-        """The nursery of the groups' tasks, or None once the block has ended."""
+        """The nursery of the call batches' tasks, or None once the block has ended."""
         self._unanswered = 0
 
     async def put(self, call: bytes, keys: list[bytes], writes: bool) -> Any:
@@ -182,29 +184,29 @@ class TrioGrouping(Grouping):
     async def _flush_soon(self) -> None:
         self._flush()
 
-    def _ask(self, group: _Group) -> None:
+    def _ask(self, batch: _CallBatch) -> None:
         if self.nursery is None:
-            self._answer(group, Rejected("closed", "the replica has shut down"))
+            self._answer(batch, Rejected("closed", "the replica has shut down"))
         else:
-            self.nursery.start_soon(self._carry, group)
+            self.nursery.start_soon(self._carry, batch)
 
-    async def _carry(self, group: _Group) -> None:
+    async def _carry(self, batch: _CallBatch) -> None:
         answer: list[Any] | Exception = Unknown("the replica was closed before there was a reply")
         try:
-            answer = await self.caller.ask(group.calls, group.keys, group.writes)
+            answer = await self.caller.ask(batch.calls, batch.keys, batch.writes)
         except Exception as error:  # noqa: BLE001  # the callers get every error
             answer = error
         finally:
-            self._answer(group, answer)
+            self._answer(batch, answer)
 
 
 @asynccontextmanager
-async def open_grouping(caller: Caller) -> AsyncIterator[TrioGrouping]:
-    """Group calls for a block. At its end, the calls that still wait in a group raise Unknown."""
+async def open_coalescer(caller: Caller) -> AsyncIterator[TrioCoalescer]:
+    """Coalesce calls for a block. At its end, the calls that still wait in a call batch raise Unknown."""
     async with bare_nursery() as nursery:
-        grouping = TrioGrouping(caller, nursery)
+        coalescer = TrioCoalescer(caller, nursery)
         try:
-            yield grouping
+            yield coalescer
         finally:
-            grouping.nursery = None
+            coalescer.nursery = None
             nursery.cancel_scope.cancel()

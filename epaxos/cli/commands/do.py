@@ -14,7 +14,7 @@ from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
-_WORDS: Final = (
+_ON_STRINGS: Final = (
     ("get", "KEY", "Print the value of a key.", "epaxos get greeting --at CA"),
     ("set", "KEY VALUE [NX|XX] [GET]", "Set the value of a key.", "epaxos set greeting hello"),
     ("del", "KEY...", "Delete keys. Prints how many existed.", "epaxos del greeting farewell"),
@@ -38,21 +38,21 @@ _LIKELY_OPTIONS: Final = ("--dry-run", "--stale", "--from")
 """Options that users may expect here. As a key, `--dry-run` would let `epaxos del` delete the other keys."""
 
 
-class _WordsCommand(click.Command):
+class _DashedCommand(click.Command):
     """A command whose arguments may begin with a dash, unless a key looks like a mistaken option."""
 
     ignore_unknown_options = True
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         own = [name for param in self.get_params(ctx) for name in param.opts]
-        dashed = [word for word in takewhile("--".__ne__, args) if word.startswith("--")]
+        dashed = [arg for arg in takewhile("--".__ne__, args) if arg.startswith("--")]
         rest = super().parse_args(ctx, args)
-        for word in dashed:
-            name = word.partition("=")[0]
+        for arg in dashed:
+            name = arg.partition("=")[0]
             if name not in own and get_close_matches(name, [*own, *_LIKELY_OPTIONS], cutoff=0.85):
                 from epaxos.cli.do import keys_of
 
-                if word in keys_of((*([] if self.name == "do" else [str(self.name)]), *ctx.params["arguments"])):
+                if arg in keys_of((*([] if self.name == "do" else [str(self.name)]), *ctx.params["arguments"])):
                     ctx.fail(f"no such option: {name}. If it is a key, put `--` before the arguments")
         return rest
 
@@ -68,7 +68,7 @@ def _from_option(name: str) -> Callable[[Callable[..., None]], Callable[..., Non
 def _command(name: str, usage: str, about: str, example: str, *, begin: tuple[str, ...]) -> click.Command:
     """Return a command that sends `begin` and its arguments to a replica and prints the reply."""
 
-    @click.command(name, cls=_WordsCommand, help=f"{about}\n\nExample: {example}")
+    @click.command(name, cls=_DashedCommand, help=f"{about}\n\nExample: {example}")
     @click.argument("arguments", nargs=-1, required=True, metavar=usage)
     @click.option("--at", metavar="NAME", help="Ask this replica. Without it, the first that is ready.")
     @click.option(
@@ -99,7 +99,7 @@ def _command(name: str, usage: str, about: str, example: str, *, begin: tuple[st
     return command
 
 
-STRING_COMMANDS: Final = tuple(_command(*each, begin=each[:1]) for each in _WORDS)
+STRING_COMMANDS: Final = tuple(_command(*each, begin=each[:1]) for each in _ON_STRINGS)
 COMMANDS: Final = (
     *STRING_COMMANDS,
     _command("do", "WORD...", _ANY, "epaxos do HSET user:1 name Ann", begin=()),
