@@ -43,8 +43,8 @@ EPAXOS: Final[tuple[Mutant, ...]] = (
             (
                 _EPAXOS + "protocol",
                 "        self.recovery.start(unfinished)\n",
-                "        from epaxos.protocols.epaxos.state import Leading\n"
-                "        for i in unfinished:\n"
+                "        from epaxos.protocols.epaxos.instance import Leading\n"
+                "        for i in (each for each in unfinished if each.batch is not None):\n"
                 "            i.phase = Phase.PRE\n"
                 "            i.leading = Leading(deadline_us=0, sent_us=0)\n"
                 "            i.leading.acks[state.me] = i.ack_dep\n"
