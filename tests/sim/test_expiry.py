@@ -17,13 +17,14 @@ def test_no_key_comes_back(seed: int) -> None:
 
 
 class _OwnOpinion(PyKv):
-    """Answers that an ended key is gone, and leaves it there."""
+    """Answers a GET of an ended key that it is gone, and leaves it there."""
 
     def _reads_expired(self, command: Command) -> bool:
-        return False
+        return len(command) > 1 and super()._reads_expired(command)
 
     def apply_at(self, position: int, command: Command) -> bytes:
-        return replies.NIL if super()._reads_expired(command) else super().apply_at(position, command)
+        is_gone = len(command) == 1 and super()._reads_expired(command)
+        return replies.NIL if is_gone else super().apply_at(position, command)
 
 
 def test_a_machine_that_answers_by_the_clock_is_found() -> None:
