@@ -356,7 +356,7 @@ _NEW: Final = (
                     "                    for slice_ in proposed.slices:\n"
                     "                        waiter, slice_.waiter = slice_.waiter, None\n"
                     "                        if waiter is not None:\n"
-                    "                            for number in piece.numbers:\n"
+                    "                            for number in slice_.numbers:\n"
                     "                                waiter.reply(number, 1, b'+OK\\r\\n')\n",
                 ),
             ),
