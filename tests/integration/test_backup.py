@@ -173,8 +173,8 @@ async def test_a_log_of_lone_commands_is_read_in_few_scans(autojump_clock, clust
     ca, commands = cluster.replicas["CA"], [b"%d" % number for number in range(20)]
     for command in commands:
         await ca.propose(command, writes=[b"k"])
-    scans, groups = [], ExecutedLog.sccs
-    monkeypatch.setattr(ExecutedLog, "groups", lambda log, first: scans.append(first) or groups(log, first))
+    scans, sccs = [], ExecutedLog.sccs
+    monkeypatch.setattr(ExecutedLog, "sccs", lambda log, first: scans.append(first) or sccs(log, first))
     monkeypatch.setattr(export, "SCAN_SCCS", 8)
     await ca.backup(tmp_path / "file")
     assert scans == [1, 9, 17]

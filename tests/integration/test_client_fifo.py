@@ -80,7 +80,6 @@ async def test_a_number_without_a_result_is_given_to_a_question(
             assert {tuple(words) for _, words in played.calls[3:]} == {
                 tuple(call(3, 2, b"INCR", b"k")),
                 tuple(call(3, 2, *QUESTION)),
-                (b"INFO", b"replication"),  # After a slow reply, the client asks whether the replica is ready.
             }
             played.answer = scripted(b"-ERR value is not an integer or out of range\r\n", b":2\r\n")
             assert await kv.incr("k") == 2, "the command before had taken effect, such as it was"

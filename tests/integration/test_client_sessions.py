@@ -176,13 +176,15 @@ async def test_commands_that_wait_for_a_session_fail_together(
 async def test_a_nearest_replica_that_comes_and_goes_is_asked_ever_more_rarely(
     make_config: MakeConfig, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """At first it answers the question whether it serves, and nothing else."""
+    """At first it answers the questions whether it is ready and serves, and nothing else."""
     serves = False
     async with trio.open_nursery() as nursery:
 
         def answer(words: list[bytes]) -> bytes | None:
             if words[0] == b"EXISTS":
                 return b":0\r\n"
+            if words[0] == b"INFO":
+                return b"$11\r\nrole:master\r\n"
             return b"$1\r\nv\r\n" if serves or played.asked[-1][0] != played.config.names[0] else None
 
         def questions() -> int:

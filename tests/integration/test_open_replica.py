@@ -176,7 +176,7 @@ async def test_a_file_with_other_members_is_overridden_and_another_secret_is_ref
         async with epaxos.open_replica(replace(three, secret=bytes(16)), "CA", Register(), data=tmp_path):
             raise AssertionError("opened with what was not written")
     text = (tmp_path / "identity").read_text()
-    assert three.config.secret.hex() not in text
+    assert three.secret.hex() not in text
     async with epaxos.open_replica(three, "CA", Register(), data=tmp_path) as replica:
         assert replica.incarnation == 4
 

@@ -40,8 +40,9 @@ class Played:
 
     @property
     def calls(self) -> list[tuple[str, list[bytes]]]:
-        """What was asked but for the session itself, and for whether the nearest replica serves."""
-        return [(name, words) for name, words in self.asked if words[1:2] not in ([b"SESSION"], [b""])]
+        """The commands that were asked, without those for the session and the probes of whether a replica serves."""
+        probes = ([b"SESSION"], [b""], [b"replication"])
+        return [(name, words) for name, words in self.asked if words[1:2] not in probes]
 
     async def _connect(self, address: Address) -> trio.abc.Stream:
         await trio.lowlevel.checkpoint()
