@@ -49,7 +49,7 @@ PARTS: Final = {
     ),
     "hot-faults": Part(
         False,
-        "contention --loads hot,one-site,in-turn,death,cut-off,freeze,slow-disk,slow-disks,stalls,skew,jump --rate 25",
+        "contention --loads hot,one-site,in-turn,death,freeze,slow-disk,skew,jump --rate 25",
         _HOT,
     ),
 }
