@@ -10,6 +10,9 @@ ARGS   ?=
 TESTS  := $(BIN)/python -m pytest -q -n auto --dist worksteal
 # Some tests of real processes measure delays on emulated links, so only three files of them share the machine.
 E2E    := $(BIN)/python -m pytest -q -n 3 --dist loadfile
+THOROUGH := thorough or (not quick and not e2e)
+# These tests only compute, and have no deadline. They get the CPU time in which the end-to-end tests wait.
+COMPUTING := tests/sim tests/proof
 # Tests start hundreds of processes. Each starts in half the time if the last one has kept its bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 # An environment with the lowest versions that pyproject.toml allows, and the tests of the modules that use them most. A
@@ -28,7 +31,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install compiled demo test check test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered proof model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
+.PHONY: help install compiled demo test check check-e2e check-computing test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered proof model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -54,13 +57,19 @@ test: $(STAMP)  ## prove in a few minutes that this checkout works
 	$(BIN)/epaxos sim --seeds 1..50
 
 check: $(STAMP) $(PACKAGES)  ## every other test: pure Python, killed replicas, old data, Redis clients, emulated networks
-	$(TESTS) -m "thorough or (not quick and not e2e)" $(ARGS)
+	$(TESTS) -m "$(THOROUGH)" $(addprefix --ignore ,$(COMPUTING)) $(ARGS)
 	EPAXOS_PURE=1 $(TESTS) -m "quick and not thorough" tests/unit tests/compat $(ARGS)
-	$(E2E) -m "not quick and e2e and not alone" $(ARGS)
+	$(MAKE) -j2 --output-sync=line check-e2e check-computing
 	$(BIN)/python -m pytest -q -m alone $(ARGS)
-	$(BIN)/epaxos sim --seeds 51..400
 	$(MAKE) test-lowest test-packages fuzz SECONDS=20 ARGS=
 	$(MAKE) -j2 fuzz-machine SECONDS=20 ARGS=-seed=1
+
+check-e2e: $(STAMP)
+	$(E2E) -m "not quick and e2e and not alone" $(ARGS)
+
+check-computing: $(STAMP)
+	nice -n 19 $(TESTS) -m "$(THOROUGH)" $(COMPUTING) $(ARGS)
+	nice -n 19 $(BIN)/epaxos sim --seeds 51..400
 
 $(LOWEST)/.installed: pyproject.toml tests/lowest.py
 	@test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
