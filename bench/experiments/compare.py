@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median_low
 from tempfile import TemporaryDirectory
@@ -22,6 +23,7 @@ from epaxos.bench.harness import cell as real, etcd, places, virtual_cell
 from epaxos.bench.harness.cell import CellError, Progress
 from epaxos.bench.harness.cluster import local_cluster
 from epaxos.bench.harness.comparison import Cell, Comparison, Seen, summed
+from epaxos.bench.harness.disks import Disk, parse_disks
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import (
     BACKEND,
@@ -41,6 +43,7 @@ from epaxos.errors import ConfigError
 from epaxos.observe.metrics import fast_share
 from epaxos.protocols.registry import BASELINES, RAFT, spec_of
 from epaxos.terminal.amount import PERCENT, POSITIVE, Amount
+from epaxos.testing.sim.workers import workers
 from epaxos.topology import Matrix, bounds, load as load_matrix
 from epaxos.topology.lab import Lab
 
@@ -71,6 +74,15 @@ class CompareOptions:
         ),
     ] = ()
     """Each workload runs at each of these in place of `rate_per_s`."""
+    disks: Annotated[
+        tuple[Disk, ...],
+        Flag(
+            "Disks in virtual time: the ms of a sync. With 2+200/1000, one sync in 1000 stalls for 200 ms more.",
+            parse=parse_disks,
+            metavar="MS,MS+MS/N,…",
+        ),
+    ] = ()
+    """Each load runs on each of these."""
     protocols: Annotated[tuple[str, ...], SEVERAL_PROTOCOLS] = BASELINES
     leaders: Annotated[
         tuple[str, ...],
@@ -97,11 +109,16 @@ class CompareOptions:
     clients: Annotated[int, Flag("Open-loop clients of a site.", click.IntRange(1, 1000))] = 10
     rate_per_s: Annotated[float, Flag("Commands per second of each client.", POSITIVE, "--rate")] = 2.5
     seed: Annotated[int, Flag("First seed of the arrival times and keys.")] = 1
-    seeds: Annotated[int, Flag("Number of seeds. Several give 95 % confidence intervals.", click.IntRange(1, 100))] = 1
+    seeds: Annotated[int, Flag("Number of seeds. Several give the median an interval.", click.IntRange(1, 100))] = 1
+    jobs: Annotated[int, Flag("Processes that run cells in virtual time.", click.IntRange(1, 256))] = 1
 
     def __post_init__(self) -> None:
         if self.tls and self.backend == "virtual":
             raise ConfigError("TLS costs nothing in virtual time: choose another --backend")
+        if self.disks and self.backend != "virtual":
+            raise ConfigError("real replicas use the disk of this machine: --disks needs --backend virtual")
+        if self.jobs > 1 and self.backend != "virtual":
+            raise ConfigError("real cells would disturb one another: --jobs needs --backend virtual")
         if self.tls and self.etcd:
             raise ConfigError("etcd runs without TLS here: leave out --tls or --etcd")
         if unknown := [name for name in self.workloads if name not in YCSB]:
@@ -128,7 +145,7 @@ class CompareOptions:
 
 
 def run_compare(options: CompareOptions, progress: Progress) -> Comparison:
-    """Run all cells, one after the other. Raises as `run_cell`, and LabError."""
+    """Run all cells. Raises as `run_cell`, and LabError."""
     matrix, loads = load_matrix(options.matrix), options.loads()
     loads[-1].check(len(matrix.sites))
     leaders = _leaders(options, matrix)
@@ -148,15 +165,16 @@ def run_compare(options: CompareOptions, progress: Progress) -> Comparison:
         if theirs and (why := etcd.missing(lab)):
             result.notes.append(f"etcd was not measured: {why}.")
             theirs = []
-        run = _Run(options, matrix, lab, result, progress, len(loads) * (len(ours) + len(theirs)))
-        for protocol, leader in ours:
-            if result.backend == "virtual":
-                run.virtual(protocol, leader)
-            else:
+        per_system = len(loads) * max(1, len(options.disks))
+        run = _Run(options, matrix, lab, result, progress, per_system * (len(ours) + len(theirs)))
+        if result.backend == "virtual":
+            run.virtual(ours)
+        else:
+            for protocol, leader in ours:
                 trio.run(run.real, protocol, leader)
         for site in theirs:
             trio.run(run.of_etcd, site)
-    result.cells[:] = [cell for at in range(len(loads)) for cell in result.cells[at :: len(loads)]]
+    result.cells[:] = [cell for at in range(per_system) for cell in result.cells[at::per_system]]
     return result
 
 
@@ -171,7 +189,7 @@ def _leaders(options: CompareOptions, matrix: Matrix) -> list[str]:
 
 @dataclass(frozen=True)
 class _Run:
-    """A comparison in progress. Each method adds the cells of one system under one leader."""
+    """A comparison in progress. Each method adds cells: all those of one system and leader, then the next."""
 
     options: CompareOptions
     matrix: Matrix
@@ -183,10 +201,21 @@ class _Run:
     def _shown(self, system: str) -> Progress:
         return lambda text: self.progress(f"cell {len(self.result.cells) + 1} of {self.cells}, {system}: {text}")
 
-    def virtual(self, protocol: str, leader: str | None) -> None:
-        run = partial(virtual_cell.run, self.matrix, protocol, leader, local_reads=self.options.local_reads)
-        for load in self.options.loads():
-            self.result.cells.append(run(load, self._shown(protocol)))
+    def virtual(self, systems: list[tuple[str, str | None]]) -> None:
+        options = self.options
+        setups = [
+            virtual_cell.Setup(self.matrix, protocol, leader, load, disk, options.local_reads)
+            for (protocol, leader), load, disk in product(systems, options.loads(), options.disks or [None])
+        ]
+        if options.jobs == 1:
+            for setup in setups:
+                self.result.cells.append(virtual_cell.run(setup, self._shown(setup.protocol)))
+            return
+        with workers(min(options.jobs, len(setups))) as pool:
+            cells = pool.imap(virtual_cell.run, setups)
+            for setup in setups:
+                self._shown(setup.protocol)("running")
+                self.result.cells.append(next(cells))
 
     async def real(self, protocol: str, leader: str | None) -> None:
         options, matrix, progress = self.options, self.matrix, self._shown(protocol)
@@ -285,7 +314,8 @@ def compare(conflicts: str | None, workload: str, **chosen: Any) -> CompareOptio
     \b
     Example: epaxos bench compare --protocols all --leaders best --conflicts 0,25 --reads 50
              epaxos bench compare --workload ycsb-a --seeds 3
-             epaxos bench compare --backend virtual --seconds 120
+             epaxos bench compare --backend virtual --seconds 120 --jobs 2
+             epaxos bench compare --backend virtual --conflicts 2 --disks 0.5,2,2+200/1000
              epaxos bench compare --workload ycsb-b --local-reads
     """
     if conflicts is None:

@@ -25,6 +25,7 @@ from epaxos.bench.harness.options import Flag, flags_of, numbers
 from epaxos.bench.load.closed_loop import GET, SET, ClosedLoad
 from epaxos.bench.report.peers import HEAD, NOTES, figures, in_order, metrics, section
 from epaxos.errors import ConfigError
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, RAFT
 from epaxos.terminal.amount import Amount
 from epaxos.terminal.tables import Column, ratio, render
 
@@ -82,21 +83,23 @@ USUAL: Final = ("lone", "clients", "pipelined", "hot")
 
 SYSTEMS: Final[dict[str, Callable[[], System]]] = {
     "epaxos": Epaxos,
+    RAFT.name: lambda: Epaxos(protocol=RAFT.name),
     "etcd": Etcd,
     "redis": Redis,
     "epaxos-embedded": lambda: Embedded("epaxos"),
     "pysyncobj": lambda: Embedded("pysyncobj"),
 }
-"""The systems, in the order of their turns."""
+"""The systems, by the name for `--systems`. `raft` is this project under Raft, led by its first replica."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeersOptions:
     """The systems and loads to run. Raises ConfigError for impossible values."""
 
-    systems: Annotated[tuple[str, ...], Flag("Systems, with commas.", parse=lambda text: tuple(text.split(",")))] = (
-        tuple(SYSTEMS)
-    )
+    systems: Annotated[
+        tuple[str, ...],
+        Flag("Systems, with commas. `raft` is this project under Raft.", parse=lambda text: tuple(text.split(","))),
+    ] = tuple(name for name in SYSTEMS if name != RAFT.name)
     against: tuple[Path, ...] = ()
     """Other checkouts of this project to measure."""
     tls: Annotated[bool, Flag("Also measure this project with TLS: for peers, and for clients too.")] = False
@@ -117,7 +120,8 @@ class PeersOptions:
         """Return the systems that take some of the loads. Other checkouts come after this one."""
         systems = [SYSTEMS[name]() for name in self.systems]
         systems[1:1] = map(Epaxos, self.against)
-        systems += [Machine(each.checkout) for each in systems if isinstance(each, Epaxos)]
+        ours = [each for each in systems if isinstance(each, Epaxos) and each.protocol == DEFAULT_PROTOCOL]
+        systems += [Machine(each.checkout) for each in ours]
         if self.tls:
             systems[1:1] = (Epaxos(tls=each) for each in WITH_TLS)
         return [each for each in systems if any(each.takes(load.lasting(self.seconds)) for load in self.loads)]
@@ -304,6 +308,7 @@ def peers(loads: str, **chosen: Any) -> PeersOptions:
 
     \b
     Example: epaxos bench peers --runs 5 --out peers.json
+             epaxos bench peers --systems epaxos,raft,etcd --replicas 3
     """
     names = list(LOADS) if loads == "all" else loads.split(",")
     if unknown := set(names) - set(LOADS):

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from epaxos.bench.load.tally import Sample, Tally, percentile
+from epaxos.bench.load.tally import Sample, Tally, percentile, percentile_interval
 from epaxos.bench.load.workload import CellLoad
 from epaxos.terminal.tables import percent
 from epaxos.topology import Matrix, bounds
@@ -62,10 +62,13 @@ class Latency:
     p50: float | None
     """The mean of the sites' medians."""
     p99: int | None
-    """Of all sites together."""
+    """The percentile of all sites and seeds together."""
     p50_error: float | None
+    """Half the width of the 95 % confidence interval of `p50`, or None with one seed."""
     p99_error: float | None
-    """See `interval`."""
+    """The corresponding spread of `p99` over the seeds. It is a released field: reports show `p99_interval`."""
+    p99_interval: tuple[int, int] | None
+    """The ends of the 95 % confidence interval of `p99`."""
     sites: dict[str, int | None]
     """The median at each site."""
 
@@ -106,6 +109,8 @@ class Cell:
     """The p99 of the load generator's own delay, at the worst site."""
     local_share: float | None = None
     """The share of the reads that leaseholders answered at once, or None without leases or reads."""
+    disk: str = ""
+    """The simulated disk in words, or empty unless `--disks` chose it."""
 
     @property
     def workload(self) -> str:
@@ -220,14 +225,15 @@ def _latency(samples: Mapping[str, Sequence[Sample]], load: CellLoad) -> Latency
         for due_us, took_us, _ in own:
             seeds[due_us // load.seed_us][site].append(took_us)
     medians = {site: percentile(sorted(us for _, us, _ in own), 0.5) for site, own in samples.items()}
-    pooled = sorted(us for own in samples.values() for _, us, _ in own)
-    p50, p99 = _mean(list(medians.values())), percentile(pooled, 0.99)
+    in_order = [us for _, us, _ in sorted(chain(*samples.values()))]
+    p50, p99 = _mean(list(medians.values())), percentile(sorted(in_order), 0.99)
     return Latency(
-        count=len(pooled),
+        count=len(in_order),
         p50=p50,
         p99=p99,
         p50_error=interval(p50, [_mean([_quantile(sorted(us), 0.5) for us in seed.values()]) for seed in seeds]),
         p99_error=interval(p99, [_quantile(sorted(chain(*seed.values())), 0.99) for seed in seeds]),
+        p99_interval=percentile_interval(in_order, 0.99),
         sites=medians,
     )
 

@@ -100,9 +100,9 @@ class Epaxos(System):
     def __init__(
         self, checkout: Path | None = None, *, tls: str | None = None, protocol: str = DEFAULT_PROTOCOL
     ) -> None:
-        self.label = WITH_TLS[tls] if tls else "epaxos" if checkout is None else f"epaxos in {checkout.resolve().name}"
+        self.label = WITH_TLS[tls] if tls else protocol + (f" in {checkout.resolve().name}" if checkout else "")
         self._tls = tls
-        self._protocol = protocol
+        self.protocol = protocol
         self.checkout = checkout
         self._program = (sys.executable, "-m", "epaxos") if checkout is None else program_of(checkout)
 
@@ -114,13 +114,13 @@ class Epaxos(System):
     async def started(self, replicas: int, directory: Path) -> AsyncIterator[Running]:
         """As `System.started`."""
         names = [f"r{number}" for number in range(1, replicas + 1)]
-        leader = names[0] if spec_of(self._protocol).has_leader else None
+        leader = names[0] if spec_of(self.protocol).has_leader else None
         spec = ClusterSpec(
             names=names,
             directory=directory,
             program=self._program,
             tls=self._tls,
-            protocol=self._protocol,
+            protocol=self.protocol,
             leader=leader,
         )
         async with local_cluster(spec) as cluster:

@@ -11,10 +11,11 @@ from collections import Counter
 from dataclasses import replace
 from itertools import groupby
 from operator import sub
-from typing import Final
+from typing import Final, NamedTuple
 
 from epaxos.bench.harness.cell import CellError, Progress
 from epaxos.bench.harness.comparison import Cell, Seen, summed
+from epaxos.bench.harness.disks import Disk
 from epaxos.bench.harness.virtual import LINKS_UP_US, REQUEST_TIMEOUT_US, SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import CellLoad, lead_us
@@ -51,21 +52,30 @@ class _Command(Asked):
             super().reply(first, count, data)
 
 
-def run(
-    matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress, *, local_reads: bool = False
-) -> Cell:
+class Setup(NamedTuple):
+    """The conditions of a cell."""
+
+    matrix: Matrix
+    protocol: str
+    leader: str | None
+    load: CellLoad
+    disk: Disk | None
+    """The disk of every replica, or None for that of `VirtualBench`."""
+    local_reads: bool
+
+
+def run(setup: Setup, progress: Progress = lambda text: None) -> Cell:
     """Run the cell. Raises CellError if the leader is not the chosen one, and Violation if safety is lost."""
     gc.disable()  # a run becomes garbage only as a whole
     try:
-        return _run(matrix, protocol, leader, load, progress, local_reads=local_reads)
+        return _run(setup, progress)
     finally:
         gc.enable()
         gc.collect()
 
 
-def _run(
-    matrix: Matrix, protocol: str, leader: str | None, load: CellLoad, progress: Progress, *, local_reads: bool
-) -> Cell:
+def _run(setup: Setup, progress: Progress) -> Cell:
+    matrix, protocol, leader, load, disk, local_reads = setup
     led_by = None if leader is None else matrix.index(leader)
     bench = VirtualBench(matrix, protocol=protocol, leader=led_by, seed=load.seed)
     bench.send_clocks()
@@ -74,6 +84,8 @@ def _run(
         _lease_all_keys(bench)
     while _leaders(bench) != {led_by} and bench.now_us < _LED_WITHIN_US:
         bench.run_until(bench.now_us + SECOND_US)
+    if disk is not None:
+        disk.install(bench)
     plans, value = load.schedule(matrix.sites), b"v" * load.value_bytes
     first_us = bench.now_us + lead_us(plans)
     commands = [
@@ -96,7 +108,8 @@ def _run(
             protocols[node.me].add(node.engine.protocol)
         progress(f"{at_us // SECOND_US} s of virtual time")
         if _leaders(bench) != {led_by}:
-            raise CellError(f"the cell is about the leader {leader}, which did not lead all the time")
+            cause = "" if disk is None else f" with {disk}: shorten the times of --disks"
+            raise CellError(f"the cell is about the leader {leader}, which did not lead all the time{cause}")
         if at_us >= measured_us and all(each.took_us is not None for each in commands):
             break
     grown = [_counters(epochs) - old for epochs, old in zip(protocols, before, strict=True)]
@@ -113,6 +126,7 @@ def _run(
         recoveries=sum(each["recoveries"] for each in grown),
         groups=_groups(bench, first_us),
         local_share=local / held if held else None,
+        disk="" if disk is None else str(disk),
     )
 
 

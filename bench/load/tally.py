@@ -6,13 +6,18 @@ import math
 from array import array
 from collections import Counter
 from dataclasses import dataclass, field
+from statistics import stdev
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 BEYOND_MIN: Final = 10
-"""The least number of samples beyond a percentile. With fewer the figure would be chance."""
+"""The least number of samples beyond a percentile, so a p99 needs 1,000. With fewer the figure would be chance."""
+
+_BLOCKS: Final = 20
+_STUDENT: Final = 2.09
+"""The 97.5 % quantile of Student's t for the mean of `_BLOCKS` values."""
 
 REASONS_MAX: Final = 16
 """The most error texts that are counted separately. It bounds the memory if each command has another text."""
@@ -35,6 +40,21 @@ def percentile(ascending: Sequence[int], share: float) -> int | None:
     """Return the `share` quantile of samples in ascending order, or None if there are too few."""
     position = rank(len(ascending), share)
     return None if position is None else ascending[position]
+
+
+def percentile_interval(in_order: Sequence[int], share: float) -> tuple[int, int] | None:
+    """Return the 95 % confidence interval of a high quantile of samples in the order of time, or None with too few.
+
+    Both ends are samples (Woodruff's method). Slow commands come in bursts, so the error of the quantile's rank is
+    taken from blocks of consecutive samples. It is at least the error that independent samples have.
+    """
+    ascending, count = sorted(in_order), len(in_order)
+    if (position := rank(count, share)) is None:
+        return None
+    blocks = (in_order[at * count // _BLOCKS : (at + 1) * count // _BLOCKS] for at in range(_BLOCKS))
+    beyond = [sum(us > ascending[position] for us in block) for block in blocks]
+    ranks = math.ceil(_STUDENT * max(stdev(beyond) * math.sqrt(_BLOCKS), math.sqrt(count * share * (1 - share))))
+    return ascending[max(0, position - ranks)], ascending[min(count - 1, position + ranks)]
 
 
 def _samples() -> array[int]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import csv
 import html
 import io
-import math
 import re
+import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import import_module
@@ -42,15 +42,20 @@ class Series(NamedTuple):
 
     name: str
     points: Sequence[tuple[float | str, float | None]]
-    errors: Sequence[float | None] = ()
-    """Half the confidence interval of each point."""
+    intervals: Sequence[tuple[float, float] | None] = ()
+    """The ends of the confidence interval of each point."""
     doubts: Sequence[bool] = ()
-    """True for each point of a run that was saturated or lost commands."""
+    """True for each point of a run that was saturated or lost commands. Such a point is not drawn."""
 
-    def rows(self) -> list[tuple[Any, float, float | None, bool]]:
-        """Return (x, y, error, doubt) of the points that have a value."""
-        found = zip_longest(self.points, self.errors, self.doubts)
-        return [(at[0], at[1], error, bool(doubt)) for at, error, doubt in found if at and at[1] is not None]
+    def rows(self) -> list[tuple[Any, float, tuple[float, float] | None, bool]]:
+        """Return (x, y, interval, doubt) of the points that have a value."""
+        found = zip_longest(self.points, self.intervals, self.doubts)
+        return [(at[0], at[1], ends, bool(doubt)) for at, ends, doubt in found if at and at[1] is not None]
+
+    def shown(self) -> list[tuple[Any, float, float, float]]:
+        """Return (x, y, the interval's length below y, its length above y) of the points that are drawn."""
+        sound = ((x, y, ends or (y, y)) for x, y, ends, doubt in self.rows() if not doubt)
+        return [(x, y, y - low, high - y) for x, y, (low, high) in sound]
 
 
 class Band(NamedTuple):
@@ -81,14 +86,20 @@ class Chart:
         """The title as the name of a file."""
         return "-".join(re.findall(r"[a-z0-9]+", self.title.lower()))
 
+    @property
+    def is_empty(self) -> bool:
+        """True if the chart has no point to draw."""
+        return not any(each.shown() for each in self.series)
+
     def as_csv(self) -> str:
         """Return the data, a row for each point."""
         text = io.StringIO()
         writer = csv.writer(text, lineterminator="\n")
-        writer.writerow(["series", self.x, self.y, "95 % interval (+/-)", "saturated", "method"])
+        writer.writerow(["series", self.x, self.y, "95 % interval (+/-)", "saturated", "method", "low", "high"])
         for each in filter(None, [*self.series, self.marks]):
-            for x, y, error, doubt in each.rows():
-                writer.writerow([each.name, x, round(y, 4), error and round(error, 4), int(doubt), self.method])
+            for x, y, ends, doubt in each.rows():
+                error, low, high = (round(at, 4) for at in ((ends[1] - ends[0]) / 2, *ends)) if ends else ("", "", "")
+                writer.writerow([each.name, x, round(y, 4), error, int(doubt), self.method, low, high])
         return text.getvalue()
 
 
@@ -104,9 +115,12 @@ def drawn(chart: Chart, kind: str, *, transparent: bool = False, inches: float =
         figure = import_module("matplotlib.figure").Figure(figsize=(inches, height), layout="constrained")
         axes = figure.subplots()
         {"bars": _bars}.get(chart.style, _lines)(axes, chart)
-        figure.suptitle(chart.title, fontsize=11, fontweight="bold")
+        figure.suptitle(textwrap.fill(chart.title, 56), fontsize=11, fontweight="bold")
         doubted = any(any(each.doubts) for each in chart.series)
-        axes.set_title(chart.method + "\n! saturated, or commands failed" * doubted, fontsize=9)
+        axes.set_title(
+            textwrap.fill(chart.method, 70) + "\nRuns that were saturated or lost commands are left out" * doubted,
+            fontsize=9,
+        )
         axes.set(xlabel=chart.x, ylabel=chart.y, ylim=(0, 1.06 * axes.get_ylim()[1]))
         axes.grid(axis="y", alpha=0.3)
         if axes.get_legend_handles_labels()[0]:
@@ -127,16 +141,13 @@ def inline(chart: Chart, name: str) -> str:
 
 def _lines(axes: Any, chart: Chart) -> None:
     for each, colour, marker, dashes in zip(chart.series, cycle(_COLOURS), cycle("os^vDx"), cycle(("-", "--", ":"))):
-        if not (rows := each.rows()):
+        if not (rows := each.shown()):
             continue
-        xs, ys, errors, doubts = zip(*rows, strict=True)
-        name = each.name + " !" * (chart.style == "curves" and any(doubts))
-        axes.plot(xs, ys, dashes, color=colour, marker=marker * (chart.style == "points"), markersize=4, label=name)
-        if any(errors):
-            axes.errorbar(xs, ys, [error or math.nan for error in errors], fmt="none", color=colour, capsize=2)
-        for x, y, _, doubt in rows:
-            if doubt and chart.style == "points":
-                axes.annotate("!", (x, y), (3, 3), textcoords="offset points", color=colour, fontweight="bold")
+        xs, ys, below, above = zip(*rows, strict=True)
+        shape = marker * (chart.style == "points")
+        axes.plot(xs, ys, dashes, color=colour, marker=shape, markersize=4, label=each.name)
+        if any(below + above):
+            axes.errorbar(xs, ys, (below, above), fmt="none", color=colour, capsize=2)
     for band in chart.bands:
         axes.axvspan(band.left, band.right, color="grey", alpha=0.15, linewidth=0)
         axes.text(band.left, 0.99, f" {band.name}", transform=axes.get_xaxis_transform(), va="top", fontsize=8)
@@ -147,17 +158,17 @@ def _bars(axes: Any, chart: Chart) -> None:
     width = 0.84 / len(chart.series)
     is_labelled = len(groups) * len(chart.series) <= _LABELLED_BARS_MAX
     for at, (each, colour) in enumerate(zip(chart.series, cycle(_COLOURS))):
-        if not (rows := each.rows()):
+        if not (rows := each.shown()):
             continue
-        names, ys, errors, _ = zip(*rows, strict=True)
+        names, ys, below, above = zip(*rows, strict=True)
         xs = [groups.index(name) - 0.42 + (at + 0.5) * width for name in names]
-        yerr = [error or 0 for error in errors] if any(errors) else None
+        yerr = (below, above) if any(below + above) else None
         hatch = "//" * (at // len(_COLOURS))
         bars = axes.bar(xs, ys, 0.92 * width, yerr=yerr, ecolor=_INK, color=colour, hatch=hatch, label=each.name)
-        labels = [f"{y:,.0f}" * is_labelled + "!" * doubt for _, y, _, doubt in rows]
-        if any(labels):
-            axes.bar_label(bars, labels, fontsize=8, padding=2)
+        if is_labelled:
+            axes.bar_label(bars, [f"{y:,.0f}" for y in ys], fontsize=8, padding=2)
     if chart.marks is not None:
         marks = [(y, groups.index(x) - 0.46, groups.index(x) + 0.46) for x, y, _, _ in chart.marks.rows()]
         axes.hlines(*zip(*marks, strict=True), color=_INK, linewidth=1, linestyle=":", label=chart.marks.name)
-    axes.set_xticks(range(len(groups)), groups, rotation=90 if sum(len(str(x)) for x in groups) > 45 else 0)
+    letters = sum(max(map(len, str(x).split("\n"))) for x in groups)
+    axes.set_xticks(range(len(groups)), groups, rotation=90 if letters > 45 else 0)

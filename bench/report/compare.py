@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import product
@@ -10,7 +11,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from epaxos.bench.report.charts import Chart, Series
-from epaxos.bench.report.findings import COSTS, LEGEND, LOSS, Findings, doubts, real_or_virtual
+from epaxos.bench.report.findings import COSTS, FIGURES, LEGEND, Findings, doubts, ends, real_or_virtual, verdict
 from epaxos.bench.report.page import folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
 from epaxos.terminal.tables import ms
@@ -28,11 +29,10 @@ def section(result: Result) -> Iterator[str | Chart]:
     first, *others = list(found.loads)[: None if len(found.loads) <= _DETAILED_MAX else 1]
     yield by_site(found, first)
     yield paragraph(found.method(), "dim")
-    if any(ours["mean_p50_us"] for _, _, ours, _ in found.duels()):
+    if any(verdict(ours, raft, kind, "p50") for _, kind, ours, raft in found.duels()):
         yield "<h3>Where EPaxos loses</h3>"
         losses = found.losses()
-        none = f"No figure with enough samples is more than {100 * (LOSS - 1):.0f} % above Raft's."
-        yield table(*losses) if losses.rows else paragraph(none)
+        yield table(*losses) if losses.rows else paragraph("Raft is faster in no figure that can be compared.")
     yield "<h3>Every cell</h3>"
     yield table(*found.latencies())
     yield from (paragraph(text, "caution") for text in found.cautions())
@@ -73,29 +73,41 @@ def _distribution(found: Findings, load: str) -> Chart:
 
 
 def curves(found: Findings) -> Iterator[Chart]:
-    """Yield latency by conflict rate, by workload and by offered load, where the result has several of them."""
-    method = real_or_virtual(found.result)
-    for rate in found.rates:
-        cells, at = [cell for cell in found.cells if cell["offered_per_s"] == rate], f"{method}, {rate:,.0f}/s"
-        plain, skewed = ([cell for cell in cells if (cell["zipf"] is None) == wanted] for wanted in (True, False))
+    """Yield latency by conflict rate, workload, offered load and disk, where the result has several of them."""
+
+    def having(**fixed: object) -> list[Result]:
+        return [cell for cell in found.cells if all(cell[name] == value for name, value in fixed.items())]
+
+    def method(*fixed: str) -> str:
+        return ", ".join(filter(None, (real_or_virtual(found.result), *fixed)))
+
+    workloads = dict.fromkeys(cell["keys"] for cell in found.cells)
+    for rate, disk in product(found.rates, found.disks):
+        cells, at = having(offered_per_s=rate, disk=disk), method(f"{rate:,.0f}/s", disk)
+        plain = sorted((cell for cell in cells if cell["zipf"] is None), key=itemgetter("conflict"))
+        skewed = sorted((cell for cell in cells if cell["zipf"] is not None), key=itemgetter("keys"))
         frame = Chart("conflict rate", at, "% of the commands on one key", "ms", ())
         yield from _along(frame, plain, lambda cell: 100 * cell["conflict"])
         yield from _along(Chart("workload", at, "workload", "ms", (), "bars"), skewed, itemgetter("keys"))
-    for keys in dict.fromkeys(cell["keys"] for cell in found.cells):
-        frame = Chart("offered load", f"{method}, {keys}", "commands/s at all sites", "ms", ())
-        yield from _along(frame, [cell for cell in found.cells if cell["keys"] == keys], itemgetter("offered_per_s"))
+    for keys, disk in product(workloads, found.disks):
+        frame = Chart("offered load", method(keys, disk), "commands/s at all sites", "ms", ())
+        yield from _along(frame, having(keys=keys, disk=disk), itemgetter("offered_per_s"))
+    for keys, rate in product(workloads, found.rates):
+        frame = Chart("disk", method(keys, f"{rate:,.0f}/s"), "disk", "ms", (), "bars")
+        yield from _along(frame, having(keys=keys, offered_per_s=rate), lambda cell: textwrap.fill(cell["disk"], 14))
 
 
 def _along(frame: Chart, cells: list[Result], x: Callable[[Result], Any]) -> Iterator[Chart]:
-    for kind, name in product(("writes", "reads"), ("p50", "p99")):
-        having = sorted((cell for cell in cells if kind in cell["kinds"]), key=x)
+    for kind, name in product(("writes", "reads"), FIGURES):
+        having = [cell for cell in cells if kind in cell["kinds"]]
         series = []
         for label in dict.fromkeys(cell["label"] for cell in having):
             own = [cell for cell in having if cell["label"] == label]
             points = [(x(cell), in_ms(cell["kinds"][kind][name])) for cell in own]
-            errors = [in_ms(cell["kinds"][kind][f"{name}_error"]) for cell in own]
-            series.append(Series(label, points, errors, [bool(doubts(cell)) for cell in own]))
-        if len(set(map(x, having))) > 1:
+            ends_us = [ends(cell["kinds"][kind], name) for cell in own]
+            intervals = [None if us is None else (us[0] / 1000, us[1] / 1000) for us in ends_us]
+            series.append(Series(label, points, intervals, [bool(doubts(cell)) for cell in own]))
+        if len({point[0] for each in series for point in each.shown()}) > 1:
             yield replace(frame, title=f"{name} of {kind} by {frame.title}", series=series)
 
 
@@ -105,6 +117,6 @@ def metrics(result: Result) -> Iterator[tuple[Key, float]]:
         where = {site: figures["execute_us"] for site, figures in cell["sites"].items()} | {"all": cell["pooled_us"]}
         if len(cell["kinds"]) > 1:
             where |= {f"all, {kind}": latency for kind, latency in cell["kinds"].items()}
-        for (site, us), name in product(where.items(), ("p50", "p99")):
+        for (site, us), name in product(where.items(), FIGURES):
             if us[name] is not None:
-                yield Key(cell["workload"] + cell["rate"], cell["label"], site, f"{name}, ms"), us[name] / 1000
+                yield Key(cell["workload"] + cell["variant"], cell["label"], site, f"{name}, ms"), us[name] / 1000

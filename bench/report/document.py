@@ -61,7 +61,7 @@ def differences(results: Sequence[Result]) -> Iterator[str]:
 
 def _parts(results: Sequence[Result]) -> list[str | Chart]:
     parts = (part for result in results for part in EXPERIMENTS[result["what"]].section(result))
-    return [part for part in parts if isinstance(part, str) or any(each.rows() for each in part.series)]
+    return [part for part in parts if isinstance(part, str) or not part.is_empty]
 
 
 def _body(results: Sequence[Result], progress: Callable[[str], None]) -> Iterator[str]:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 import textwrap
+from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from epaxos.bench.harness.places import in_words
+from epaxos.bench.harness.virtual import SYNC_US
+from epaxos.bench.load.tally import BEYOND_MIN
 from epaxos.bench.report.plain import Result
 from epaxos.protocols.registry import RAFT
-from epaxos.terminal.tables import Column, count, ms, percent, ratio, render
+from epaxos.terminal.tables import ABSENT, Column, count, ms, percent, ratio, render
 
 BUSY_MAX: Final = 0.85
 LAG_MAX_US: Final = 10_000
@@ -18,10 +21,16 @@ LAG_MAX_US: Final = 10_000
 LOSS: Final = 1.03
 """A smaller ratio between two latencies is a tie."""
 
+FIGURES: Final = {"p50": "the median", "p99": "p99"}
+
+Verdict = Literal["faster", "tie", "slower"]
+_WINNERS: Final[dict[Verdict, str]] = {"faster": "EPaxos is faster", "tie": "they tie", "slower": "Raft is faster"}
+
 LEGEND: Final = (
-    "Milliseconds from the intended send time to the reply. p50 is the mean of the sites' medians, and p99 is over all"
-    " sites. ± is the 95 % confidence interval over the seeds. A ratio above 1 means faster than Raft under its best"
-    " measured leader. –: too few samples, or not measured."
+    "Milliseconds from the intended send time to the reply, with 95 % confidence intervals. p50 is the mean of the"
+    f" sites' medians. p99 is over all sites and seeds, and needs {100 * BEYOND_MIN:,} commands. A ratio above 1 means"
+    f" faster than Raft under its best measured leader. Figures tie if they are within {100 * (LOSS - 1):.0f} % or"
+    " their intervals overlap. –: too few samples, not measured, or the ratio of a run marked with !."
 )
 COSTS: Final = (
     "Reads and writes together. The bound is computed. SCC: the batches that execute together. Syncs, and bytes between"
@@ -61,14 +70,54 @@ def doubts(cell: Result) -> list[str]:
     return found
 
 
+def ends(latency: dict[str, Any], name: str) -> tuple[float, float] | None:
+    """Return the ends of the confidence interval of `p50` or `p99`, or None if it has none."""
+    if name == "p99":
+        return tuple(latency["p99_interval"]) if latency["p99_interval"] else None
+    error = latency["p50_error"]
+    return None if error is None else (max(0, latency["p50"] - error), latency["p50"] + error)
+
+
+def with_interval(latency: dict[str, Any], name: str) -> str:
+    """Return `p50` or `p99` in milliseconds, with its confidence interval if it has one."""
+    if (found := ends(latency, name)) is None:
+        return ms(latency[name])
+    interval = f"± {ms(latency['p50_error'])}" if name == "p50" else f"({'–'.join(map(ms, found))})"
+    return f"{ms(latency[name])} {interval}"
+
+
+def verdict(cell: Result, other: Result, kind: str, name: str) -> Verdict | None:
+    """Return how `p50` or `p99` of a cell compares with that of another. Both are cells of `Findings`.
+
+    Return None if either has too few samples, was saturated or lost commands.
+    """
+    ours, theirs = cell["kinds"][kind], other["kinds"][kind]
+    if ours[name] is None or theirs[name] is None or doubts(cell) or doubts(other):
+        return None
+    (low, high), (their_low, their_high) = (ends(each, name) or (each[name], each[name]) for each in (ours, theirs))
+    if high < their_low and LOSS * ours[name] < theirs[name]:
+        return "faster"
+    return "slower" if their_high < low and LOSS * theirs[name] < ours[name] else "tie"
+
+
+def _with_ends(latency: dict[str, Any]) -> dict[str, Any]:
+    """Return a latency with `p99_interval`. An earlier release has a symmetric one, which is cut off at the median."""
+    p99, error = latency["p99"], latency.get("p99_error")
+    earlier = None if error is None else (min(p99, max(latency["p50"] or 0, p99 - error)), p99 + error)
+    return {"p99_interval": earlier} | latency
+
+
 def _complete(cell: Result, result: Result) -> Result:
-    """Return a cell with the fields that files of earlier releases lack. Those have only writes."""
+    """Return a cell with the fields that files of earlier releases lack. The earliest have only writes."""
     keys = f"{100 * cell['conflict']:g} % conflicts" if cell["zipf"] is None else cell["workload"]
-    writes = {"p50": cell["mean_p50_us"], "p99": cell["pooled_us"]["p99"], "p50_error": None, "p99_error": None}
+    writes = {"p50": cell["mean_p50_us"], "p99": cell["pooled_us"]["p99"], "p50_error": None}
     writes["sites"] = {site: each["execute_us"]["p50"] for site, each in cell["sites"].items()}
+    writes["count"] = sum(each["answered"] for each in cell["sites"].values())
+    kinds = {kind: _with_ends(each) for kind, each in cell.get("kinds", {"writes": writes}).items()}
     offered = len(cell["sites"]) * result["load"]["clients"] * result["load"]["rate_per_s"]
-    earlier = {"about": keys, "kinds": {"writes": writes}, "offered_per_s": offered}
-    return earlier | cell | {"keys": cell.get("name") or keys, "marked": cell["label"] + " !" * bool(doubts(cell))}
+    earlier = {"about": keys, "offered_per_s": offered, "disk": ""}
+    marked = cell["label"] + " !" * bool(doubts(cell))
+    return earlier | cell | {"kinds": kinds, "keys": cell.get("name") or keys, "marked": marked}
 
 
 class Findings:
@@ -78,11 +127,13 @@ class Findings:
         self.result = result
         self.cells = [_complete(cell, result) for cell in result["cells"]]
         self.rates = sorted({cell["offered_per_s"] for cell in self.cells})
+        self.disks = list(dict.fromkeys(cell["disk"] for cell in self.cells))
         self.loads: dict[str, list[Result]] = {}
-        """A workload, with its rate if there are several -> its cells."""
+        """A workload, with its rate and its disk if there are several -> its cells."""
         for cell in self.cells:
-            cell["rate"] = f", {cell['offered_per_s']:,.0f}/s" * (len(self.rates) > 1)
-            self.loads.setdefault(cell["keys"] + cell["rate"], []).append(cell)
+            rate = f", {cell['offered_per_s']:,.0f}/s" * (len(self.rates) > 1)
+            cell["variant"] = rate + f", {cell['disk']}" * (len(self.disks) > 1)
+            self.loads.setdefault(cell["keys"] + cell["variant"], []).append(cell)
 
     def method(self) -> str:
         """Return how the figures were made."""
@@ -94,6 +145,7 @@ class Findings:
             (f" of {cell['name']}", cell["about"]) if cell.get("name") else ("", cell["about"].partition(", ")[2])
             for cell in self.cells
         )
+        disks = "; ".join(disk or f"syncs of up to {SYNC_US / 1000:g} ms" for disk in self.disks)
         return " ".join(
             [
                 f"{real_or_virtual(result)}: {in_words(result['backend'])}{', with TLS' * load.get('tls', False)}.",
@@ -101,6 +153,7 @@ class Findings:
                 f"{' or '.join(f'{rate:,.0f}' for rate in self.rates)} commands/s in all,",
                 f"for {load['seconds']:g} s with {drawn}.",
                 *(f"Commands{name}: {mix}." for name, mix in mixes if mix),
+                *[f"Simulated disks: {disks}."] * (result["backend"] == "virtual"),
                 *["Every replica of this project holds a read lease for all keys."] * load.get("local_reads", False),
                 *result.get("notes", ()),
             ]
@@ -125,42 +178,59 @@ class Findings:
             yield from ((load, kind, cell) for kind in cells[0]["kinds"] for cell in cells)
 
     def headline(self) -> str:
-        """Return the finding for the first load, and for the one at which EPaxos fares worst."""
-        duels = [each for each in self.duels() if _ratio(each[3], each[2], each[1], "p50")]
+        """Return which protocol is faster: under the first load, and over all. It quotes no saturated run."""
+        duels = [
+            (load, kind, ours, raft) for load, kind, ours, raft in self.duels() if verdict(ours, raft, kind, "p50")
+        ]
         if not duels:
-            for load, kind, cell in self.each():
-                if (us := cell["kinds"][kind]["p50"]) is not None:  # a local read takes no virtual time
-                    return f"With {load}, {kind} take {ms(us)} ms at the median ({cell['marked']})."
-            if failed := {name for cell in self.cells for name, site in cell["sites"].items() if site["failed"]}:
-                return f"Commands failed at {', '.join(sorted(failed))}: too few are left for an overall median."
-            return "There are too few samples for a median: raise --seconds or --rate."
+            return self._without_duel()
         load, kind, ours, raft = duels[0]
-        text = (
-            f"With {load}, {kind} take {ms(ours['kinds'][kind]['p50'])} ms at the median with EPaxos. Raft, led from"
-            f" {raft['leader']}, takes {ms(raft['kinds'][kind]['p50'])} ms:"
-            f" {ratio(_ratio(raft, ours, kind, 'p50'))} times as long."
+        (p50, p99), (raft_p50, raft_p99) = (
+            [ms(each["kinds"][kind][name]) for name in FIGURES] for each in (ours, raft)
         )
-        named = [ours, raft]
-        if tails := [each for each in duels if _ratio(each[3], each[2], each[1], "p99")]:
-            load, kind, ours, raft = min(tails, key=lambda each: _ratio(each[3], each[2], each[1], "p99") or 0)
-            text += (
-                f" At p99 EPaxos compares worst for {kind} with {load}:" if len(tails) > 1 else " The p99 of EPaxos is"
-            )
-            text += f" {ms(ours['kinds'][kind]['p99'])} ms against Raft's {ms(raft['kinds'][kind]['p99'])} ms."
-            named += [ours, raft]
-        return text + " Some of these runs were saturated or lost commands." * any(map(doubts, named))
+        median, tail = (verdict(ours, raft, kind, name) for name in FIGURES)
+        assert median is not None
+        sentences = [
+            f"For {kind} with {load}, {_WINNERS[median]} at the median: EPaxos takes {p50} ms, and Raft, led from"
+            f" {raft['leader']}, {raft_p50} ms.",
+            f"At p99 {_WINNERS[tail]}: EPaxos takes {p99} ms, and Raft {raft_p99} ms."
+            if tail
+            else "There are too few commands for a p99.",
+        ]
+        for name, words in FIGURES.items() if len(duels) > 1 else ():
+            counts = Counter(filter(None, (verdict(ours, raft, kind, name) for _, kind, ours, raft in duels)))
+            if scores := [f"{text} in {counts[each]}" for each, text in _WINNERS.items() if counts[each]]:
+                sentences.append(f"At {words}, {' and '.join(scores)} of {counts.total()} comparisons.")
+        if any(map(doubts, self.cells)):
+            sentences.append("Runs that were saturated or lost commands are left out.")
+        return " ".join(sentences)
+
+    def _without_duel(self) -> str:
+        for load, kind, cell in self.each():
+            if (us := cell["kinds"][kind]["p50"]) is not None and not doubts(cell):  # a local read takes 0 ms
+                return f"With {load}, {kind} take {ms(us)} ms at the median ({cell['label']})."
+        if failed := {name for cell in self.cells for name, site in cell["sites"].items() if site["failed"]}:
+            return f"Commands failed at {', '.join(sorted(failed))}: there is no finding."
+        if any(map(doubts, self.cells)):
+            return "The runs were saturated, so there is no finding: lower --rate, or stop other work."
+        return "There are too few samples for a median: raise --seconds or --rate."
 
     def losses(self) -> Table:
-        """Return every figure in which Raft beats EPaxos."""
+        """Return every figure in which Raft is faster than EPaxos. It leaves out saturated runs."""
         rows = []
         for load, kind, cell, raft in self.duels():
+            if doubts(cell) or doubts(raft):
+                continue
             ours, theirs = cell["kinds"][kind], raft["kinds"][kind]
-            pairs = [(name, ours[name], theirs[name]) for name in ("p50", "p99")]
-            pairs += [(f"p50 at {site}", us, theirs["sites"].get(site)) for site, us in ours["sites"].items()]
             rows += [
-                [load, kind, name + " !" * bool(doubts(cell) or doubts(raft)), ms(us), ms(raft_us)]
-                for name, us, raft_us in pairs
-                if us and raft_us and us > LOSS * raft_us
+                [load, kind, name, with_interval(ours, name), with_interval(theirs, name)]
+                for name in FIGURES
+                if verdict(cell, raft, kind, name) == "slower"
+            ]
+            rows += [
+                [load, kind, f"p50 at {site}", ms(us), ms(raft_us)]
+                for site, us in ours["sites"].items()
+                if us and (raft_us := theirs["sites"].get(site)) and us > LOSS * raft_us
             ]
         return Table(["workload", "of", "figure", "EPaxos, ms", "Raft, ms"], rows)
 
@@ -175,20 +245,19 @@ class Findings:
 
     def latencies(self) -> Table:
         """Return the main table, which `LEGEND` explains. It has ratios if Raft was measured."""
-        compared = ("p50", "p99") if any(map(self.raft, self.loads)) else ()
+        compared = tuple(FIGURES) if any(map(self.raft, self.loads)) else ()
         local = ["local"] if self.result["load"].get("local_reads") else []
         rows = [
             [
-                *(load, kind, cell["marked"]),
-                *(_with_interval(cell["kinds"][kind], name) for name in ("p50", "p99")),
-                *(ratio(_ratio(self.raft(load), cell, kind, name)) for name in compared),
+                *(load, kind, cell["marked"], f"{cell['kinds'][kind]['count']:,}"),
+                *(with_interval(cell["kinds"][kind], name) for name in FIGURES),
+                *(_ratio(self.raft(load), cell, kind, name) for name in compared),
                 *(percent(cell["local_share"]) if kind == "reads" else "" for _ in local),
             ]
             for load, kind, cell in self.each()
         ]
-        return Table(
-            ["workload", "of", "protocol", "p50", "p99", *(f"Raft / this,\n{name}" for name in compared), *local], rows
-        )
+        ratios = [f"Raft / this,\n{name}" for name in compared]
+        return Table(["workload", "of", "protocol", "commands", *FIGURES, *ratios, *local], rows)
 
     def optimum(self) -> dict[str, int]:
         """Return the round trip from each site to its nearest majority."""
@@ -229,11 +298,8 @@ class Findings:
         return "\n\n".join([method, main, legend, self.sites().text(), self.costs().text(), costs, headline])
 
 
-def _ratio(raft: Result | None, cell: Result, kind: str, name: str) -> float | None:
-    above, below = raft["kinds"][kind][name] if raft else None, cell["kinds"][kind][name]
-    return above / below if above and below else None
-
-
-def _with_interval(latency: dict[str, Any], name: str) -> str:
-    error = latency[f"{name}_error"]
-    return ms(latency[name]) + ("" if error is None else f" ± {ms(error)}")
+def _ratio(raft: Result | None, cell: Result, kind: str, name: str) -> str:
+    if raft is None or (found := verdict(cell, raft, kind, name)) is None:
+        return ABSENT
+    above, below = raft["kinds"][kind][name], cell["kinds"][kind][name]
+    return "tie" if found == "tie" and cell is not raft else ratio(above / below if above and below else None)

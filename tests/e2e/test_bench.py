@@ -129,7 +129,7 @@ def test_peers_measures_what_is_installed_and_another_checkout() -> None:
     options = peers.PeersOptions(replicas=(2,), runs=1, seconds=0.2, loads=few, against=(Path(__file__).parents[2],))
     result = trio.run(peers.run_peers, options)
     said = result.to_json()
-    assert len(said["rows"]) + len(said["missing"]) == len(peers.SYSTEMS) + 1
+    assert len(said["rows"]) + len(said["missing"]) == len(options.systems) + 1
     ours = [row for row in said["rows"] if row["system"].startswith("epaxos")]
     assert len(ours) == 3 and all(row["median"]["per_s"] > 0 and not row["errors"] for row in ours)
     assert "few" in peers.as_table(result)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import pickle
 
+import pytest
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
 from epaxos.bench.experiments.compare import CompareOptions, as_table, run_compare
+from epaxos.errors import ConfigError
+from epaxos.testing.checkers.record import Violation
 
 
 def test_without_conflicts_epaxos_is_near_the_optimum_and_raft_near_its_bound() -> None:
@@ -26,14 +30,46 @@ def test_without_conflicts_epaxos_is_near_the_optimum_and_raft_near_its_bound() 
     assert "Raft / this" in as_table(result)
 
 
-def test_the_same_seed_gives_the_same_figures() -> None:
+def test_the_same_seed_gives_the_same_figures_in_any_process() -> None:
     words = ["compare", "--backend", "virtual", "--conflicts", "25", "--leaders", "none", "--seconds", "3", "--json"]
-    first, second = (json.loads(CliRunner().invoke(bench, words).output) for _ in range(2))
+    first, second = (json.loads(CliRunner().invoke(bench, words + more).output) for more in ([], ["--jobs", "2"]))
     assert first["cells"] == second["cells"]
     assert first["format"] == 2 and first["backend"] == "virtual"
     (cell,) = first["cells"]
     assert cell["groups"]["p50"] == 1 and cell["groups"]["max"] > 1, "commands on the hot key wait for one another"
     assert cell["sites"]["CA"]["answered"] == 80 and 0 < cell["mean_fast_share"] < 1
+
+
+def test_a_violation_can_leave_the_process_of_its_cell() -> None:
+    assert pickle.loads(pickle.dumps(Violation("agreement", "two values"))).invariant == "agreement"
+
+
+def test_each_disk_is_a_cell_whose_writes_wait_for_its_syncs_and_stalls() -> None:
+    words = "compare --backend virtual --conflicts 0 --leaders best --clients 1 --rate 2 --seconds 11 --json"
+    result = json.loads(CliRunner().invoke(bench, words + " --disks 1,10,1+300/20").output)
+    for fast, slow, stalling in (result["cells"][::2], result["cells"][1::2]):
+        assert fast["label"] == slow["label"] == stalling["label"]
+        assert slow["mean_p50_us"] > fast["mean_p50_us"] + 8_000
+        assert stalling["pooled_cdf_us"][0] < slow["pooled_cdf_us"][0], "most syncs do not stall"
+        assert stalling["pooled_cdf_us"][-1] > fast["pooled_cdf_us"][-1] + 100_000
+    assert "0 % conflicts, 1 ms syncs, 1 in 20 stalls 300 ms" in result["table"]
+    assert "Simulated disks: 1 ms syncs; 10 ms syncs;" in " ".join(result["table"].split())
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        ("--disks 2", "--disks needs --backend virtual"),
+        ("--jobs 2 --backend none", "--jobs needs --backend virtual"),
+        ("--backend virtual --disks 2+200", "write 2 for"),
+        ("--backend virtual --disks 2+200/0", "write 2 for"),
+        ("--backend virtual --disks 0", "a sync takes 0.02 to"),
+        ("--backend virtual --disks 2+20000/10", "a sync takes 0.02 to"),
+    ],
+)
+def test_impossible_disks_and_jobs_are_refused(words: str, why: str) -> None:
+    with pytest.raises(ConfigError, match=why):
+        CliRunner().invoke(bench, f"compare {words}", catch_exceptions=False)
 
 
 def test_a_site_that_is_not_there_cannot_lead() -> None:

@@ -32,6 +32,10 @@ class Violation(Exception):
         self.invariant = invariant
         self.what = what
 
+    def __reduce__(self) -> tuple[type[Violation], tuple[str, str]]:
+        # A pool of processes hangs on an exception that it cannot unpickle.
+        return type(self), (self.invariant, self.what)
+
 
 @contextmanager
 def as_violation(where: Callable[[], str] = lambda: "") -> Iterator[None]:

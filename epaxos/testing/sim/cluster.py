@@ -72,6 +72,8 @@ class SimCluster:
         self.now_us = 0
         self.sync_us = swarm.sync_us
         self.stuck = swarm.stuck
+        self.stuck_us = (20_000, 400_000)
+        """The least and the most additional time of a sync that is stuck."""
         self.loses_writes = faults.LOST_WRITES in swarm.kinds
         self.measured = swarm.measured
         """True if replicas learn the round trips of links that come up from now on."""

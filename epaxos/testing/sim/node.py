@@ -43,6 +43,7 @@ FULL: Final = ("for clients", "for all", "for good")
 BEGAN_US: Final = 1_800_000_000_000_000
 """The right time at the beginning of every run, in microseconds since 1970."""
 
+SYNC_MIN_US: Final = 20
 _MILLION: Final = 1_000_000
 _CONSUMES: Final = 0.01
 """How often the consumer of the log reads, as a share of the turns after which it could."""
@@ -66,6 +67,7 @@ class Surroundings(Interface):
     now_us: int
     sync_us: int
     stuck: float
+    stuck_us: tuple[int, int]
     loses_writes: bool
 
     def at(self, at_us: int, what: Callable[..., None], *args: Any) -> None:
@@ -455,9 +457,9 @@ class Node:
             return
         self._syncing = True
         rng = self._disk_rng
-        lasts = self.lag_us + between(rng, 20, max(20, self._world.sync_us))
+        lasts = self.lag_us + between(rng, SYNC_MIN_US, max(SYNC_MIN_US, self._world.sync_us))
         if chance(rng, self._world.stuck):
-            lasts += between(rng, 20_000, 400_000)
+            lasts += between(rng, *self._world.stuck_us)
         self._world.after(lasts, self._synced, self.incarnation, self.disk.newest)
 
     def _synced(self, incarnation: Incarnation, upto: int) -> None:

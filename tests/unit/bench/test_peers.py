@@ -91,6 +91,12 @@ async def test_it_has_a_section_in_the_report_and_can_be_compared(systems: None)
     assert all(row["change"] == 0.0 for row in changes(said, said))
 
 
+async def test_raft_is_this_project_under_another_protocol() -> None:
+    options = PeersOptions(systems=("epaxos", "raft"), loads=(peers.LOADS["lone"], peers.LOADS["propose"]))
+    ours, raft, machine = options.contenders()
+    assert (ours.label, raft.label, raft.protocol, machine.label) == ("epaxos", "raft", "raft", "epaxos, state machine")
+
+
 async def test_what_there_is_not_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no system is called raftd"):
         PeersOptions(systems=("raftd",))

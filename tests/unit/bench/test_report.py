@@ -20,9 +20,10 @@ from epaxos.bench.experiments.throughput import Curve, Step, ThroughputOptions, 
 from epaxos.bench.harness.comparison import Comparison, Seen, percentiles, summed
 from epaxos.bench.harness.timeline import KINDS, Answer, Outage, buckets, gaps
 from epaxos.bench.load.workload import CellLoad
+from epaxos.bench.report.compare import curves
 from epaxos.bench.report.diff import changes
 from epaxos.bench.report.document import page, read
-from epaxos.bench.report.findings import Findings
+from epaxos.bench.report.findings import Findings, verdict
 from epaxos.bench.report.merge import merged
 from epaxos.errors import ConfigError
 from epaxos.topology import Matrix
@@ -58,7 +59,7 @@ def comparison(us: int = 60_000) -> dict[str, Any]:
 @pytest.mark.slow
 def test_the_page_begins_with_its_finding_and_a_chart_and_needs_nothing_else() -> None:
     text = page([comparison() | {"matrix": "C<D"}, failover(), throughput()])
-    assert text.index("1.50 times as long") < text.index("<svg") < text.index("EPaxos loses") < text.index("<table")
+    assert text.index("EPaxos is faster") < text.index("<svg") < text.index("EPaxos loses") < text.index("<table")
     assert "links by tun" in text and "a machine" in text and "abc" in text
     assert not re.search(r'(src|href)="[^#]|url\([^#]|@import', text), "nothing is fetched"
     assert "C&lt;D" in text and "C<D" not in text
@@ -72,7 +73,60 @@ def test_ratios_and_losses_are_against_raft() -> None:
     found = Findings(comparison())
     assert [row[-2:] for row in found.latencies().rows[::2]] == [["1.50", "1.50"], ["0.75", "0.75"]]
     assert {row[0] for row in found.losses().rows} == {"25 % conflicts"}
-    assert "worst for writes with 25 % conflicts" in found.headline() and not found.cautions()
+    assert found.headline() == (
+        "For writes with 0 % conflicts, EPaxos is faster at the median: EPaxos takes 60.2 ms, and Raft, led from A,"
+        " 90.2 ms. At p99 EPaxos is faster: EPaxos takes 60.4 ms, and Raft 90.4 ms."
+        " At the median, EPaxos is faster in 1 and Raft is faster in 1 of 2 comparisons."
+        " At p99, EPaxos is faster in 1 and Raft is faster in 1 of 2 comparisons."
+    )
+    assert not found.cautions()
+
+
+@pytest.mark.parametrize(
+    ("name", "changed", "expected"),
+    [
+        ("p50", {"p50": 0}, "faster"),
+        ("p50", {"p50": 89_000}, "tie"),
+        ("p50", {"p50_error": 31_000}, "tie"),
+        ("p99", {"p99_interval": [60_000, 91_000]}, "tie"),
+        ("p99", {"p99": 120_000, "p99_interval": [90_000, 121_000]}, "tie"),
+        ("p99", {"p99": 120_000, "p99_interval": [95_000, 200_000]}, "slower"),
+        ("p99", {"p99": None, "p99_interval": None}, None),
+    ],
+)
+def test_close_figures_and_overlapping_intervals_tie(name: str, changed: dict[str, Any], expected: str | None) -> None:
+    result = comparison()
+    result["cells"][0]["kinds"]["writes"] |= changed
+    found = Findings(result)
+    assert verdict(*found.cells[:2], "writes", name) == expected
+    assert ("tie" in found.latencies().rows[0]) == ("they tie" in found.headline()) == (expected == "tie")
+
+
+def test_the_interval_of_a_p99_has_two_ends_in_tables_and_charts() -> None:
+    result = comparison()
+    result["cells"][0]["kinds"]["writes"] |= {"p99": 61_000, "p99_interval": [60_000, 70_000]}
+    assert Findings(result).latencies().rows[0][3:6] == ["1,200", "60.2", "61.0 (60.0–70.0)"]
+    _, tail = curves(Findings(result))
+    assert tail.series[0].shown()[0] == (0, 61, 1, 9)
+
+
+def test_the_symmetric_interval_of_an_earlier_release_ends_at_the_median() -> None:
+    result = comparison()
+    writes = result["cells"][0]["kinds"]["writes"]
+    del writes["p99_interval"]
+    writes["p99_error"] = 50_000
+    assert Findings(result).latencies().rows[0][5:] == ["60.4 (60.2–110.4)", "1.50", "tie"]
+
+
+def test_a_saturated_run_is_no_finding(undrawn: None) -> None:
+    result = comparison()
+    result["cells"][2]["busy_share"] = 0.97
+    found = Findings(result)
+    assert "Raft is faster" not in found.headline() and "left out" in found.headline() and not found.losses().rows
+    assert found.latencies().rows[2][-2:] == ["–", "–"]
+    assert [[len(each.shown()) for each in chart.series] for chart in curves(found)] == [[1, 2]] * 2
+    result["cells"] = [cell | {"busy_share": 0.97} for cell in result["cells"]]
+    assert not [*curves(Findings(result))] and "there is no finding" in page([result])
 
 
 @pytest.mark.parametrize("sign", [{"busy_share": 0.97}, {"replica_share": 0.97}, {"lag_us": 50_000}])
@@ -270,7 +324,7 @@ def test_without_matplotlib_a_report_has_tables_and_data(tmp_path: Path, undrawn
     text = (tmp_path / "page.html").read_text()
     assert "<td>60.2</td>" in text and "pip install matplotlib" in text and "<svg" not in text
     (data,) = tmp_path.glob("01-*")
-    assert 'epaxos,A,60.199,,0,"Real, on emulated mine"' in data.read_text().splitlines()
+    assert 'epaxos,A,60.199,,0,"Real, on emulated mine",,' in data.read_text().splitlines()
 
 
 @pytest.mark.slow

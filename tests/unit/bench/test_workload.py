@@ -55,6 +55,17 @@ def test_reads_writes_and_seeds_are_summed_apart():
     assert interval(100, [100]) is None
 
 
+def test_a_burst_widens_the_interval_of_a_p99_but_not_down_to_the_median():
+    def writes(due_us):
+        samples = [(due_us(us), us if us < 1_960 else 10 * us, False) for us in range(2_000)]
+        seen = {"CA": Seen(samples[::2], 0), "VA": Seen(samples[1::2], 0)}
+        return summed(load_matrix("gryff5"), "epaxos", None, CellLoad(seconds=1), seen).kinds["writes"]
+
+    spread, burst = writes(lambda us: us % 20), writes(lambda us: us)
+    assert spread.p99 == burst.p99 == 19_790
+    assert (spread.p99_interval, burst.p99_interval) == ((19_690, 19_890), (1_937, 19_990))
+
+
 def test_every_key_gets_the_prefix_and_a_reply_may_come_in_parts():
     resp, server = Resp(b"p:"), hiredis.Reader()
     server.feed(resp.ask([b"a", b"b"], b"v") + resp.ask([b"a"], None))
