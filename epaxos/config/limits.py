@@ -185,6 +185,14 @@ class LimitsConfig:
         too_small="everything is sent twice on links slower than this",
         too_large="a lost message costs this much",
     )
+    election_round_trips: int = _limit(
+        5,
+        Range(2, 100, "round trips"),
+        bounds="how long a leader may be silent, in a replica's longest round trips of at least `retry_ms` each; an "
+        "election begins after one to two times this; EPaxos has no leader and ignores it",
+        too_small="a short pause of the leader or of its links causes an election, during which all commands wait",
+        too_large="all commands wait that long when the leader freezes or its machine dies",
+    )
     frame_bytes: int = _limit(
         2 * _MIB,
         Range((4 << 10) + FRAME_MARGIN_BYTES, 64 * _MIB, "bytes"),

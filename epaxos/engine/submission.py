@@ -207,6 +207,7 @@ class Limits(NamedTuple):
     snapshot_step_bytes: int = 1 << 14
     pull_sccs: int = 2_048
     freshness_ms: int = 1_000
+    election_round_trips: int = 5
     internal: InternalLimits = INTERNAL_LIMITS
 
     @classmethod

@@ -451,6 +451,8 @@ class ProtocolConfig(NamedTuple):
     limits: InternalLimits = INTERNAL_LIMITS
     learns: bool = False
     """True if the engine wants a `Learn` as soon as the protocol has a batch, even if its executor needs none."""
+    election_round_trips: int = 5
+    """The time for which a leader may be silent, in longest round trips, for a protocol that has a leader."""
 
 
 class Evidence(enum.Enum):

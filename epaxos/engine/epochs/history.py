@@ -41,6 +41,7 @@ def builder(limits: Limits, retry_us: int, rng: Random, preferred: str | None = 
     def build(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:
         config = configuration.settings(lane, window=limits.window, retry_us=retry_us, preferred=preferred)
         config = config._replace(hold_us=1_000 * limits.hold_ms, eager=eager, limits=limits.internal)
+        config = config._replace(election_round_trips=limits.election_round_trips)
         return spec_of(configuration.protocol).build(config, rng, log)
 
     return build

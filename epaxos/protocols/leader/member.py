@@ -70,6 +70,7 @@ class Member(abc.ABC):
         self.n = config.n
         self.window = config.window
         self.retry_us = config.retry_us
+        self.election_round_trips = config.election_round_trips
         self.limits = config.limits
         self.learns = config.learns
         self.preferred = config.preferred
@@ -242,13 +243,13 @@ class Member(abc.ABC):
         return min(self.round_trip_us() // 2 + 1, 2 * nearest_us)
 
     def election_us(self) -> int:
-        """Return how long a leader may be silent: five of the longest round trips.
+        """Return how long a leader may be silent: `election_round_trips` of the longest round trips.
 
-        Timeouts are drawn between one and two times this, so candidates are spread over five round trips, and one needs
-        one to win. Round trips count as at least `retry_us`: pauses of a machine and syncs of a disk do not shrink with
-        the network.
+        Timeouts are drawn between one and two times this, so candidates are spread over as many round trips, and one
+        needs one to win. Round trips count as at least `retry_us`: pauses of a machine and syncs of a disk do not
+        shrink with the network.
         """
-        return 10 * (self.round_trip_us() // 2 + 1)
+        return 2 * self.election_round_trips * (self.round_trip_us() // 2 + 1)
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""

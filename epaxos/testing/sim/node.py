@@ -226,6 +226,7 @@ class Node:
         preferred = None if swarm.preferred is None else LETTERS[swarm.preferred]
         config = configuration.settings(lane, window=swarm.limits.window, retry_us=swarm.retry_us, preferred=preferred)
         config = config._replace(eager=swarm.eager, hold_us=swarm.limits.hold_ms * 1_000, limits=swarm.limits.internal)
+        config = config._replace(election_round_trips=swarm.limits.election_round_trips)
         is_first = configuration.protocol == world.founding.protocol
         build = world.build if is_first else PROTOCOLS[configuration.protocol].build
         protocol, executor = build(config, world.forks[f"core.{self.me}"], log)

@@ -14,9 +14,9 @@ from epaxos.testing.byhand import ByHand, get, set_
 from tests.unit.protocols.raft_by_hand import elected, led, raft, role, with_logs
 
 
-def timeouts_us(rtt_us: int, n: int = 5) -> list[int]:
+def timeouts_us(rtt_us: int, n: int = 5, **settings: int) -> list[int]:
     """When the election timers of fresh replicas are set that have measured this round trip, after their first one."""
-    cluster = ByHand(n, protocol="raft")
+    cluster = ByHand(n, protocol="raft", **settings)
     for i in range(n):
         cluster.measure(i, *(rtt_us for _ in range(n)))
         cluster.wake(i, ELECTION)
@@ -30,6 +30,7 @@ def test_timeouts_are_drawn_from_the_measured_round_trips() -> None:
     near, far = timeouts_us(100_000), timeouts_us(400_000)
     assert all(500_000 <= us <= 1_000_020 for us in near) and all(2_000_000 <= us <= 4_000_020 for us in far)
     assert len(set(near)) == len(near), "no two candidates wait equally long"
+    assert all(800_000 <= us <= 1_600_008 for us in timeouts_us(400_000, election_round_trips=2))
 
 
 def test_one_replica_leads_itself() -> None:
