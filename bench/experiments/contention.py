@@ -1,11 +1,14 @@
-"""Latency under contention, in virtual time: scheduled EPaxos beside classic EPaxos and the best-placed Raft."""
+"""Latency under contention, in virtual time: scheduled EPaxos beside classic EPaxos and the best-placed Raft.
+
+A fault of one site strikes the member of the core that would lead Raft best, or with `each_victim` every site in turn.
+"""
 
 from __future__ import annotations
 
 import gc
 from bisect import bisect
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
 from functools import cache, partial
 from itertools import accumulate, product
 from random import Random
@@ -15,13 +18,18 @@ from typing import Any, Final, NamedTuple
 import click
 
 from epaxos.bench.harness.experiment import Experiment
+from epaxos.bench.harness.tuning import TUNED_LIMITS, TUNING_WORDS, tuned
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, Asked, VirtualBench
+from epaxos.bench.harness.virtual_clients import LEAVE_US, ClientsFailOver
+from epaxos.bench.load.tally import percentile
+from epaxos.bench.report import faults
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.errors import ConfigError
 from epaxos.protocols.epaxos.cores import contended
 from epaxos.protocols.registry import EPAXOS, RAFT
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import Column, render
+from epaxos.testing.sim.workers import workers
 from epaxos.topology import Matrix, bounds, load as load_matrix
 
 HOT_KEY: Final = b"hot"
@@ -39,6 +47,7 @@ SYSTEMS: Final = {
     EPAXOS.name: (EPAXOS, DEFAULT_LIMITS),
     "classic": (EPAXOS, DEFAULT_LIMITS._replace(hold_ms=0)),
     RAFT.name: (RAFT, DEFAULT_LIMITS),
+    tuned(RAFT.name): (RAFT, TUNED_LIMITS),
 }
 
 
@@ -77,17 +86,18 @@ class Load(NamedTuple):
     """True if only the first site has clients."""
     in_turn: bool = False
     fault: Callable[[VirtualBench, int], None] | None = None
-    """It strikes the member of the core that would lead Raft best."""
+    """It takes the victim."""
     fault_us: int = BEGIN_US + WARMUP_US + SECOND_US // 2 + 1_000
     """Just after a ping, which is the worst moment for a clock to jump."""
     loses_site: bool = False
-    """True if the clients of that replica are left out of the results."""
+    """True if the victim fails its own clients. They are left out, or with `each_victim` shown apart."""
 
 
 LOADS: Final = {
     "cold": Load("no conflict", 0.0),
     "rare": Load("2 % on one key", 0.02),
     "quarter": Load("25 % on one key", 0.25),
+    "half": Load("50 % on one key", 0.5),
     "hot": Load("100 % on one key"),
     "flood": Load("the same, ten times the rate", factor=10),
     "zipf": Load("Zipf 0.99, 50 % writes", is_zipf=True),
@@ -122,43 +132,125 @@ class ContentionOptions:
     rate_per_s: float
     seconds: float
     seeds: int
+    each_victim: bool = False
+    """True if a load that loses a site is run with every site as the victim, whose clients then fail over."""
+    jobs: int = 1
 
 
 Metrics = dict[str, float]
 """`p50_us`: the mean of the sites' medians. `p99_us`: that of the worst site. `hot_max_us` and `other_max_us`: the
-slowest command on the hot key, and on others. `core_us`: from the first command to a core at all replicas."""
+slowest command on the hot key, and on others. `own_max_us`: the slowest command of the victim's clients, which the
+other metrics leave out. `core_us`: from the first command to a core at all replicas. `elections`: the terms that began
+under load. Only a cell has `pooled_p99_us`: the p99 of the worst site over all seeds, if it has enough commands."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Run:
+    """One cluster under one load."""
+
+    matrix: str
+    load: str
+    system: str
+    seed: int
+    victim: str | None
+    """The site that is lost, if the load loses one."""
+    role: str
+    """The victim's role in Raft and in EPaxos, such as `follower, member`, or an empty text."""
+    metrics: Metrics
+    unanswered: int
+    """The number of commands that failed or got no reply."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ContentionResult:
-    """The medians over the seeds, by matrix, load and system."""
+    """All runs, and their medians."""
 
     options: ContentionOptions
     cells: dict[str, dict[str, dict[str, Metrics]]]
+    """The medians over the seeds, by matrix, load and system. The victim is the first of `_roles`."""
     wrong: list[str]
+    runs: list[Run]
+
+
+class _Plan(NamedTuple):
+    """The arguments of one run."""
+
+    matrix: str
+    load: str
+    victim: int
+    system: str
+    seed: int
+
+
+_Latencies = dict[int, list[int]]
+"""Site -> the latencies of its answered commands."""
 
 
 def run_contention(options: ContentionOptions, progress: Callable[[str], None] = lambda text: None) -> ContentionResult:
     """Run every cell. Raises Violation if safety is lost, and ConfigError for an unknown matrix."""
-    matrices = {name: _matrix(name) for name in options.matrices}
-    result = ContentionResult(options=options, cells={}, wrong=[])
-    cells = list(product(matrices, options.loads, options.systems))
-    for done, (name, load, system) in enumerate(cells):
-        runs = []
-        for seed in range(1, options.seeds + 1):
-            progress(f"{name}, {load}, {system}: run {done * options.seeds + seed} of {len(cells) * options.seeds}")
-            gc.disable()  # a run becomes garbage only as a whole
-            try:
-                metrics, lost = _run(matrices[name], LOADS[load], system, options, seed)
-            finally:
-                gc.enable()
-                gc.collect()
-            runs.append(metrics)
-            if lost:
-                result.wrong.append(f"{name}, {load}, {system}, seed {seed}: {lost} commands got no reply")
-        medians = {key: median(run[key] for run in runs) for key in runs[0] if all(key in run for run in runs)}
-        result.cells.setdefault(name, {}).setdefault(load, {})[system] = medians
+    victims = {name: list(_roles(_matrix(name))) for name in options.matrices}
+    plans = [
+        _Plan(name, load, victim, system, seed)
+        for name, load in product(victims, options.loads)
+        for victim in victims[name][: None if options.each_victim and LOADS[load].loses_site else 1]
+        for system, seed in product(options.systems, range(1, options.seeds + 1))
+    ]
+    result = ContentionResult(options=options, cells={}, wrong=[], runs=[])
+    cells: dict[tuple[str, str, str], list[tuple[Metrics, _Latencies]]] = {}
+    for (run, latencies), plan in zip(_run_all(options, plans), plans, strict=True):
+        result.runs.append(run)
+        name = ", ".join(filter(None, (run.matrix, run.load, run.victim, run.system)))
+        progress(f"{name}: run {len(result.runs)} of {len(plans)}")
+        if run.unanswered:
+            result.wrong.append(f"{name}, seed {run.seed}: {run.unanswered} commands got no reply")
+        if plan.victim == victims[plan.matrix][0]:
+            cells.setdefault((run.matrix, run.load, run.system), []).append((run.metrics, latencies))
+    for (name, load, system), seeds in cells.items():
+        result.cells.setdefault(name, {}).setdefault(load, {})[system] = _cell(seeds)
     return result
+
+
+def _run_all(options: ContentionOptions, plans: Sequence[_Plan]) -> Iterator[tuple[Run, _Latencies]]:
+    run = partial(_run_uncollected, options)
+    if options.jobs == 1:
+        yield from map(run, plans)
+    else:
+        with workers(options.jobs) as pool:
+            yield from pool.imap(run, plans)
+
+
+def _run_uncollected(options: ContentionOptions, plan: _Plan) -> tuple[Run, _Latencies]:
+    gc.disable()  # a run becomes garbage only as a whole
+    try:
+        return _run(options, plan)
+    finally:
+        gc.enable()
+        gc.collect()
+
+
+def _cell(seeds: Sequence[tuple[Metrics, _Latencies]]) -> Metrics:
+    """Return the medians of the seeds' metrics, and the p99 of all their commands if every site has enough."""
+    runs = [metrics for metrics, _ in seeds]
+    cell = {key: median(run[key] for run in runs) for key in runs[0] if all(key in run for run in runs)}
+    pooled: _Latencies = {}
+    for _, latencies in seeds:
+        for site, took_us in latencies.items():
+            pooled.setdefault(site, []).extend(took_us)
+    tails_us = [us for took_us in pooled.values() if (us := percentile(sorted(took_us), 0.99)) is not None]
+    if pooled and len(tails_us) == len(pooled):
+        cell["pooled_p99_us"] = max(tails_us)
+    return cell
+
+
+def _roles(matrix: Matrix) -> dict[int, str]:
+    """Return each site's role in Raft and in EPaxos: members of the core first, and better leaders before worse."""
+    leaders = [matrix.index(placed.site) for placed in bounds.leaders(matrix)]
+    core, _ = contended(matrix.rtt_us)
+    roles = {}
+    for site in sorted(leaders, key=lambda site: site not in core):
+        in_epaxos = ", member" if site in core else ", outsider" if core else ""
+        roles[site] = ("leader" if site == leaders[0] else "follower") + in_epaxos
+    return roles
 
 
 def _matrix(text: str) -> Matrix:
@@ -171,27 +263,63 @@ def _matrix(text: str) -> Matrix:
     return matrix.only(matrix.sites[: int(size)])
 
 
-def _run(matrix: Matrix, load: Load, system: str, options: ContentionOptions, seed: int) -> tuple[Metrics, int]:
-    """Return the metrics of one run, and the number of commands without a reply."""
-    spec, limits = SYSTEMS[system]
-    leaders = [matrix.index(placed.site) for placed in bounds.leaders(matrix)]
-    core, _ = contended(matrix.rtt_us)
-    victim = next(site for site in leaders if site in core or not core)
-    bench = VirtualBench(matrix, protocol=spec.name, limits=limits, leader=leaders[0], seed=seed, detect_us=DETECT_US)
+def _run(options: ContentionOptions, plan: _Plan) -> tuple[Run, _Latencies]:
+    """Return the outcome of one run, and the latencies at the sites that are not lost."""
+    matrix, load, victim = _matrix(plan.matrix), LOADS[plan.load], plan.victim
+    spec, limits = SYSTEMS[plan.system]
+    bench = ClientsFailOver(
+        matrix,
+        victim if options.each_victim and load.loses_site else None,
+        protocol=spec.name,
+        limits=limits,
+        leader=matrix.index(bounds.best_leader(matrix).site),
+        seed=plan.seed,
+        detect_us=DETECT_US,
+    )
     bench.send_clocks()
     if load.fault is not None:
         bench.at(load.fault_us, load.fault, bench, victim)
     first_us = BEGIN_US + WARMUP_US
     end_us = first_us + int(options.seconds * SECOND_US)
     _submit(bench, load, options.rate_per_s * load.factor, end_us + SECOND_US // 4)
+    bench.run_until(BEGIN_US)
+    first_term = _term(bench)
     metrics: Metrics = {}
     for at_us in range(BEGIN_US, end_us, STEP_US):
         bench.run_until(at_us)
         if not metrics and all(node.engine.protocol.status().get("core") for node in bench.nodes):
             metrics["core_us"] = at_us - BEGIN_US
-    bench.run_until(end_us + DRAIN_US)
-    asked = [a for a in bench.asked if first_us <= a.asked_us < end_us and not (load.loses_site and a.site == victim)]
-    return metrics | _latencies(asked), sum(each.took_us is None for each in asked)
+    for at_us in range(end_us, end_us + DRAIN_US + 1, SECOND_US):
+        bench.run_until(at_us)
+        asked = [
+            a for a in bench.others() if first_us <= a.asked_us < end_us and not (load.loses_site and a.site == victim)
+        ]
+        own_us = bench.waits_us(first_us, end_us)
+        if not (unanswered := sum(each.took_us is None for each in asked) + own_us.count(None)):
+            break
+    latencies = _by_site(asked)
+    metrics |= _summary(asked, latencies)
+    if answered_us := [us for us in own_us if us is not None]:
+        metrics["own_max_us"] = max(answered_us)
+    if spec.has_leader:
+        metrics["elections"] = _term(bench) - first_term
+    run = Run(
+        matrix=plan.matrix,
+        load=plan.load,
+        system=plan.system,
+        seed=plan.seed,
+        victim=matrix.sites[victim] if load.loses_site else None,
+        role=_roles(matrix)[victim] if load.loses_site else "",
+        metrics=metrics,
+        unanswered=unanswered,
+    )
+    return run, latencies
+
+
+def _term(bench: VirtualBench) -> int:
+    """Return the highest term of any replica, or 0 for a protocol without terms."""
+    terms = (node.engine.protocol.status().get("term") for node in bench.nodes)
+    return max((term for term in terms if isinstance(term, int)), default=0)
 
 
 def _submit(bench: VirtualBench, load: Load, rate_per_s: float, until_us: int) -> None:
@@ -216,12 +344,18 @@ def _zipf_sums() -> list[float]:
     return list(accumulate(rank**-0.99 for rank in range(1, ZIPF_KEYS + 1)))
 
 
-def _latencies(asked: list[Asked]) -> Metrics:
-    metrics: Metrics = {}
-    sites: dict[int, list[int]] = {}
+def _by_site(asked: list[Asked]) -> _Latencies:
+    sites: _Latencies = {}
     for each in asked:
         if each.took_us is not None:
             sites.setdefault(each.site, []).append(each.took_us)
+    return sites
+
+
+def _summary(asked: list[Asked], sites: _Latencies) -> Metrics:
+    metrics: Metrics = {}
+    for each in asked:
+        if each.took_us is not None:
             name = "hot_max_us" if each.key == HOT_KEY else "other_max_us"
             metrics[name] = max(metrics.get(name, 0), each.took_us)
     if sites:
@@ -233,9 +367,32 @@ def _latencies(asked: list[Asked]) -> Metrics:
 def as_table(result: ContentionResult) -> str:
     """Return the result as text."""
     options = result.options
+    head = (
+        f"virtual time, open loop, {options.rate_per_s:g} commands/s at each site for {options.seconds:g} s after"
+        f" {WARMUP_US // SECOND_US} s of warm-up; seeds: {options.seeds}"
+    )
+    return "\n".join([head, *(_fault_lines if options.each_victim else _latency_lines)(result), *result.wrong])
+
+
+def _fault_lines(result: ContentionResult) -> Iterator[str]:
+    runs = [asdict(run) for run in result.runs]
+    yield "the longest wait of a command in ms: the median of the seeds (the worst seed), for the worst site of a role"
+    yield f"own clients are the victim's: after {LEAVE_US / SECOND_US:g} s without a reply they use the nearest replica"
+    for matrix in result.cells:
+        yield from ("", matrix, faults.by_role(runs, matrix).text())
+    yield from ("", faults.counts(runs))
+
+
+def _latency_lines(result: ContentionResult) -> list[str]:
+    options = result.options
 
     def shown(metrics: Metrics, *names: str) -> str:
         return "/".join(f"{metrics[name] / 1000:.0f}" if name in metrics else "-" for name in names)
+
+    def percentiles(metrics: Metrics) -> str:
+        if "pooled_p99_us" in metrics:
+            return shown(metrics, "p50_us", "pooled_p99_us")
+        return shown(metrics, "p50_us", "p99_us") + "?"
 
     columns = [
         *(Column(f"{system}\np50/p99") for system in options.systems),
@@ -243,22 +400,21 @@ def as_table(result: ContentionResult) -> str:
         Column("core\nafter"),
     ]
     lines = [
-        f"virtual time, open loop, {options.rate_per_s:g} commands/s at each site for {options.seconds:g} s after"
-        f" {WARMUP_US // SECOND_US} s of warm-up; seeds: {options.seeds}",
         "ms from command to reply; p50 is the mean of the sites' medians, p99 that of the worst site",
+        "? marks too few commands for a p99: it is one of the longest waits; raise --seeds, --seconds or --rate",
     ]
     for matrix, loads in result.cells.items():
         rows = [
             [
                 LOADS[load].about,
-                *(shown(metrics, "p50_us", "p99_us") for metrics in systems.values()),
+                *(percentiles(metrics) for metrics in systems.values()),
                 *(shown(metrics, "hot_max_us", "other_max_us") for metrics in systems.values()),
                 shown(systems.get(EPAXOS.name, {}), "core_us"),
             ]
             for load, systems in loads.items()
         ]
         lines += ["", render([Column(matrix, right=False), *columns], rows)]
-    return "\n".join([*lines, *result.wrong])
+    return lines
 
 
 def _names(option: str, text: str, known: dict[str, Any]) -> tuple[str, ...]:
@@ -280,19 +436,31 @@ def _names(option: str, text: str, known: dict[str, Any]) -> tuple[str, ...]:
 @click.option(
     "--loads", default="cold,quarter,hot,flood,zipf", show_default=True, help=f"`all`, or some of {', '.join(LOADS)}."
 )
-@click.option("--systems", default=",".join(SYSTEMS), show_default=True, help="`classic` has limits.hold_ms = 0.")
+@click.option(
+    "--systems",
+    default="epaxos,classic,raft",
+    show_default=True,
+    help=f"`classic` has limits.hold_ms = 0. `{tuned(RAFT.name)}` has {TUNING_WORDS}.",
+)
 @click.option(
     "--rate", "rate_per_s", type=POSITIVE, default=100.0, show_default=True, help="Commands per second at each site."
 )
 @click.option("--seconds", default=5.0, show_default=True, type=Amount(1, 600), help="Simulated time that is measured.")
 @click.option("--seeds", default=1, show_default=True, type=click.IntRange(1, 99), help="Report the median of so many.")
+@click.option(
+    "--each-victim",
+    is_flag=True,
+    help="Let every site in turn die, freeze or be slow, and show the longest waits by its role, with its own clients.",
+)
+@click.option("--jobs", default=1, show_default=True, type=click.IntRange(min=1), help="The number of processes.")
 def contention(loads: str, systems: str, **chosen: Any) -> ContentionOptions:
     """Compare latency on hot keys with classic EPaxos and the best Raft leader, in virtual time.
 
     Some loads have a fault: a member of the core dies, freezes or is slow, disks stall, or clocks are wrong.
 
     \b
-    Example: epaxos bench contention --loads hot --rate 10 --seconds 2
+    Examples: epaxos bench contention --loads hot --rate 10 --seconds 2
+              epaxos bench contention --loads death --each-victim --systems epaxos,raft,raft-tuned --rate 25
     """
     return ContentionOptions(
         loads=_names("--loads", loads, LOADS), systems=_names("--systems", systems, SYSTEMS), **chosen

@@ -7,8 +7,9 @@ key that the dead replica was writing. The second is how long all answers stop w
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
@@ -23,8 +24,10 @@ from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import BACKEND, DEFAULT_MATRIX, MATRIX, SEVERAL_PROTOCOLS, Flag, flags_of
 from epaxos.bench.harness.outage import Progress, Record, Script
 from epaxos.bench.harness.timeline import KINDS, OTHER, SHARED, Bucket, Gap, Outage, buckets, gaps
+from epaxos.bench.harness.tuning import TUNED_LIMITS, TUNING, TUNING_WORDS
 from epaxos.bench.load.workload import HOT_KEY
-from epaxos.bench.report.failover import capacity_words, cautions, metrics, section
+from epaxos.bench.report.failover import capacity_words, cautions, label, metrics, over_seeds, section
+from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import BASELINES, spec_of
 from epaxos.terminal.amount import PERCENT, Amount
@@ -60,11 +63,13 @@ class FailoverOptions:
     """Most commands wait for the answers of the site nearest to the leader."""
     bucket_ms: Annotated[int, Flag("Resolution of the timeline.", click.IntRange(10, 10_000))] = 250
     seed: Annotated[int, Flag("Seed of the arrival times.")] = 1
+    seeds: Annotated[int, Flag("Runs of each protocol, with the seeds from --seed on.", click.IntRange(1, 99))] = 1
+    tuned: Annotated[bool, Flag(f"Also run each protocol that has a leader with {TUNING_WORDS}.")] = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Timeline:
-    """The result of one protocol. Times are in microseconds from the end of the warm-up."""
+    """The result of one run of one protocol. Times are in microseconds from the end of the warm-up."""
 
     protocol: str
     leader: str | None
@@ -82,6 +87,10 @@ class Timeline:
     """The delay of the load generator itself, or None in virtual time."""
     longest_sync_us: int | None
     """The longest sync of any disk, or None in virtual time."""
+    seed: int = 1
+    is_tuned: bool = False
+    own_unanswered: list[int] = field(default_factory=list)
+    """For each outage, the commands of the dead site's own clients that failed. These clients do not fail over."""
 
     def longest(self, number: int, kind: str) -> Gap:
         """Return the longest gap in one outage on one kind of key."""
@@ -111,7 +120,7 @@ class FailoverResult:
 
 
 def run_failover(options: FailoverOptions, progress: Progress = lambda text: None) -> FailoverResult:
-    """Run both protocols, one after the other, on the same links.
+    """Run all protocols with each seed, one after the other, on the same links.
 
     Raises LabError, ClusterError, CellError, and ConfigError for sites that are not in the matrix.
     """
@@ -132,15 +141,17 @@ def run_failover(options: FailoverOptions, progress: Progress = lambda text: Non
             matrix=options.matrix,
             backend=backend,
             load={"rate_per_s": rate_per_s, "half_of_capacity": options.rate_per_s is None and bool(capacities)}
-            | {name: getattr(options, name) for name in ("phase_s", "shared", "seed")},
+            | {name: getattr(options, name) for name in ("phase_s", "shared", "seed", "seeds")},
             sites=matrix.sites,
             bucket_us=options.bucket_ms * 1_000,
         )
-        for protocol in options.protocols:
-            record = runs.run(protocol, script, partial(_prefixed, progress, protocol))
-            result.timelines.append(
-                _timeline(matrix, protocol, script, record, capacities.get(protocol), result.bucket_us)
-            )
+        systems = [(protocol, False) for protocol in options.protocols]
+        systems += [(each, True) for each in options.protocols if options.tuned and spec_of(each).has_leader]
+        for seed, (protocol, is_tuned) in product(range(options.seed, options.seed + options.seeds), systems):
+            told = partial(_prefixed, progress, f"{protocol}{', tuned' * is_tuned}, seed {seed}")
+            record = runs.run(protocol, replace(script, seed=seed), told, is_tuned=is_tuned)
+            timeline = _timeline(matrix, protocol, script, record, capacities.get(protocol), result.bucket_us)
+            result.timelines.append(replace(timeline, seed=seed, is_tuned=is_tuned))
     return result
 
 
@@ -176,12 +187,16 @@ class _Runs:
             capacities[protocol] = self._on_cluster(protocol, ask)
         return capacities, round(min(capacities.values()) / 2)
 
-    def run(self, protocol: str, script: Script, progress: Progress) -> Record:
+    def run(self, protocol: str, script: Script, progress: Progress, *, is_tuned: bool) -> Record:
         """Run the script with one protocol."""
         leader = self._leader(protocol)
         if self.virtual:
-            return virtual_outage.run(self.matrix, protocol, leader, script, progress)
-        return self._on_cluster(protocol, lambda spec: outage.run(spec, self.matrix, script, progress))
+            limits = TUNED_LIMITS if is_tuned else DEFAULT_LIMITS
+            return virtual_outage.run(self.matrix, protocol, leader, limits, script, progress)
+        table = TUNING if is_tuned else {}
+        return self._on_cluster(
+            protocol, lambda spec: outage.run(replace(spec, limits=table), self.matrix, script, progress)
+        )
 
     def _leader(self, protocol: str) -> str | None:
         return self.leader if spec_of(protocol).has_leader else None
@@ -228,7 +243,14 @@ def _timeline(
         reasons=record.reasons,
         lag_p99_us=record.lag_p99_us,
         longest_sync_us=record.longest_sync_us,
+        own_unanswered=[_unanswered(record, each.site) for each in record.outages],
     )
+
+
+def _unanswered(record: Record, site: str) -> int:
+    """Return the number of a site's commands after the warm-up that were refused or have an unknown outcome."""
+    due = sum(due_us >= 0 for kind in KINDS for due_us in record.due.get((site, kind), ()))
+    return due - sum(each.due_us >= 0 for kind in KINDS for each in record.answers.get((site, kind), ()))
 
 
 # --------------------------------------------------------------------------------------------------------------- tables
@@ -236,23 +258,31 @@ def _timeline(
 
 def as_table(result: FailoverResult) -> str:
     """Return the result as text."""
-    load = result.load
-    half = capacity_words(result.to_json())
+    load, plain = result.load, result.to_json()
+    half = capacity_words(plain)
+    first = {
+        label(named): each
+        for named, each in zip(plain["timelines"], result.timelines, strict=True)
+        if each.seed == load["seed"]
+    }
     lines = [
         f"{result.matrix}: {load['rate_per_s']:g} commands/s at each of {len(result.sites)} sites{half};"
         f" open loop at equal intervals, {100 * load['shared']:g} % write one key from all sites; seed {load['seed']}",
         places.in_words(result.backend),
         "",
-        *(line for timeline in result.timelines for line in _spark_lines(timeline, result.bucket_us)),
+        *(line for name, timeline in first.items() for line in _spark_lines(name, timeline, result.bucket_us)),
         "",
-        render(_COLUMNS, [row for timeline in result.timelines for row in _rows(timeline)]),
+        render(_COLUMNS, [row for name, timeline in first.items() for row in _rows(name, timeline)]),
         "",
         "Milliseconds. A gap is the longest time without an answer at a site: before the first death, while the",
         "replica was dead, and from its restart on. RTT: computed, to the nearest majority of those alive, without",
         "which nothing is decided there. Wait: the longest of the commands due then, from the intended send time;",
         "lost: how many of them were refused or never answered.",
         "",
-        *cautions(result.to_json()),
+        "All seeds, at the worst surviving site: the median (the worst seed). Failed commands are summed.",
+        over_seeds(plain).text(),
+        "",
+        *cautions(plain),
         f"epaxos, other keys: no gap at a surviving site longer than one RTT, dead or back: {_verdict(result)}",
     ]
     return "\n".join(lines)
@@ -278,7 +308,7 @@ _COLUMNS: Final = [
 ]
 
 
-def _rows(timeline: Timeline) -> list[list[str]]:
+def _rows(name: str, timeline: Timeline) -> list[list[str]]:
     rows = []
     for dead, found in zip(timeline.outages, timeline.gaps, strict=True):
         by_site: dict[str, dict[str, Gap]] = {}
@@ -289,7 +319,7 @@ def _rows(timeline: Timeline) -> list[list[str]]:
             other, shared = kinds[OTHER], kinds[SHARED]
             rows.append(
                 [
-                    *(timeline.protocol, who, site, ms(other.rtt_us)),
+                    *(name, who, site, ms(other.rtt_us)),
                     *map(ms, (other.before_us, other.down_us, other.back_us, other.wait_before_us, other.wait_us)),
                     str(other.unanswered),
                     *map(ms, (shared.down_us, shared.wait_before_us, shared.wait_us)),
@@ -299,7 +329,7 @@ def _rows(timeline: Timeline) -> list[list[str]]:
     return rows
 
 
-def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
+def _spark_lines(name: str, timeline: Timeline, bucket_us: int) -> list[str]:
     """Return the answers over time as a line of blocks, one for each bucket, then the events and the longest gaps."""
     all_ = timeline.series["all"]
     answered = [other.answered + shared.answered for other, shared in zip(all_[OTHER], all_[SHARED], strict=True)]
@@ -314,10 +344,11 @@ def _spark_lines(timeline: Timeline, bucket_us: int) -> list[str]:
     )
     again = " and ".join(f"{ms(dead.serving_us - dead.restarted_us)}" for dead in timeline.outages)
     return [
-        f"{timeline.protocol:>7} {sparks(answered)} up to {per_s} answers/s",
-        f"        {''.join(marks).rstrip()}  x dies, ^ is started again",
-        f"        longest gap while dead: other keys {other} ms, the shared key {shared} ms; serves after {again} ms",
-        f"        the load's own delay: p99 {ms(timeline.lag_p99_us)} ms; longest sync of a disk:"
+        f"{name:>10} {sparks(answered)} up to {per_s} answers/s",
+        f"           {''.join(marks).rstrip()}  x dies, ^ is started again",
+        f"           longest gap while dead: other keys {other} ms, the shared key {shared} ms;"
+        f" serves after {again} ms",
+        f"           the load's own delay: p99 {ms(timeline.lag_p99_us)} ms; longest sync of a disk:"
         f" {ms(timeline.longest_sync_us)} ms",
     ]
 

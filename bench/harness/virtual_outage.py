@@ -10,6 +10,7 @@ from epaxos.bench.harness.outage import WARMUP_S, Progress, Record, Script
 from epaxos.bench.harness.timeline import OTHER, SHARED, Answer, Outage
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.workload import HOT_KEY
+from epaxos.engine.submission import Limits
 from epaxos.topology import Matrix
 
 DETECT_US: Final = 1_000
@@ -18,17 +19,20 @@ STEP_US: Final = 250_000
 DRAIN_US: Final = 5 * SECOND_US
 
 
-def run(matrix: Matrix, protocol: str, leader: str | None, script: Script, progress: Progress) -> Record:
+def run(
+    matrix: Matrix, protocol: str, leader: str | None, limits: Limits, script: Script, progress: Progress
+) -> Record:
     """As `outage.run`. Raises CellError if the leader is not the chosen one, and Violation if safety is lost."""
-    return _Run(matrix, protocol, leader, script).record(progress)
+    return _Run(matrix, protocol, leader, limits, script).record(progress)
 
 
 class _Run:
-    def __init__(self, matrix: Matrix, protocol: str, leader: str | None, script: Script) -> None:
+    def __init__(self, matrix: Matrix, protocol: str, leader: str | None, limits: Limits, script: Script) -> None:
         self.matrix, self.script, self.leader = matrix, script, leader
         self.bench = VirtualBench(
             matrix,
             protocol=protocol,
+            limits=limits,
             detect_us=DETECT_US,
             seed=script.seed,
             leader=None if leader is None else matrix.index(leader),

@@ -4,23 +4,79 @@ from __future__ import annotations
 
 import html
 from collections.abc import Iterator, Sequence
-from typing import Any
+from statistics import median
+from typing import Any, Final
 
 from epaxos.bench.harness.places import in_words
+from epaxos.bench.harness.tuning import tuned
 from epaxos.bench.report.charts import Band, Chart, Series
-from epaxos.bench.report.findings import LAG_MAX_US, real_or_virtual
+from epaxos.bench.report.faults import median_and_worst
+from epaxos.bench.report.findings import LAG_MAX_US, Table, real_or_virtual
 from epaxos.bench.report.page import folded, paragraph, table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.terminal.tables import ms
+from epaxos.terminal.tables import ABSENT, ms
+
+_OVER_SEEDS: Final = {
+    "longest wait:\nhot key": ("shared", "wait_us"),
+    "longest wait:\nother keys": ("other", "wait_us"),
+    "longest gap:\nbefore": ("other", "before_us"),
+    "longest gap:\nwhile dead": ("other", "down_us"),
+    "longest gap:\nafter the return": ("other", "back_us"),
+}
+"""The title of a column -> the kind of key, and the field of `Gap`."""
+
+
+def label(timeline: Result) -> str:
+    """Return the name of a timeline's system."""
+    protocol: str = timeline["protocol"]
+    return tuned(protocol) if timeline.get("is_tuned") else protocol
+
+
+def _by_system(result: Result) -> dict[str, list[Result]]:
+    """Return the timelines of each system, one for each seed."""
+    systems: dict[str, list[Result]] = {}
+    for timeline in result["timelines"]:
+        systems.setdefault(label(timeline), []).append(timeline)
+    return systems
+
+
+def over_seeds(result: Result) -> Table:
+    """Return a row for each death and system: the worst surviving site, as the median and the worst of the seeds."""
+    rows = []
+    for number, outage in enumerate(result["timelines"][0]["outages"]):
+        for name, seeds in _by_system(result).items():
+            leader, gaps = seeds[0]["leader"], [each["gaps"][number] for each in seeds]
+            role = "" if leader is None else ", leader" if leader == outage["site"] else ", follower"
+            own = [each["own_unanswered"][number] for each in seeds if each.get("own_unanswered")]
+            rows.append(
+                [
+                    *(outage["site"] + role, name),
+                    *(median_and_worst(_longest(each, *column) for each in gaps) for column in _OVER_SEEDS.values()),
+                    str(sum(gap["unanswered"] for each in gaps for gap in each)),
+                    str(sum(own)) if own else ABSENT,
+                ]
+            )
+    return Table(["dead", "system", *_OVER_SEEDS, "failed:\nelsewhere", "failed:\nown clients"], rows, 2)
+
+
+def _longest(gaps: Sequence[Result], kind: str, name: str) -> int | None:
+    return max((gap[name] for gap in gaps if gap["kind"] == kind and gap[name] is not None), default=None)
 
 
 def section(result: Result) -> Iterator[str | Chart]:
-    """Yield the answers and latencies over time, the longest gaps, and a table of all sites."""
-    load, timelines = result["load"], result["timelines"]
+    """Yield the answers and latencies over time, the longest gaps, and a table of all sites, for the first seed.
+
+    A further table has all seeds.
+    """
+    load, timelines = result["load"], [seeds[0] for seeds in _by_system(result).values()]
     first, second = (each["site"] for each in timelines[0]["outages"])
     leader = next((each["leader"] for each in timelines if each["leader"]), None)
     yield "<h2>When a site dies</h2>"
     yield f"<p>{html.escape(_headline(timelines))}</p>"
+    if load.get("seeds", 1) > 1:
+        yield paragraph(f"That and the charts are of the first seed. The median of {load['seeds']} seeds (the worst):")
+        summary = over_seeds(result)
+        yield table(summary.head, summary.rows)
     yield (
         f'<p class="dim">{load["rate_per_s"]:g} commands/s at each of {len(result["sites"])} sites'
         f"{capacity_words(result)}; open loop at equal intervals; {100 * load['shared']:g} % write one key from all"
@@ -28,7 +84,7 @@ def section(result: Result) -> Iterator[str | Chart]:
         f" {first} is killed and comes back, then {second}{', which leads Raft' if second == leader else ''}; shaded"
         f" while dead. {html.escape(in_words(result['backend'])).capitalize()}.</p>"
     )
-    syncs = [f"{each['protocol']} {ms(each['longest_sync_us'])} ms" for each in timelines if each["longest_sync_us"]]
+    syncs = [f"{label(each)} {ms(each['longest_sync_us'])} ms" for each in timelines if each["longest_sync_us"]]
     if syncs:
         yield f'<p class="dim">The longest sync of a disk, which delays answers: {", ".join(syncs)}.</p>'
     yield from (paragraph(text, "caution") for text in cautions(result))
@@ -43,9 +99,7 @@ def section(result: Result) -> Iterator[str | Chart]:
         ("shared", 2, "ms", "The longest wait, shared key"),
     )
     for kind, column, unit, caption in charts:
-        lines = [
-            Series(each["protocol"], _points(each["series"]["all"][kind], column, bucket_us)) for each in timelines
-        ]
+        lines = [Series(label(each), _points(each["series"]["all"][kind], column, bucket_us)) for each in timelines]
         yield Chart(caption, real_or_virtual(result), "s", unit, lines, style="curves", bands=bands)
     yield folded("Every surviving site", _gaps_table(timelines))
 
@@ -55,9 +109,9 @@ def cautions(result: Result) -> Iterator[str]:
     for each in result["timelines"]:
         for dead in each["outages"]:
             if dead["serving_us"] > dead["until_us"]:
-                yield f"{each['protocol']}: {dead['site']} came back too late for sound gaps: raise --seconds."
+                yield f"{label(each)}: {dead['site']} came back too late for sound gaps: raise --seconds."
         if (each["lag_p99_us"] or 0) > LAG_MAX_US:
-            yield f"{each['protocol']}: the load generator was {ms(each['lag_p99_us'])} ms late (p99): lower --rate."
+            yield f"{label(each)}: the load generator was {ms(each['lag_p99_us'])} ms late (p99): lower --rate."
 
 
 def _points(buckets: Sequence[Sequence[int | None]], column: int, bucket_us: int) -> list[tuple[float, float]]:
@@ -80,7 +134,7 @@ def _headline(timelines: Sequence[dict[str, Any]]) -> str:
             longest = max((gap for gap in gaps if gap["kind"] == "other"), key=lambda gap: gap["down_us"])
             led = ", the leader," if outage["site"] == timeline["leader"] else ""
             found.append(f"{ms(longest['down_us'])} ms while {outage['site']}{led} was dead")
-        sentences.append(f"{timeline['protocol']}: {' and '.join(found)}")
+        sentences.append(f"{label(timeline)}: {' and '.join(found)}")
     return (
         "The longest time without an answer at any surviving site, on keys that the dead site did not write: "
         + "; ".join(sentences)
@@ -100,7 +154,7 @@ def _gaps_table(timelines: Sequence[dict[str, Any]]) -> str:
                 names = ("rtt_us", "before_us", "down_us", "back_us", "wait_before_us", "wait_us")
                 rows.append(
                     [
-                        *(outage["site"], timeline["protocol"], site),
+                        *(outage["site"], label(timeline), site),
                         *(ms(other[name]) for name in names),
                         *(ms(shared[name]) for name in ("wait_before_us", "wait_us")),
                         str(other["unanswered"] + shared["unanswered"]),
@@ -124,13 +178,14 @@ def capacity_words(result: Result) -> str:
 
 
 def metrics(result: Result) -> Iterator[tuple[Key, float]]:
-    """Yield the milliseconds without an answer, and of waiting, at every surviving site."""
+    """Yield the milliseconds without an answer, and of waiting, at every surviving site: the medians of the seeds."""
+    seeds: dict[Key, list[int]] = {}
     for timeline in result["timelines"]:
         for outage, gaps in zip(timeline["outages"], timeline["gaps"], strict=True):
             for gap in gaps:
                 for name, us in (("gap", gap["down_us"]), ("wait", gap["wait_us"])):
                     if us is not None:
-                        key = Key(
-                            f"{outage['site']} dead", timeline["protocol"], gap["site"], f"{gap['kind']} {name}, ms"
-                        )
-                        yield key, us / 1000
+                        key = Key(f"{outage['site']} dead", label(timeline), gap["site"], f"{gap['kind']} {name}, ms")
+                        seeds.setdefault(key, []).append(us)
+    for key, times_us in seeds.items():
+        yield key, median(times_us) / 1000

@@ -11,10 +11,14 @@ from click.testing import CliRunner
 from epaxos.bench.__main__ import bench
 
 
-def measured(*words: str) -> Any:
+def result(*words: str) -> Any:
     ran = CliRunner().invoke(bench, ["contention", "--rate", "12", "--json", *words])
     assert ran.exit_code == 0, ran.output
-    return json.loads(ran.stdout)["cells"]["gryff5"]
+    return json.loads(ran.stdout)
+
+
+def measured(*words: str) -> Any:
+    return result(*words)["cells"]["gryff5"]
 
 
 @pytest.mark.slow
@@ -45,6 +49,18 @@ def test_slow_disks_cost_a_bounded_time() -> None:
     cells = measured("--loads", "slow-disk,slow-disks", "--systems", "epaxos", "--seconds", "2")
     assert cells["slow-disk"]["epaxos"]["hot_max_us"] < 800_000
     assert cells["slow-disks"]["epaxos"]["hot_max_us"] < 600_000
+
+
+@pytest.mark.slow
+def test_each_site_dies_in_turn_and_its_clients_turn_to_the_nearest_replica() -> None:
+    words = ["--matrix", "gryff5:3", "--loads", "death", "--systems", "raft,raft-tuned", "--seconds", "1"]
+    said = result(*words, "--each-victim", "--jobs", "2")
+    runs = {(run["victim"], run["system"]): run["metrics"] for run in said["runs"]}
+    assert {key for key, metrics in runs.items() if metrics["elections"]} == {("VA", "raft"), ("VA", "raft-tuned")}
+    assert runs["CA", "raft"]["hot_max_us"] < runs["VA", "raft-tuned"]["hot_max_us"] < runs["VA", "raft"]["hot_max_us"]
+    # The clients of IR wait for 1.5 s, and then pay the round trip to VA, which commits with CA.
+    assert 0 < runs["IR", "raft"]["own_max_us"] - (1_500_000 + 88_000 + 72_000) < 20_000
+    assert "leader, member (VA)" in said["table"] and "follower, outsider (IR)" in said["table"]
 
 
 @pytest.mark.parametrize("words", [["--loads", "warm"], ["--systems", ""], ["--matrix", "gryff5:9"]])

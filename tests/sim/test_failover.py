@@ -79,6 +79,22 @@ def test_clients_elsewhere_are_answered_while_a_site_is_dead_and_wait_while_the_
         assert word in failover_table(result)
 
 
+@pytest.mark.slow
+def test_each_seed_runs_the_protocol_as_it_is_and_tuned(tmp_path: Path) -> None:
+    matrix, out, page = tmp_path / "three.toml", tmp_path / "out.json", tmp_path / "page.html"
+    matrix.write_text(NEAR)
+    words = ["--matrix", str(matrix), "--backend", "virtual", "--protocols", "raft", "--rate", "10", "--seconds", "1"]
+    ran = CliRunner().invoke(bench, ["failover", *words, "--seed", "4", "--seeds", "2", "--tuned", "--out", str(out)])
+    assert ran.exit_code == 0, ran.output
+    timelines = json.loads(out.read_text())["timelines"]
+    assert [(each["seed"], each["is_tuned"]) for each in timelines] == [(4, False), (4, True), (5, False), (5, True)]
+    assert len({json.dumps(each["gaps"]) for each in timelines}) == 4
+    assert all(count > 0 for each in timelines for count in each["own_unanswered"])
+    assert "raft-tuned" in ran.output
+    assert CliRunner().invoke(bench, ["report", str(out), "--out", str(page)]).exit_code == 0
+    assert "The median of 2 seeds" in page.read_text()
+
+
 def test_who_leads_cannot_be_who_dies_first() -> None:
     with pytest.raises(ConfigError, match="choose another site"):
         run_failover(FailoverOptions(backend="virtual", leader="CA", victim="CA"))

@@ -1,0 +1,52 @@
+"""The published tables of faults and of failover, from their raw results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from epaxos.bench.harness.tuning import TUNING_WORDS
+from epaxos.bench.harness.virtual_clients import LEAVE_US
+from epaxos.bench.report.failover import cautions, over_seeds
+from epaxos.bench.report.faults import by_role, counts
+from epaxos.bench.report.findings import Table, real_or_virtual
+from epaxos.bench.report.plain import Result
+
+_FAULTS: Final = {
+    "half": "none",
+    "death": "dies silently",
+    "freeze": "freezes for 1.5 s",
+    "slow-disk": "syncs take 1 s",
+}
+"""The published loads -> their faults. In each, half of the commands write the hot key."""
+
+
+def faults(result: Result) -> Iterator[str | Table]:
+    """Yield the table of `bench contention --each-victim`, and how to read it."""
+    options, runs = result["options"], result["runs"]
+    matrix = options["matrices"][0]
+    table = by_role(runs, matrix)
+    yield table._replace(head=["fault", *table.head[1:]], rows=[[_FAULTS[load], *rest] for load, *rest in table.rows])
+    yield (
+        f"The longest wait of a command in ms, {_seeds(options['seeds'])}. Every site of {matrix} is the victim in"
+        " turn, and a row has the worst site of its role. Each site sends"
+        f" {options['rate_per_s']:g} commands/s, half of them on the hot key. The victim's own clients turn to the"
+        f" nearest other replica after {LEAVE_US / 1e6:g} s without a reply. Tuned means `{TUNING_WORDS}`."
+        f" {counts(runs)}"
+    )
+
+
+def failover(result: Result) -> Iterator[str | Table]:
+    """Yield the table of `bench failover`, and how to read it."""
+    load = result["load"]
+    yield over_seeds(result)
+    yield from dict.fromkeys(cautions(result))
+    yield (
+        f"{real_or_virtual(result)}. Milliseconds at the worst surviving site, {_seeds(load.get('seeds', 1))}. A gap is"
+        f" a time without an answer on other keys. Each site sends {load['rate_per_s']:g} commands/s. The dead site's"
+        " own clients do not fail over here. Failed commands are summed over the seeds."
+    )
+
+
+def _seeds(count: int) -> str:
+    return "with one seed" if count == 1 else f"as the median of {count} seeds (and the worst seed)"
