@@ -30,6 +30,7 @@ from epaxos.observe.levels import level_named
 from epaxos.observe.log import Log
 from epaxos.peers.links import MAX_STRANGERS
 from epaxos.replica import Replica
+from epaxos.runtime.clock import next_tick
 from epaxos.security.users import Users
 from epaxos.shell.driver import Driver
 from epaxos.shell.heap import MALLOC
@@ -172,7 +173,7 @@ async def _trim_heap() -> None:
     while True:
         began_s = time.thread_time()
         MALLOC.trim()
-        await trio.sleep(max(SURVEY_EVERY_S, (time.thread_time() - began_s) / SURVEY_SHARE))
+        await next_tick(SURVEY_EVERY_S, at_least_s=(time.thread_time() - began_s) / SURVEY_SHARE)
 
 
 def _be_a_replica() -> None:

@@ -18,6 +18,7 @@ from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import Rejected, Unknown
 from epaxos.membership.role import VOTER
 from epaxos.replica import Replica
+from epaxos.runtime.clock import next_tick
 
 LOOK_S: Final = 1.0
 COMPARE_S: Final = 20.0
@@ -57,7 +58,7 @@ class Supervision:
                         self._checkpoint_s, self._is_urgent = trio.current_time(), False
                         self._log_version()
                         await self._replica.dispatcher.ask_packed(PACKED_CHECKPOINT)
-                await trio.sleep(LOOK_S)
+                await next_tick(LOOK_S)
         finally:
             self._log_warnings()
 

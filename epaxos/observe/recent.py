@@ -9,6 +9,7 @@ import trio
 
 from epaxos.observe.histogram import Histogram
 from epaxos.observe.metrics import Metrics, fast_share
+from epaxos.runtime.clock import next_tick
 
 RECENT_S: Final = 5
 
@@ -31,7 +32,7 @@ class Recent:
     async def run(self) -> None:
         """Sample until cancelled."""
         while True:
-            await trio.sleep(1)
+            await next_tick(1)
             self._sample()
 
     def _sample(self) -> None:

@@ -36,8 +36,7 @@ from epaxos.peers.cluster_version import ClusterVersion
 from epaxos.peers.report import Report
 from epaxos.peers.roster import Peer, Roster
 from epaxos.protocols.interface import Receive, Rtt
-from epaxos.runtime.clock import now_us
-from epaxos.runtime.signal import Signal
+from epaxos.runtime.clock import next_tick, now_us
 
 PING_EVERY_US: Final = 500_000
 """The pause between a pong and the next ping. Never shorten it: peers bound the age of a clock reading by it."""
@@ -214,7 +213,7 @@ class Inbound(Endpoint):
         """Wait until no data has arrived for `SILENCE_US` of reading, and return the reason to close the connection."""
         silent_us, reads = 0, self._peer.reads
         while silent_us < SILENCE_US:
-            await trio.sleep(LISTEN_STEP_US / 1e6)
+            await next_tick(LISTEN_STEP_US / 1e6)
             silent_us = silent_us + LISTEN_STEP_US if self._listening and reads == self._peer.reads else 0
             reads = self._peer.reads
         return "no answer in time"
@@ -249,7 +248,10 @@ class Heartbeat:
         """The time for which the current ping has gone unanswered."""
         self._quiet_us = 0
         """The time for which the inbound connection has been read, and has brought no data either."""
-        self._answered = Signal()
+        self._next_ping_s = 0.0
+        """The trio time at which the pause after the last pong ends."""
+        self._step = trio.CancelScope()
+        """The scope in which `beat` sleeps. A pong moves its deadline, which is cheaper than waking the task."""
 
     async def beat(self) -> str:
         """Ping the peer until a ping times out, and return the reason to close the connection."""
@@ -261,11 +263,11 @@ class Heartbeat:
             self._silent_us = self._quiet_us = 0
             while self._asked is not None:
                 reads = self._peer.reads
-                with trio.move_on_after(STEP_US / 1e6) as step:
-                    await self._answered.wait()
-                if step.cancelled_caught and self._is_over(reads):
+                with trio.move_on_after(STEP_US / 1e6) as self._step:
+                    await trio.sleep_forever()
+                if self._asked is not None and self._is_over(reads):
                     return "no answer to a ping"
-            await trio.sleep(PING_EVERY_US / 1e6)
+            await trio.sleep_until(self._next_ping_s)  # the pong may have come just after the step had ended
 
     def _is_over(self, reads: int) -> bool:
         """Count one more step without a pong, and return True if the ping has timed out.
@@ -298,7 +300,7 @@ class Heartbeat:
             raise ProtocolError("a pong without a ping")
         self._asked = None
         self._outbox.arrived(self._queued)
-        self._answered.set()
+        self._step.deadline = self._next_ping_s = trio.current_time() + PING_EVERY_US / 1e6
         self._rtts_us.append(now_us() - token)
         self._peer.least_rtt_us = min(self._rtts_us)
         return self._rtts_us[-1]

@@ -28,3 +28,14 @@ def wall_us() -> int:
 def now_us() -> int:
     """Return trio's monotonic time in microseconds. Timers, deadlines and delays refer to this clock."""
     return round(trio.current_time() * 1_000_000)
+
+
+async def next_tick(every_s: float, *, at_least_s: float = 0.0) -> None:
+    """Sleep until the monotonic clock is at the next multiple of `every_s` that is more than `at_least_s` away.
+
+    Periodic tasks sleep here, so that they share one wake-up of the process. The first sleep, and one after a delay,
+    may be much shorter than `every_s`. So a pause that must have a minimum length has to say so.
+    """
+    every_us = round(every_s * 1_000_000)
+    ticks = (now_us() + round(at_least_s * 1_000_000)) // every_us
+    await trio.sleep_until((ticks + 1) * every_us / 1_000_000)

@@ -17,6 +17,7 @@ from epaxos.net.encrypted import TlsStream
 from epaxos.net.endpoint import READ_BYTES, reason, remote_address
 from epaxos.net.tcp import is_loopback
 from epaxos.observe.log import Log
+from epaxos.runtime.clock import next_tick
 from epaxos.runtime.signal import Signal
 from epaxos.security import handshake
 from epaxos.security.certificates import Certificates, Loaded, Verified, certificates_of
@@ -188,13 +189,13 @@ class Tls:
                 when = f"expires in {days:.1f} days" if days >= 1 else f"expires in {24 * days:.1f} hours"
                 text = f"the certificate or a CA of its chain {when if days > 0 else 'has expired'}"
                 self._log.event("tls_expiring", f"{text}: see `epaxos certs show`")
-            await trio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
 
     async def _follow_files(self) -> None:
         certificates = self._certificates
         seen, due_s = certificates.in_use, 0.0
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await next_tick(LOOK_EVERY_S)
             before, seen = seen, ()
             with suppress(ConfigError):  # the reload reports it
                 seen = certificates.on_disk()

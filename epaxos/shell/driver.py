@@ -49,7 +49,7 @@ from epaxos.peers.links import LinkLimits, Links
 from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import NOBODY, Roster
 from epaxos.protocols.interface import NEVER, Durable, Now
-from epaxos.runtime.clock import WALL
+from epaxos.runtime.clock import WALL, next_tick
 from epaxos.runtime.device_clock import DeviceClock
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.tls import Tls
@@ -395,7 +395,7 @@ class Driver:
                     )
                 else:
                     self.log.event("disk_has_room")
-            await trio.sleep(FREE_SPACE_EVERY_S)
+            await next_tick(FREE_SPACE_EVERY_S)
             self.store.measure_free_space()
             if self.memory.pressure:
                 self.loop.wake()  # a turn measures the memory

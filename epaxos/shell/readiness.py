@@ -18,7 +18,7 @@ from epaxos.observe.health import NO_MAJORITY, NO_QUORUM
 from epaxos.observe.log import Log
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
-from epaxos.runtime.clock import now_us
+from epaxos.runtime.clock import next_tick, now_us
 from epaxos.shell.late_peers import LatePeers
 from epaxos.storage.interface import LiveStore
 
@@ -111,7 +111,7 @@ class Readiness:
     async def run(self) -> None:
         """Take a sample every second until cancelled, and log when the replica stops or resumes being ready."""
         while True:
-            await trio.sleep(1)
+            await next_tick(1)
             self._sample()
             why = self.why_not()
             if not why and self.not_ready_s >= LOG_AFTER_S:

@@ -26,6 +26,7 @@ from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.shares import READERS_SHARE, Shares
 from epaxos.net.endpoint import Carry, carry
 from epaxos.observe.log import Log
+from epaxos.runtime.clock import next_tick
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.users import Users
 
@@ -167,7 +168,7 @@ class Gateway:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.blocked_clients.run)
             while True:
-                await trio.sleep(1)
+                await next_tick(1)
                 not_ready_s = self.replica.status().get("not_ready_s") if self._has_waiting() else 0
                 if isinstance(not_ready_s, int) and not_ready_s >= NOT_READY_MAX_S:
                     for connection in [each for each in self._listening if each.is_waiting]:
