@@ -2,6 +2,9 @@
 
 Packets of one direction keep their order despite jitter, unless the link has `reorder`. A packet is dropped if its link
 has `QUEUE_MAX` others in flight, as in the queue of a real router.
+
+Waking up costs more than moving a packet. So a bare TCP acknowledgement that is due waits a little for a wake-up that
+another packet causes. No other packet waits, and none arrives early.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from epaxos.topology.lab.namespaces import batch, inside, prompt
 from epaxos.topology.lab.state import State
 
 QUEUE_MAX: Final = 20_000
+ACK_SLACK_PERCENT: Final = 4
+"""A bare acknowledgement may arrive late by this share of its link's delay. A full TCP window then opens as late."""
 MTU: Final = 1_500
 DEVICE: Final = "tun0"
 _PACKET_BYTES: Final = 65_536
@@ -35,6 +40,8 @@ _DESTINATION: Final = slice(16, 20)
 """The destination address in an IPv4 packet."""
 _READS_MAX: Final = 64
 """The most packets to read from one device before the next one."""
+_TCP: Final = 6
+_ACK: Final = 0x10
 _LOOK_S: Final = 1.0
 """The interval at which the router checks that its lab still exists."""
 
@@ -84,12 +91,14 @@ class Router:
         self._ways = ways
         self._rng = Random(0)
         self._under_way: list[tuple[int, int, Way, bytes]] = []
+        self._alarms: list[tuple[int, int]] = []
+        """A heap of the latest and the earliest arrival time of each packet. The first is of a packet in flight."""
         self._number = 0
 
     def step(self, patience_s: float) -> None:
-        """Wait until a packet arrives or is due, then move all that are."""
-        if self._under_way:
-            patience_s = min(patience_s, max(0.0, (self._under_way[0][0] - monotonic_ns()) / 1e9))
+        """Wait until a packet arrives or must leave, then deliver all that are due."""
+        if self._alarms:
+            patience_s = min(patience_s, max(0.0, (self._alarms[0][0] - monotonic_ns()) / 1e9))
         readable, _, _ = select.select(self._devices, [], [], patience_s)
         for device in readable:
             self._take(self._devices.index(device), device)
@@ -101,24 +110,31 @@ class Router:
             self._ways[state.sites.index(a)][state.sites.index(b)].follow(link)
 
     def _take(self, source: int, device: int) -> None:
-        ways, at = self._ways[source], self._at
+        """Read one packet, and more only after a full one: a read in vain is costly, and `select` reports the rest."""
         for _ in range(_READS_MAX):
             try:
                 packet = os.read(device, _PACKET_BYTES)
             except BlockingIOError:
                 return
-            target = at.get(packet[_DESTINATION])
-            if target is None or target == source:
-                continue
-            way = ways[target]
-            at_ns = way.arrival_ns(monotonic_ns(), len(packet), self._rng)
-            if at_ns is not None:
-                way.queued += 1
-                self._number += 1
-                heapq.heappush(self._under_way, (at_ns, self._number, way, packet))
+            self._queue(source, packet)
+            if len(packet) < MTU:
+                return
+
+    def _queue(self, source: int, packet: bytes) -> None:
+        target = self._at.get(packet[_DESTINATION])
+        if target is None or target == source:
+            return
+        way = self._ways[source][target]
+        at_ns = way.arrival_ns(monotonic_ns(), len(packet), self._rng)
+        if at_ns is not None:
+            way.queued += 1
+            self._number += 1
+            heapq.heappush(self._under_way, (at_ns, self._number, way, packet))
+            slack_ns = way.delay_ns * ACK_SLACK_PERCENT // 100 if is_bare_ack(packet) else 0
+            heapq.heappush(self._alarms, (at_ns + slack_ns, at_ns))
 
     def _deliver(self) -> None:
-        under_way, devices = self._under_way, self._devices
+        under_way, alarms, devices = self._under_way, self._alarms, self._devices
         now_ns = monotonic_ns()
         while under_way and under_way[0][0] <= now_ns:
             _, _, way, packet = heapq.heappop(under_way)
@@ -127,6 +143,16 @@ class Router:
                 os.write(devices[way.target], packet)
             except BlockingIOError:
                 continue
+        while alarms and alarms[0][1] <= now_ns:
+            heapq.heappop(alarms)
+
+
+def is_bare_ack(packet: bytes) -> bool:
+    """True for an IPv4 packet with a TCP segment that has no data, and no flag but ACK."""
+    tcp = 4 * (packet[0] & 0x0F)
+    if packet[9] != _TCP or len(packet) < tcp + 20:
+        return False
+    return packet[tcp + 13] == _ACK and len(packet) == tcp + 4 * (packet[tcp + 12] >> 4)
 
 
 def open_device(namespace: str) -> int:

@@ -1,0 +1,100 @@
+"""The router's wake-ups and arrival times, between socket pairs and on a clock that moves only while it sleeps."""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+
+from epaxos.topology.lab import router
+from epaxos.topology.lab.links import Link
+
+ADDRESSES = [bytes([10, 77, 0, 1]), bytes([10, 77, 0, 2])]
+DELAY_US = 50_000
+SLACK_US = DELAY_US * router.ACK_SLACK_PERCENT // 100
+
+
+def packet(data: bytes = b"", *, flags: int = 0x10, protocol: int = 6) -> bytes:
+    """Return an IPv4 packet from the first site to the second. Its TCP header has 12 bytes of options."""
+    ip = b"\x45" + bytes(8) + bytes([protocol]) + bytes(2) + b"".join(ADDRESSES)
+    return ip + bytes(12) + bytes([8 << 4, flags]) + bytes(18) + data
+
+
+class Bench:
+    """A router between two sites."""
+
+    def __init__(self) -> None:
+        self.now_ns = 0
+        self.pairs = [socket.socketpair(type=socket.SOCK_DGRAM) for _ in ADDRESSES]
+        for device, _ in self.pairs:
+            device.setblocking(False)
+        devices, link = [device.fileno() for device, _ in self.pairs], Link(delay_us=DELAY_US)
+        self.router = router.Router(devices, ADDRESSES, [{1: router.Way(1, link)}, {0: router.Way(0, link)}])
+
+    def select(self, devices: list[int], _w: object, _x: object, patience_s: float) -> tuple[list[int], None, None]:
+        readable = select.select(devices, [], [], 0)[0]
+        self.now_ns += 0 if readable else round(patience_s * 1e9)
+        return readable, None, None
+
+    def send(self, at_us: int, *packets: bytes) -> None:
+        self.now_ns = at_us * 1_000
+        for each in packets:
+            self.pairs[0][1].send(each)
+        while select.select([self.pairs[0][0]], [], [], 0)[0]:
+            self.router.step(1)
+
+    def wake(self) -> tuple[int, list[bytes]]:
+        """Let the router sleep for up to a second. Return when it woke, and the packets that it delivered."""
+        self.router.step(1)
+        arrived = []
+        with suppress(BlockingIOError):
+            while True:
+                arrived.append(self.pairs[1][1].recv(2_000, socket.MSG_DONTWAIT))
+        return self.now_ns // 1_000, arrived
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
+    made = Bench()
+    monkeypatch.setattr(router, "monotonic_ns", lambda: made.now_ns)
+    monkeypatch.setattr(router, "select", SimpleNamespace(select=made.select))
+    yield made
+    for pair in made.pairs:
+        for end in pair:
+            end.close()
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        packet(b"x"),
+        packet(flags=0x12),
+        packet(flags=0x11),
+        packet(flags=0x14),
+        packet(protocol=17),
+        packet()[:28],
+        packet(bytes(1_448)),
+    ],
+    ids=["data", "SYN", "FIN", "RST", "UDP", "short", "full"],
+)
+def test_other_packets_than_bare_acknowledgements_arrive_on_time(bench: Bench, sent: bytes) -> None:
+    bench.send(0, sent, sent)
+    assert bench.wake() == (DELAY_US, [sent, sent])
+
+
+def test_an_acknowledgement_shares_the_wake_up_of_later_data_and_keeps_its_place(bench: Bench) -> None:
+    bench.send(0, packet())
+    bench.send(SLACK_US // 2, packet(b"x"))
+    assert bench.wake() == (DELAY_US + SLACK_US // 2, [packet(), packet(b"x")])
+    assert bench.wake() == (DELAY_US + SLACK_US // 2 + 1_000_000, [])
+
+
+def test_an_acknowledgement_is_never_early_and_waits_no_longer_than_its_slack(bench: Bench) -> None:
+    bench.send(0, packet(b"x"))
+    bench.send(1, packet())
+    assert bench.wake() == (DELAY_US, [packet(b"x")])
+    assert bench.wake() == (DELAY_US + 1 + SLACK_US, [packet()])
