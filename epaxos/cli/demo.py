@@ -20,9 +20,11 @@ from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.harness.provenance import machine_words
 from epaxos.bench.harness.sites import SiteResult
 from epaxos.bench.load.workload import HOT_KEY, CellLoad
+from epaxos.bench.report.findings import BUSY_MAX
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import spec_of
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED, Console
+from epaxos.terminal.tables import percent
 from epaxos.topology import bounds, load as load_matrix
 
 
@@ -76,11 +78,20 @@ class DemoResult:
     raft_leader: str
     """The best leader for Raft at these sites. The Raft column is computed for it."""
     machine: str
+    busy_share: float | None = None
+    """The share of this machine's CPU time that all programs used under the load, or None if the kernel hides it."""
 
     @property
     def verdict(self) -> bool:
         """True if the median commit is near its bound at every site."""
         return all(site.near_bound for site in self.sites)
+
+    @property
+    def busy_machine(self) -> bool:
+        """True if sites missed their bound, the CPUs were saturated, and the protocol explains none of the misses."""
+        missed = [site for site in self.sites if site.commit_p50_us is not None and not site.near_bound]
+        is_saturated = (self.busy_share or 0) > BUSY_MAX
+        return bool(missed) and is_saturated and (self.leader is not None or all(map(_is_mostly_fast, missed)))
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as plain values, with times in integer microseconds."""
@@ -92,7 +103,14 @@ class DemoResult:
             "raft_leader": self.raft_leader,
             "sites": [site.to_json() for site in self.sites],
             "verdict": self.verdict,
+            "busy_share": self.busy_share,
+            "busy_machine": self.busy_machine,
         }
+
+
+def _is_mostly_fast(site: SiteResult) -> bool:
+    """True if most commands of a site took the fast path on cold keys, so that conflicts did not delay the median."""
+    return (site.cold_fast_share or 0) * (site.answered - site.answered_hot) > site.answered / 2
 
 
 def main(options: DemoOptions, console: Console) -> int:
@@ -109,10 +127,14 @@ def main(options: DemoOptions, console: Console) -> int:
 
 
 def render(result: DemoResult) -> str:
-    """Return the report for people: what ran, the table of the sites, and the verdict in the last line."""
+    """Return the report for people: what ran, the table of the sites, the verdict, and a busy machine."""
     options = result.options
     led = f", led from {result.leader}," if result.leader else ""
     clients = f"{options.clients} open-loop clients at each, {options.rate_per_s:g} commands/s a client"
+    busy = (
+        f"The machine was busy: {percent(result.busy_share)} of its CPU time was in use, and conflicts do not explain "
+        "the miss.\nThese latencies include the wait for a CPU. Stop other work, or lower --rate."
+    )
     return "\n".join(
         [
             f"{options.protocol}{led} on {options.matrix}: {len(result.sites)} sites, {clients} "
@@ -120,6 +142,7 @@ def render(result: DemoResult) -> str:
             f"on one machine, links delayed inside the replicas: {result.machine}",
             "",
             sites.render(result.sites, options.protocol, result.raft_leader),
+            *([busy] if result.busy_machine else []),
         ]
     )
 
@@ -152,6 +175,7 @@ async def run_demo(options: DemoOptions, progress: Progress) -> DemoResult:
         leader=cell.leader,
         raft_leader=bounds.best_leader(matrix).site,
         machine=machine,
+        busy_share=cell.loaded.busy_share,
     )
 
 

@@ -117,6 +117,7 @@ def test_a_short_demo_measures_every_site_and_leaves_nothing(matrix: Path) -> No
     assert demo.returncode == 0, demo.stdout
     result = json.loads(demo.stdout)
     assert isinstance(result["verdict"], bool)
+    assert 0 < result["busy_share"] <= 1
     assert result["raft_leader"] == "A"
     assert [site["site"] for site in result["sites"]] == ["A", "B", "C"]
     assert [site["optimum_us"] for site in result["sites"]] == [200_000, 200_000, 300_000]

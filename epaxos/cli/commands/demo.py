@@ -41,6 +41,8 @@ def demo(
 ) -> int:
     """Run a cluster of real processes on this machine, with emulated wide-area links, and print its latencies.
 
+    If a site misses its bound because the CPUs are saturated, the report says so. With --check that still fails.
+
     Example: epaxos demo --matrix gryff5 --seconds 10 --conflict 10
     """
     from epaxos.cli import demo as module

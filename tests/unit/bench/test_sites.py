@@ -6,9 +6,11 @@ from array import array
 
 import pytest
 
+from epaxos import cli
 from epaxos.bench.harness import sites
 from epaxos.bench.harness.sites import Measured, judge, links_off
 from epaxos.bench.load.tally import Tally
+from epaxos.cli import demo
 from epaxos.topology import Matrix, bounds, load
 
 GRYFF5 = load("gryff5")
@@ -148,3 +150,45 @@ def test_links_are_the_matrix_within_five_percent_and_two_milliseconds() -> None
     assert links_off(GRYFF5, far) == ["CA to VA 77.6 ms instead of 72.0 ms", "CA to JP 100.0 ms instead of 113.0 ms"]
     missing = good | {"VA": {peer: us for peer, us in good["VA"].items() if peer != "CA"}}
     assert links_off(GRYFF5, missing) == ["VA to CA – ms instead of 72.0 ms"]
+
+
+LATE = {"over_us": 20_000}
+
+
+@pytest.mark.parametrize(
+    ("protocol", "said", "busy_share", "is_blamed", "code"),
+    [
+        pytest.param("epaxos", LATE, 0.99, True, 1, id="busy"),
+        pytest.param("raft", LATE | {"fast": 4, "slow": 20}, 0.99, True, 1, id="busy, under a leader"),
+        pytest.param("epaxos", LATE, 0.5, False, 1, id="CPU time to spare"),
+        pytest.param("epaxos", LATE, None, False, 1, id="the kernel does not tell"),
+        pytest.param("epaxos", LATE | {"fast": 400, "slow": 800}, 0.99, False, 1, id="the slow path explains it"),
+        pytest.param("epaxos", LATE | {"count": 1}, 0.99, False, 1, id="too few samples"),
+        pytest.param("epaxos", {}, 0.99, False, 0, id="no miss"),
+    ],
+)
+def test_the_demo_blames_a_busy_machine_only_with_evidence(
+    protocol: str,
+    said: dict[str, int],
+    busy_share: float | None,
+    is_blamed: bool,
+    code: int,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    result = demo.DemoResult(
+        options=demo.DemoOptions(protocol=protocol),
+        sites=tuple(judged(GRYFF5, protocol, **said)),
+        leader="CA" if protocol == "raft" else None,
+        raft_leader="CA",
+        machine="a machine",
+        busy_share=busy_share,
+    )
+
+    async def run_demo(*_: object) -> demo.DemoResult:
+        return result
+
+    monkeypatch.setattr(demo, "run_demo", run_demo)
+    assert cli.run(["demo", "--check"]) == code
+    assert ("The machine was busy: 99.0 %" in capsys.readouterr().out) is is_blamed
+    assert result.to_json()["busy_machine"] is is_blamed
