@@ -19,6 +19,7 @@ from epaxos.imports import resolve
 from epaxos.protocols.registry import BASELINES, spec_of
 from epaxos.quorums import MAX_REPLICAS, commit_options, quorums
 from epaxos.topology.matrix import Matrix
+from epaxos.topology.read_replicas import ReadReplicas
 
 PLACEMENTS_MAX: Final = 5_000
 """Up to this many placements of one size, all are tried. Beyond it, a local search finds a good one."""
@@ -87,11 +88,13 @@ def _commit_quorums(protocol: str, size: int) -> list[int | None]:
     return [None, *smaller] if spec_of(protocol).is_flexible else [None]
 
 
-def advice(choices: Sequence[Choice]) -> str:
-    """Return the recommendation in a sentence or two. `choices` are those of `plan`."""
+def advice(choices: Sequence[Choice], read_replicas: ReadReplicas | None = None) -> str:
+    """Return the recommendation in sentences. `choices` are those of `plan`, and `read_replicas` go with the first."""
     best = choices[0]
     rival = next((each for each in choices if each.protocol != best.protocol), None)
     words = f"Take {describe(best)}: {best.mean_us / 1000:.1f} ms on average, and {best.survives} may be down."
+    if read_replicas is not None and read_replicas.sites:
+        words += f" {read_replicas.advice()}"
     if rival is not None:
         beside = f"{rival.mean_us / best.mean_us:.2f} times that" if best.mean_us else f"{rival.mean_us / 1000:.1f} ms"
         words += f" The next best protocol is {describe(rival)}, {beside}."

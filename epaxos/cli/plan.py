@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
@@ -13,13 +14,15 @@ from epaxos.terminal.tables import Column, ms, render
 from epaxos.topology import Matrix, load
 from epaxos.topology.leases import Leased, leased
 from epaxos.topology.planner import Choice, advice, describe, plan
+from epaxos.topology.read_replicas import place
 
 DEFAULT_SIZES: Final = (3, 5, 7, 9, 13)
+ADVICE_COLUMNS: Final = 110
 COLUMNS_MAX: Final = 7
 """The most client sites that fit beside each other. `--json` has them all."""
 LEASED: Final = (
-    "Keys under a leased prefix, as read / write in ms, for the placements above. A site without a replica holds no\n"
-    "lease. A read of a key with a write in flight waits for that write, or asks a quorum."
+    "Keys under a leased prefix, as read / write in ms, for the placements above. Only voters hold leases, and read\n"
+    "replicas do not. A read of a key with a write in flight waits for that write, or asks a quorum."
 )
 
 
@@ -45,9 +48,15 @@ def run(
         conflict=conflict_percent / 100,
         protocols=registry.chosen(protocols),
     )
-    words = advice(choices)
-    rows = [asdict(choice) | {"worst_us": choice.worst_us, "survives": choice.survives} for choice in choices]
-    text = f"{_table(choices)}\n\n{_legend(conflict_percent)}{_caveat(choices)}\n\n{words}"
+    read_replicas = [place(matrix, choice.replicas, weights) for choice in choices]
+    words = advice(choices, read_replicas[0])
+    rows = [
+        asdict(choice) | {"worst_us": choice.worst_us, "survives": choice.survives, "read_replicas": asdict(beside)}
+        for choice, beside in zip(choices, read_replicas, strict=True)
+    ]
+    text = (
+        f"{_table(choices)}\n\n{_legend(conflict_percent)}{_caveat(choices)}\n\n{textwrap.fill(words, ADVICE_COLUMNS)}"
+    )
     if held_at is not None:
         found = [leased(matrix, choice, weights, held_at) for choice in choices]
         rows = [row | {"local_reads": asdict(each)} for row, each in zip(rows, found, strict=True)]

@@ -20,7 +20,7 @@ from epaxos.terminal.console import EXIT_DONE, Console
     "sizes",
     default="",
     metavar="N,…",
-    help="Numbers of replicas (default: 3, 5, 7, 9 and 13, as far as there are sites).",
+    help="Numbers of voters (default: 3, 5, 7, 9 and 13, as far as there are sites).",
 )
 @click.option(
     "--conflict",
@@ -45,6 +45,8 @@ from epaxos.terminal.console import EXIT_DONE, Console
 @json_option
 def plan(matrix: str, clients: str, sizes: str, as_json: bool, **chosen: Any) -> int:
     """Compute the latency of each protocol, number of replicas and placement, and recommend one.
+
+    The replicas of a row are voters: 2f + 1 of them survive f failures. Other sites with clients get read replicas.
 
     Example: epaxos plan gryff5 --clients CA=3,JP --replicas 3,5
     """

@@ -13,6 +13,7 @@ from epaxos.cli import cli
 from epaxos.errors import ConfigError
 from epaxos.topology import bounds, load
 from epaxos.topology.planner import advice, plan
+from epaxos.topology.read_replicas import place
 
 GRYFF = load("gryff5")
 
@@ -103,6 +104,31 @@ def test_the_command_prints_a_table_and_advice() -> None:
     value = json.loads(CliRunner().invoke(cli, ["plan", "gryff5", "--json"]).output)
     assert [len(choice["replicas"]) for choice in value["choices"]].count(5) == 2
     assert CliRunner().invoke(cli, ["plan", "gryff5", "--clients", "CA=x"]).exit_code != 0
+
+
+def test_many_regions_get_few_voters_and_read_replicas_elsewhere() -> None:
+    matrix, line = load("gcp13"), ["plan", "gcp13", "--replicas", "5,13"]
+    value = json.loads(CliRunner().invoke(cli, [*line, "--json"]).output)
+    best, everywhere = value["choices"][0], value["choices"][-1]
+    others = [site for site in matrix.sites if site not in best["replicas"]]
+    to_voters_us = [min(matrix.between_us(site, voter) for voter in best["replicas"]) for site in others]
+    assert (len(best["replicas"]), best["survives"]) == (5, 2)
+    assert best["read_replicas"] == {
+        "sites": others,
+        "stale_read_us": 0,
+        "stale_read_without_us": sum(to_voters_us) / 13,
+    }
+    assert everywhere["read_replicas"]["sites"] == []
+    assert f"read replicas (`read_replica = true`) at {' '.join(others)}:" in value["advice"]
+
+
+def test_read_replicas_go_to_the_costliest_clients_and_to_no_site_without(monkeypatch: pytest.MonkeyPatch) -> None:
+    weights = {"CA": 1.0, "VA": 0.0, "IR": 1.0, "JP": 2.0}
+    assert place(GRYFF, ["CA"], weights).sites == ("IR", "JP")
+    monkeypatch.setattr("epaxos.topology.read_replicas.LEARNERS_MAX", 1)
+    few = place(GRYFF, ["CA"], weights)
+    assert (few.sites, few.stale_read_us) == (("JP",), GRYFF.between_us("CA", "IR") / 4)
+    assert "read replica" not in CliRunner().invoke(cli, ["plan", "gryff5", "--replicas", "5"]).output
 
 
 def test_clients_beside_the_only_replica_get_advice_too() -> None:
