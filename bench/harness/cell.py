@@ -168,7 +168,7 @@ async def _links(cluster: LocalCluster, matrix: Matrix) -> dict[str, dict[str, i
     """
     seen: dict[str, dict[str, list[int]]] = {site: {} for site in matrix.sites}
     off = ["the replicas do not answer"]
-    enough_s = trio.current_time() + LINKS_FOR_S
+    enough_s, spent = trio.current_time() + LINKS_FOR_S, processors.spent()
     with trio.move_on_after(LINKS_WITHIN_S):
         while True:
             cluster.check()
@@ -181,8 +181,10 @@ async def _links(cluster: LocalCluster, matrix: Matrix) -> dict[str, dict[str, i
             if not off and trio.current_time() >= enough_s:
                 return links_us
             await trio.sleep(_POLL_S)
+    busy_share = processors.busy_share(spent, processors.spent())
+    in_use = "" if busy_share is None else f" Meanwhile {busy_share:.0%} of this machine's CPU time was in use."
     raise CellError(
-        f"the links are not those of {matrix.name}: {'; '.join(off)}."
+        f"the links are not those of {matrix.name}: {'; '.join(off)}.{in_use}"
         " A busy machine adds delay: stop other work, or measure in virtual time"
     )
 
