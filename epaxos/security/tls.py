@@ -195,7 +195,7 @@ class Tls:
         certificates = self._certificates
         seen, due_s = certificates.in_use, 0.0
         while True:
-            await next_tick(LOOK_EVERY_S)
+            await trio.sleep(LOOK_EVERY_S)
             before, seen = seen, ()
             with suppress(ConfigError):  # the reload reports it
                 seen = certificates.on_disk()
