@@ -104,7 +104,7 @@ lint: $(STAMP)  ## ruff, mypy and cython-lint: no finding is let through
 	PATH="$(CURDIR)/$(BIN):$$PATH" cython-lint ext
 
 bench: $(STAMP)  ## five protocols and etcd, a site that dies, and saturation: tables, and bench.html (eight minutes)
-	@$(BIN)/python -m bench compare --protocols all --leaders best --conflicts 0,25 --reads 50 --rate 2 --seconds 7 --seeds 3 --etcd --out bench.json $(ARGS)
+	@$(BIN)/python -m bench compare --protocols all --leaders best --conflicts 25 --reads 50 --rate 2 --seconds 15 --seeds 3 --etcd --out bench.json $(ARGS)
 	@$(BIN)/python -m bench failover --rate 40 --out bench-failover.json
 	@$(BIN)/python -m bench throughput --seconds 1 --out bench-throughput.json
 	@$(BIN)/python -m bench report bench.json bench-failover.json bench-throughput.json --out bench.html

@@ -104,8 +104,10 @@ def figures(names: tuple[str, ...], resume: bool, render: bool, trial: Path | No
     if failed:
         raise click.ClickException(f"no result of {', '.join(failed)}; the pages are unchanged. Go on with --resume")
     results = pages.read(root)
+    if missing := [name for name in PARTS if name not in results]:
+        raise click.ClickException(f"the pages also need {', '.join(missing)}, and are unchanged. Go on with --resume")
     pages.write(root, results)
-    click.echo(f"wrote the pages; not measured: {', '.join(name for name in PARTS if name not in results) or 'none'}")
+    click.echo("wrote the pages")
 
 
 if __name__ == "__main__":

@@ -3,24 +3,43 @@
 import pytest
 from click.testing import CliRunner
 
-from docs.figures import __main__ as program, pages
-from docs.figures.parts import GROUPS, PARTS
+from docs.figures import __main__ as program, pages, verdicts
+from docs.figures.parts import PARTS
 from epaxos.bench.__main__ import bench
 from epaxos.errors import EpaxosError
 
 
 def test_the_pages_show_the_raw_results(repository):
     results = pages.read(repository)
-    assert results and all(each["command"] == PARTS[name].command for name, each in results.items())
+    assert {name: each["command"] for name, each in results.items()} == {name: p.command for name, p in PARTS.items()}
     for page in pages.PAGES:
         text = (repository / page).read_text()
         assert pages.filled(text, results) == text, "make figures ARGS=--render"
 
 
-def test_the_commands_are_accepted_and_include_those_of_make_bench(repository):
+def test_all_figures_are_of_one_commit(repository):
+    (commit,) = {each["provenance"]["commit"] for each in pages.read(repository).values()}
+    assert not commit.endswith("+"), "the checkout had changes"
+
+
+def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
     for name, *words in (f"{part.command} {part.trial}".split() for part in PARTS.values() if part.command):
         bench.commands[name].make_context(name, words)
-    assert all(f"{PARTS[name].command} --out" in (repository / "Makefile").read_text() for name in GROUPS["bench"])
+    assert f"{PARTS['latency'].command} --out" in (repository / "Makefile").read_text()
+
+
+@pytest.mark.parametrize(
+    ("ours", "raft", "text", "verdict"),
+    [
+        ([100, 110, 120], [200, 220, 240], "wait (2.00×)", "faster"),
+        ([200, 220, 240], [100, 110, 120], "wait (2.00×)", "slower"),
+        ([100, 110, 210], [200, 220, 240], "wait", "tie"),
+        ([100], [102], "wait", "tie"),
+    ],
+)
+def test_a_winner_leads_in_every_run_and_by_more_than_three_percent(ours, raft, text, verdict):
+    found = verdicts.of_runs("wait", ours, raft)
+    assert (found.text(), found.verdict) == (text, verdict)
 
 
 def test_a_busy_machine_gives_no_real_figure(monkeypatch):
@@ -41,7 +60,7 @@ def test_a_resumed_run_measures_only_the_missing_parts(tmp_path, monkeypatch):
 
     monkeypatch.setattr(program, "measure", measure)
     monkeypatch.setattr(pages, "write", lambda _, results: written.append(list(results)))
-    words = ["bench", "--trial", str(tmp_path)]
+    words = ["--trial", str(tmp_path)]
     assert [CliRunner().invoke(program.figures, words + more).exit_code for more in ([], ["--resume"])] == [1, 0]
-    assert measured == [*GROUPS["bench"], "failover"] and written == [GROUPS["bench"]]
+    assert measured == [*PARTS, measured[1]] and written == [list(PARTS)]
     assert pages.read(tmp_path)["latency"]["provenance"]["commit"] == program.provenance()["commit"]

@@ -1,0 +1,143 @@
+"""The tables of the results page. Each function takes a raw result, and yields a table and how it was measured."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from epaxos.bench.experiments.contention import LOADS
+from epaxos.bench.harness import etcd
+from epaxos.bench.harness.sites import VERDICT_SLACK_US, VERDICT_TOLERANCE
+from epaxos.bench.report.findings import FIGURES, Findings, Table, doubts, with_interval
+from epaxos.bench.report.peers import in_order
+from epaxos.bench.report.plain import Result
+from epaxos.terminal.tables import ABSENT, ms, percent
+
+NAMES: Final = {"epaxos": "EPaxos", "raft": "Raft", "paxos": "Multi-Paxos", "vr": "VR", "zab": "Zab"}
+"""The systems whose names are spelled otherwise in prose."""
+
+Pieces = Iterator[str | Table]
+
+
+def name_of(system: str) -> str:
+    """Return the name of a system for a page."""
+    return NAMES.get(system, system)
+
+
+def whole_ms(us: float | None) -> str:
+    """Return microseconds as whole milliseconds."""
+    return ABSENT if us is None else f"{us / 1000:.0f}"
+
+
+def _latency(cell: Result, kind: str) -> list[str]:
+    return ["saturated" if doubts(cell) else with_interval(cell["kinds"][kind], name) for name in FIGURES]
+
+
+def _offered(found: Findings) -> str:
+    load = found.result["load"]
+    rate = f"{found.rates[0]:.0f} commands/s in all, for " if len(found.rates) == 1 else "Each rate runs for "
+    leaders = dict.fromkeys(cell["leader"] for cell in found.cells if cell["leader"])
+    return f"{rate}{load['seeds']} × {load['seconds']:g} s. The leader is at {' or '.join(leaders)}."
+
+
+def protocols(result: Result) -> Pieces:
+    """Yield a row for each system under one workload."""
+    found = Findings(result)
+    kinds = found.cells[0]["kinds"]
+    rows = [
+        [name_of(cell["protocol"]), *(text for kind in kinds for text in _latency(cell, kind))] for cell in found.cells
+    ]
+    yield Table(["", *(f"{kind}, {name}" for kind in kinds for name in FIGURES)], rows, 1)
+    yield " ".join([f"{found.cells[0]['about']}; {_offered(found)}", *result["notes"]])
+
+
+def duels(result: Result) -> Pieces:
+    """Yield a row for each workload and kind of command, with EPaxos beside Raft."""
+    found = Findings(result)
+    head = ["load", "commands", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
+    extra = {"local": "local_share"} if result["load"].get("local_reads") else {}
+    extra |= {"CPUs busy": "busy_share"} if len(found.rates) > 1 else {}
+    rows = [
+        [
+            *(load, f"{ours['kinds'][kind]['count']:,} {kind}", *_latency(ours, kind), *_latency(raft, kind)),
+            *(" / ".join(percent(each[field]) for each in (ours, raft)) for field in extra.values()),
+        ]
+        for load, kind, ours, raft in found.duels()
+    ]
+    yield Table([*head, *(f"{title}, EPaxos / Raft" for title in extra)], rows, 1)
+    yield _offered(found)
+
+
+def agreement(real: Result, virtual: Result) -> Pieces:
+    """Yield the checks of our Raft against etcd, and of real against virtual time."""
+    ours, simulated = _medians(real), _medians(virtual)
+    fair = [us - ours[etcd.NAME][at] <= _slack_us(ours[etcd.NAME][at]) for at, us in ours["raft"].items()]
+    equal = [abs(ours[name][at] - us) <= _slack_us(us) for name in simulated for at, us in simulated[name].items()]
+    yield (
+        f"Two checks compare the medians of single sites, with a tolerance of {100 * VERDICT_TOLERANCE:g} % +"
+        f" {whole_ms(VERDICT_SLACK_US)} ms. Our Raft is no slower than etcd in {sum(fair)} of {len(fair)}. The same"
+        f" runs in virtual time agree with the real ones in {sum(equal)} of {len(equal)}."
+    )
+
+
+def _slack_us(us: float) -> float:
+    return VERDICT_TOLERANCE * us + VERDICT_SLACK_US
+
+
+def _medians(result: Result) -> dict[str, dict[tuple[str, str], int]]:
+    """Return the median of each protocol, by kind of command and site."""
+    return {
+        cell["protocol"]: {
+            (kind, site): us for kind, each in cell["kinds"].items() for site, us in each["sites"].items()
+        }
+        for cell in Findings(result).cells
+    }
+
+
+def hot_keys(result: Result) -> Pieces:
+    """Yield a row for each matrix and load of `bench contention`."""
+    options = result["options"]
+    rows = [
+        [
+            *(matrix, LOADS[load].about),
+            *(f"{whole_ms(each['p50_us'])} / {whole_ms(each.get('pooled_p99_us'))}" for each in systems.values()),
+        ]
+        for matrix, loads in result["cells"].items()
+        for load, systems in loads.items()
+    ]
+    yield Table(["matrix", "load", *(f"{name_of(system)}, p50 / p99" for system in options["systems"])], rows, 2)
+    yield (
+        f"{options['rate_per_s']:g} commands/s at each site, for {options['seeds']} × {options['seconds']:g} s."
+        " Here p99 is that of the worst site."
+    )
+
+
+def throughput(result: Result) -> Pieces:
+    """Yield a row for each load of `bench peers`, with the systems side by side."""
+    systems = result["options"]["systems"]
+    loads: dict[str, dict[str, list[str]]] = {}
+    for row in in_order(result):
+        median = row["median"]
+        figures = [f"{median['per_s']:,.0f}", f"{ms(median['p50'])} / {ms(median['p99'])}", f"{median['cpu_us']:,.1f}"]
+        loads.setdefault(row["load"], {})[row["system"].partition(",")[0]] = figures
+    head = [title for system in systems for title in (f"{name_of(system)}, commands/s", "p50 / p99", "CPU µs")]
+    rows = [
+        [load, *(text for system in systems for text in found.get(system, [ABSENT] * 3))]
+        for load, found in loads.items()
+    ]
+    yield Table(["load", *head], rows, 1)
+    errors = sum(sum(row["errors"].values()) for row in result["rows"])
+    spread = max(abs(run["per_s"] / row["median"]["per_s"] - 1) for row in result["rows"] for run in row["runs"])
+    yield (
+        f"Closed loop, with {errors} errors. Each figure is the median of {result['options']['runs']} runs, with the"
+        f" systems in turn. The rate of a single run was up to {100 * spread:.0f} % away from it."
+    )
+
+
+def growth(result: Result) -> Pieces:
+    """Yield the size of a replica after a long run."""
+    last = result["last"]
+    yield (
+        f"After {last['executed']:,} commands a replica uses {last['disk_bytes'] / 1e6:.0f} MB of disk and"
+        f" {last['memory_bytes'] / 1e6:.0f} MB of memory. Restarted, it serves after {result['restart_s']:.1f} s."
+    )

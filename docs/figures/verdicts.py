@@ -1,0 +1,116 @@
+"""The first table of the results page: the figures at which EPaxos wins against Raft, ties and loses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import median
+from typing import Final, NamedTuple
+
+from epaxos.bench.report.faults import WAITS
+from epaxos.bench.report.findings import LOSS, Findings, Table, Verdict, verdict
+from epaxos.bench.report.plain import Result
+
+_COLUMNS: Final[dict[Verdict, str]] = {"faster": "EPaxos wins at", "tie": "ties at", "slower": "loses at"}
+_FIGURES: Final = {"p50": "median", "p99": "p99"}
+_FAULTS: Final = {"death": "dies", "slow-disk": "has a slow disk"}
+_ROLES: Final = {
+    "leader, member": "The leader's site",
+    "follower, member": "A follower in the core",
+    "follower, outsider": "A follower outside the core",
+}
+_RAFTS: Final = ("raft", "raft-tuned")
+_LOADS: Final = {
+    "one command": "one writer",
+    "256 clients, one command each": "256 writers",
+    "3 000 in flight": "pipelined",
+}
+
+
+class Finding(NamedTuple):
+    """One figure of both protocols. The lower one is better."""
+
+    figure: str
+    ours: float
+    raft: float
+    verdict: Verdict | None
+
+    def text(self) -> str:
+        """Return the figure, with the factor by which the winner leads."""
+        low, high = sorted((self.ours, self.raft))
+        return self.figure if self.verdict == "tie" else f"{self.figure} ({high / low:.2f}×)"
+
+
+def table(results: Mapping[str, Result]) -> Table:
+    """Return a row for each situation, with each figure in the column of its verdict."""
+    rows = []
+    for title, section, findings in _situations(results):
+        found = list(findings)
+        cells = [", ".join(each.text() for each in found if each.verdict == column) for column in _COLUMNS]
+        rows.append([f"[{title}](#{section})", *cells])
+    return Table(["situation", *_COLUMNS.values()], rows, 4)
+
+
+def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Iterator[Finding]]]:
+    """Yield the title of each row, the section with its measurement, and its findings."""
+    yield "Writes in five regions", "five-protocols-and-etcd", _duel(results["latency"], "writes")
+    yield "Reads in five regions", "five-protocols-and-etcd", _duel(results["latency"], "reads")
+    yield "Writes at the leader's site", "the-place-of-the-leader", _at_the_leader(results["leaders"])
+    yield "All writes on one key", "conflicts", _duel(results["conflicts"], "writes")
+    yield "One key, three regions", "hot-keys", _hot(results["hot"], "gryff5:3", "hot")
+    yield "Zipf keys, seven regions", "hot-keys", _hot(results["hot"], "gcp13:7", "zipf")
+    yield "Thirteen voters", "thirteen-sites", _duel(results["thirteen"], "writes")
+    yield "Local reads", "local-reads", _duel(results["local"], "reads")
+    yield "Writes of locally read keys", "local-reads", _duel(results["local"], "writes")
+    yield "Disks that stall, with conflicts", "cloud-disks", _duel(results["disks"], "writes")
+    for load, fault in _FAULTS.items():
+        for role, victim in _ROLES.items():
+            yield f"{victim} {fault}", "faults", _fault(results["faults"], load, role)
+    yield "Writes on one machine", "throughput", _throughput(results["peers"])
+
+
+def _duel(result: Result, kind: str) -> Iterator[Finding]:
+    """Yield the findings under the last load of a comparison, which is its hardest."""
+    ours, raft = [(ours, raft) for _, each, ours, raft in Findings(result).duels() if each == kind][-1]
+    for name, figure in _FIGURES.items():
+        yield Finding(figure, ours["kinds"][kind][name], raft["kinds"][kind][name], verdict(ours, raft, kind, name))
+
+
+def _at_the_leader(result: Result) -> Iterator[Finding]:
+    _, kind, ours, raft = next(Findings(result).duels())
+    yield of_runs("median", *([each["kinds"][kind]["sites"][raft["leader"]]] for each in (ours, raft)))
+
+
+def _hot(result: Result, matrix: str, load: str) -> Iterator[Finding]:
+    cell = result["cells"][matrix][load]
+    for metric, figure in {"p50_us": "median", "pooled_p99_us": "p99"}.items():
+        if metric in cell["epaxos"]:
+            yield of_runs(figure, [cell["epaxos"][metric]], [cell["raft"][metric]])
+
+
+def _fault(result: Result, load: str, role: str) -> Iterator[Finding]:
+    """Yield the longest waits under the worst victim of a role. Raft has the better of its two timeouts."""
+    runs = [run for run in result["runs"] if (run["load"], run["role"]) == (load, role)]
+
+    def worst(system: str, metric: str) -> list[float]:
+        victims: dict[str, list[float]] = {}
+        for run in runs:
+            if run["system"] == system:
+                victims.setdefault(run["victim"], []).append(run["metrics"][metric])
+        return max(victims.values(), key=median)
+
+    for figure, metric in WAITS.items() if runs else ():
+        yield of_runs(figure, worst("epaxos", metric), min((worst(each, metric) for each in _RAFTS), key=median))
+
+
+def _throughput(result: Result) -> Iterator[Finding]:
+    times = {(row["load"], row["system"]): [1 / run["per_s"] for run in row["runs"]] for row in result["rows"]}
+    for load, figure in _LOADS.items():
+        yield of_runs(figure, times[load, "epaxos"], times[load, "raft"])
+
+
+def of_runs(figure: str, ours: Sequence[float], raft: Sequence[float]) -> Finding:
+    """Compare the medians of repeated runs. They tie if they are close, or if the ranges of the runs overlap."""
+    mine, theirs = median(ours), median(raft)
+    is_faster = max(ours) < min(raft) and LOSS * mine < theirs
+    is_slower = max(raft) < min(ours) and LOSS * theirs < mine
+    return Finding(figure, mine, theirs, "faster" if is_faster else "slower" if is_slower else "tie")
