@@ -146,6 +146,8 @@ class TlsStream(trio.abc.Stream):
         """The names of the replicas that the other end's certificate identifies."""
         self.unread = b""
         """Plaintext that was received and not read yet."""
+        self.outdated = trio.Event()
+        """Set on a call to a peer when this replica has loaded other certificates than those of the handshake."""
         self._opening = opening
         self._endpoint: Endpoint | None = None
         self._broken = ""
@@ -298,6 +300,14 @@ class _Encrypted(Endpoint):
     @property
     def due_us(self) -> int | None:
         return self._inner.due_us
+
+
+async def until_outdated(stream: trio.abc.Stream) -> None:
+    """Return when a call should be made again with new certificates. Without TLS that is never."""
+    if isinstance(stream, TlsStream):
+        await stream.outdated.wait()
+    else:
+        await trio.sleep_forever()
 
 
 def transport(stream: trio.abc.Stream) -> trio.abc.Stream:

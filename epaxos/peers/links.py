@@ -10,11 +10,15 @@ rollback check have accepted the peer.
 A broken connection is dialed again, with exponential backoff and jitter. Messages that are queued when it breaks, or
 that do not fit its queue, are dropped and counted: the protocols retransmit. Pings travel between the messages. A pong
 measures the round trip, and a missing pong shows that the peer is gone.
+
+After a reload of the certificates each peer is dialed again, and the old connection serves until the new one has passed
+its handshake. Ending it first could cost a quorum: no replica knows which connections the others are about to end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from random import Random
 from typing import Final, NamedTuple, TypedDict
@@ -27,7 +31,7 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.submission import PeerEpoch
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
-from epaxos.net.encrypted import transport
+from epaxos.net.encrypted import transport, until_outdated
 from epaxos.net.endpoint import BROKEN, CLOSED, Carry, carry, reason, remote_address
 from epaxos.net.frames import (
     CHECKSUM_BYTES,
@@ -90,6 +94,13 @@ class PeerStatus(TypedDict):
     queue_bytes: int
     sent_bytes: int
     dropped: int
+
+
+class _Call(NamedTuple):
+    """An outbound connection that has passed its handshake."""
+
+    stream: trio.abc.Stream
+    greeting: Greeting
 
 
 class Links:
@@ -229,10 +240,29 @@ class Links:
         self._called.remove(peer)
 
     async def _call(self, peer: Peer, address: Address) -> int | None:
-        """Dial a peer at one address, and use the connection until it ends.
+        """Dial a peer at one address, and use the connection and its replacements until one ends without any.
 
-        Return how long it was in use, in microseconds, or None if dialing or the handshake failed.
+        Return how long they were in use, in microseconds, or None if dialing or the handshake failed.
         """
+        if (call := await self._open(peer, address)) is None:
+            return None
+        began_us = now_us()
+        async with trio.open_nursery() as nursery:
+            while call is not None:
+                nursery.start_soon(self._close_after, call.stream, unused := trio.Event())
+                call = await self._talk(peer, address, call)
+                unused.set()
+            nursery.cancel_scope.cancel()
+        return now_us() - began_us
+
+    async def _close_after(self, stream: trio.abc.Stream, unused: trio.Event) -> None:
+        """Close an outbound connection when cancelled, or once the peer has had the time to accept its replacement."""
+        async with stream:
+            await unused.wait()
+            await trio.sleep(self._limits.handshake_us / 1e6)
+
+    async def _open(self, peer: Peer, address: Address) -> _Call | None:
+        """Dial a peer and perform the handshake. If either fails, log the reason and return None."""
         file = self._roster.file
         is_listed = peer.name in file.names and file.replica(peer.name).peer == address
         try:
@@ -241,19 +271,33 @@ class Links:
         except LINK_ERRORS as error:
             self._complain("peer_unreachable", peer.name, reason(error), address)
             return None
-        async with stream:
+        async with AsyncExitStack() as on_failure:
+            await on_failure.enter_async_context(stream)
             greeting = await self._greet(stream, peer.name, peer)
             if greeting is None or self._roster.of_hello(greeting.theirs) is not peer:
                 return None
             peer.reached_at = address
             self._rollback_check.called(peer.id)
             await self._rollback_check.introduced()
-            began_us = now_us()
-            await self._talk(peer, stream, greeting)
-        return now_us() - began_us
+            on_failure.pop_all()
+        return _Call(stream, greeting)
 
-    async def _talk(self, peer: Peer, stream: trio.abc.Stream, greeting: Greeting) -> None:
-        """Send on an outbound connection until it ends. The engine gets `PeerUp` before, and `PeerDown` after."""
+    async def _talk(self, peer: Peer, address: Address, call: _Call) -> _Call | None:
+        """Send on an outbound connection until it ends, and return its replacement if it has one.
+
+        The engine gets `PeerUp` before, and `PeerDown` after.
+        """
+        stream, greeting = call
+        replacement: _Call | None = None
+
+        async def replace() -> str:
+            nonlocal replacement
+            await until_outdated(stream)
+            while True:
+                if replacement := await self._open(peer, address):
+                    return "calling again with the new certificates"
+                await trio.sleep(self._limits.reconnect_max_us / 1e6)
+
         peer.checksums = greeting.theirs.checksums
         heartbeat = Heartbeat(peer, partial(self._controls, peer, greeting.theirs))
         link = Outbound(self._inbox, peer, heartbeat)
@@ -268,7 +312,7 @@ class Links:
         try:
             with trio.CancelScope() as peer.outbound:
                 self._send_version()
-                why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), heartbeat.beat)
+                why = await _first_to_end(partial(self._carry, stream, link, greeting.rest), heartbeat.beat, replace)
         finally:
             peer.outbound = None
             peer.outbox.close()
@@ -277,6 +321,7 @@ class Links:
             self._inbox.put(PeerDown(peer=peer.id))
             self._changed.set()
         self._log.event("peer_down", f"{peer.name}: {why}")
+        return replacement
 
     # -------------------------------------------------------------------------------------------------- coming in
 
@@ -299,7 +344,7 @@ class Links:
         """Receive on an accepted connection until it ends. It replaces any earlier one from the same peer."""
         await self._rollback_check.introduced()
         if peer.inbound is not None:
-            peer.inbound.cancel()  # the peer dials again only if its earlier connection is broken
+            peer.inbound.cancel()  # the peer dials again only if its earlier connection is broken or outdated
         peer.seen.set()
         link = Inbound(
             self._inbox,

@@ -10,7 +10,7 @@ handshake shows which disk has answered. A founder that was never met has no dis
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -236,12 +236,8 @@ class Roster:
     @property
     def has_quorum(self) -> bool:
         """True if this replica has links in both directions to a majority of the newest voters."""
-        return self.has_quorum_without(())
-
-    def has_quorum_without(self, names: Container[str]) -> bool:
-        """True if this replica is linked to a majority of the newest voters even without the peers of these names."""
         voters = self.voters(self.newest)
-        linked = sum((peer.is_linked and peer.name not in names) or peer is self.me for peer in voters)
+        linked = sum(peer.is_linked or peer is self.me for peer in voters)
         return bool(voters) and linked >= quorums(len(voters)).majority
 
     def refusal_reason(self, theirs: Hello) -> str:

@@ -31,16 +31,13 @@ PLAIN_AFTER_S: Final = 0.25
 """Where TLS is optional, a peer that sends nothing for this long is plain: it waits for the hello of the called end.
 A TLS peer sends at once, so the round trip does not matter."""
 RENEW_EVERY_S: Final = 2.0
-"""The pause between two links that are made anew after a reload."""
+"""The pause between two connections from peers that end because their CA was removed."""
 REVOKE_AFTER_S: Final = 10.0
-"""From this long after a reload, a call that a removed CA has vouched for ends even if the quorum needs it."""
+"""This long after a reload, a call that a removed CA has vouched for ends even if no new one has replaced it."""
 WARN_EVERY_S: Final = 6 * 3_600
 """The pause between two warnings about the same certificates."""
 _DAY_S: Final = 86_400
 _REVOKED: Final = "its CA is no longer trusted"
-
-CanSpare = Callable[[list[str]], bool]
-"""Returns True if the replica has a quorum without its links to the peers of these names."""
 
 
 class TlsStatus(TypedDict):
@@ -70,7 +67,6 @@ class Tls:
         self._peer_pace, self._client_pace = handshake.Pace(), handshake.Pace()
         self._refusals = Refusals()
         self._calls: Verified = WeakKeyDictionary()
-        self._reloaded_s = -math.inf
         self._outdated = Signal()
         self._reload_error = ""
 
@@ -160,13 +156,13 @@ class Tls:
 
     # --------------------------------------------------------------------------------------------------------- reload
 
-    async def run(self, can_spare: CanSpare) -> None:
+    async def run(self) -> None:
         """Warn of a plain peer port, and follow the files until cancelled."""
         self._warn_if_plain("peers", self._peers, self._own.peer_listen or self._own.peer)
         if self._is_on:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._follow_files)
-                nursery.start_soon(self._renew_connections, can_spare)
+                nursery.start_soon(self._renew_connections, nursery)
                 nursery.start_soon(self._warn_of_expiry)
 
     def listening_for_clients(self, listeners: Iterable[trio.SocketListener]) -> None:
@@ -218,36 +214,28 @@ class Tls:
             self._reload_error, loaded = "", self._certificates.loaded
             expires = time.strftime("%Y-%m-%d", time.gmtime(loaded.expires_at_s))
             self._log.event("tls_reloaded", expires=expires, authorities=loaded.authorities)
-            self._reloaded_s = trio.current_time()
             self._outdated.set()
 
-    async def _renew_connections(self, can_spare: CanSpare) -> None:
-        """After a reload, end the connections whose chain is no longer trusted, and call each peer again."""
+    async def _renew_connections(self, nursery: trio.Nursery) -> None:
+        """After a reload, mark the calls as outdated, and end the connections whose chain is no longer trusted."""
         certificates = self._certificates
         while True:
             await self._outdated.wait()
+            for stream, then in self._calls.items():
+                if then is not certificates.loaded:
+                    stream.outdated.set()
+                    nursery.start_soon(self._end_if_revoked, stream)
             outdated = [stream for stream, then in certificates.streams.items() if then is not certificates.loaded]
             for stream in sorted(outdated, key=lambda each: each.members):  # clients do not wait for the pauses
                 certificates.streams[stream] = certificates.loaded
                 has_ended = self._is_revoked(stream) and stream.hang_up(_REVOKED)
                 await trio.sleep(RENEW_EVERY_S if has_ended and stream.members else 0)
-            if self._renew_a_call(can_spare):
-                await trio.sleep(RENEW_EVERY_S)
-                self._outdated.set()
 
-    def _renew_a_call(self, can_spare: CanSpare) -> bool:
-        """End one outdated call, unless the quorum needs them all. Return False if there was none."""
-        loaded, own = self._certificates.loaded, [self._own.name]
-        is_late = trio.current_time() >= self._reloaded_s + REVOKE_AFTER_S
-        outdated = [stream for stream, then in self._calls.items() if then is not loaded]
-        # Replicas that reload together each begin with another peer.
-        for stream in sorted(outdated, key=lambda each: (each.members < own, each.members)):
-            must_end = is_late and self._is_revoked(stream)
-            if must_end or can_spare(stream.members):
-                del self._calls[stream]
-                if stream.hang_up(_REVOKED if must_end else "calling again with the new certificates"):
-                    break
-        return bool(outdated)
+    async def _end_if_revoked(self, call: TlsStream) -> None:
+        """Leave the links time to replace an outdated call, and then end it if its chain is no longer trusted."""
+        await trio.sleep(REVOKE_AFTER_S)
+        if self._is_revoked(call):
+            call.hang_up(_REVOKED)
 
     def _remember(self, streams: Verified, stream: TlsStream, loaded: Loaded) -> None:
         """Keep a connection for `_renew_connections`, if its other end has shown a certificate."""

@@ -259,7 +259,7 @@ class Driver:
                 self._turn()  # the protocol reads its log in the first turn, before the replica listens
             async with bare_nursery() as nursery:
                 nursery.start_soon(self._connect, await self._network.listen(), nursery)
-                nursery.start_soon(self.tls.run, self.rollback_check.roster.has_quorum_without)
+                nursery.start_soon(self.tls.run)
                 nursery.start_soon(self.rollback_check.run)
                 if self.rollback_check.awaits_callers:
                     await self.rollback_check.await_callers()

@@ -273,21 +273,21 @@ async def test_dropping_a_ca_ends_the_connections_that_it_vouched_for(
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("trouble", ["slow links", "dead peer", "skipped step"])
+@pytest.mark.parametrize(("trouble", "replaced"), [("slow links", 6), ("dead peer", 2), ("skipped step", 2)])
 async def test_a_reload_costs_no_quorum(
-    autojump_clock: MockClock, make_config: MakeConfig, tmp_path: Path, trouble: str
+    autojump_clock: MockClock, make_config: MakeConfig, tmp_path: Path, trouble: str, replaced: int
 ) -> None:
+    """The replicas reload together, so on slow links none can see in time what the others do."""
     config = secured(make_config(3), tmp_path)
     shutil.copytree(config.tls.dir, tmp_path / "own" / "certs")
     async with open_cluster(config, Kv) as cluster:
         cluster.network.delay(us=700_000 if trouble == "slow links" else 50_000)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cluster.start, "VA", "IR")
-            await trio.sleep(1)
+        await cluster.start("VA", "IR")
+        if trouble == "skipped step":  # CA gets no new files, and refuses the new certificates of the others
             cluster.config = secured(config, tmp_path / "own")
-            await cluster.start("CA")
+        await cluster.start("CA")
         await linked(cluster)
-        authority = Authority(cluster.config)
+        authority = Authority(config)
         if trouble == "dead peer":
             await cluster.stop("IR")
         elif trouble == "skipped step":
@@ -295,11 +295,8 @@ async def test_a_reload_costs_no_quorum(
         authority.renew(30)
         for _ in range(100):
             await trio.sleep(0.1)
-            assert cluster.replicas["CA"].status()["quorum"]
-        if trouble == "dead peer":
-            await cluster.start("IR")
-            await trio.sleep(5)
-        assert said(cluster, "CA", "peer_down").count("calling again") == (2 if trouble == "slow links" else 1)
+            assert all(replica.status()["quorum"] for replica in cluster.replicas.values())
+        assert sum(said(cluster, name, "peer_down").count("calling again") for name in config.names) == replaced
 
 
 async def test_a_revoked_peer_loses_both_links_even_if_the_quorum_needs_it(
@@ -365,7 +362,7 @@ async def test_warnings(
     tls = Tls(config, "CA", Log("CA", out=out))
     tls.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})])
     with trio.move_on_after(1):
-        await tls.run(lambda names: True)
+        await tls.run()
     assert out.getvalue().count("tls_off") == lines and "tls_expiring" not in out.getvalue()
 
 

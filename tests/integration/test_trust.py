@@ -107,7 +107,7 @@ async def test_a_reload_closes_exactly_the_connections_that_a_handshake_would_re
     chain, before, after, stays = CHANGES[change]
     own = End(make_config, tmp_path, "CA", [Signed("CA", ROOT)], [ROOT, *before])
     other = End(make_config, tmp_path, "VA", chain, [ROOT, *before])
-    nursery.start_soon(own.tls.run, lambda names: False)
+    nursery.start_soon(own.tls.run)
     context = resuming(other.files.pair("VA"))
     client, first = await own.admit(context)
     _, resumed = await own.admit(context, client.session)
@@ -124,7 +124,7 @@ async def test_an_expiry_refuses_a_resumed_session_and_closes_no_connection(
     autojump_clock: MockClock, make_config: MakeConfig, tmp_path: Path, nursery: trio.Nursery, expired: str
 ) -> None:
     own = End(make_config, tmp_path, "CA", [Signed("CA", ROOT)], [ROOT, OLD])
-    nursery.start_soon(own.tls.run, lambda names: False)
+    nursery.start_soon(own.tls.run)
     issuing = Signed("issuing", ROOT, is_ca=True, days=(-2, -1 if expired == "issuing" else 9))
     Signed("web", issuing, days=(-2, -1 if expired == "own" else 9)).write(own.files.pair(None), issuing)
     context, server = resuming(own.files.pair(None)), certificates_of(own.files, "test", "CA").loaded.for_clients
@@ -166,7 +166,7 @@ async def test_the_whole_chain_counts_for_the_expiry_and_its_warning(
     chain = [Signed("CA", issuing, days=own_days), *[issuing] * (not is_listed)]
     own = End(make_config, tmp_path, "CA", chain, [OLD, root, *[issuing] * is_listed])
     with trio.move_on_after(5):
-        await own.tls.run(lambda names: True)
+        await own.tls.run()
     status = own.tls.status()
     assert [round((status[key] - time.time()) / 86_400) for key in ("expires_at_s", "renew_at_s")] == [expires, renew]
     assert own.said.getvalue().count("tls_expiring") == (renew < 0)
