@@ -8,6 +8,7 @@ choice changes the result more than anything else.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -43,7 +44,7 @@ from epaxos.errors import ConfigError
 from epaxos.observe.metrics import fast_share
 from epaxos.protocols.registry import BASELINES, RAFT, spec_of
 from epaxos.terminal.amount import PERCENT, POSITIVE, Amount
-from epaxos.testing.sim.workers import workers
+from epaxos.testing.sim.workers import in_order
 from epaxos.topology import Matrix, bounds, load as load_matrix
 from epaxos.topology.lab import Lab
 
@@ -211,8 +212,7 @@ class _Run:
             for setup in setups:
                 self.result.cells.append(virtual_cell.run(setup, self._shown(setup.protocol)))
             return
-        with workers(min(options.jobs, len(setups))) as pool:
-            cells = pool.imap(virtual_cell.run, setups)
+        with closing(in_order(virtual_cell.run, setups, options.jobs)) as cells:
             for setup in setups:
                 self._shown(setup.protocol)("running")
                 self.result.cells.append(next(cells))

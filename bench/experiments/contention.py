@@ -29,7 +29,7 @@ from epaxos.protocols.epaxos.cores import contended
 from epaxos.protocols.registry import EPAXOS, RAFT
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import Column, render
-from epaxos.testing.sim.workers import workers
+from epaxos.testing.sim.workers import in_order
 from epaxos.topology import Matrix, bounds, load as load_matrix
 
 HOT_KEY: Final = b"hot"
@@ -215,8 +215,7 @@ def _run_all(options: ContentionOptions, plans: Sequence[_Plan]) -> Iterator[tup
     if options.jobs == 1:
         yield from map(run, plans)
     else:
-        with workers(options.jobs) as pool:
-            yield from pool.imap(run, plans)
+        yield from in_order(run, plans, options.jobs)
 
 
 def _run_uncollected(options: ContentionOptions, plan: _Plan) -> tuple[Run, _Latencies]:

@@ -33,7 +33,7 @@ class Violation(Exception):
         self.what = what
 
     def __reduce__(self) -> tuple[type[Violation], tuple[str, str]]:
-        # A pool of processes hangs on an exception that it cannot unpickle.
+        # A process of `--jobs` pickles its exception for its parent.
         return type(self), (self.invariant, self.what)
 
 

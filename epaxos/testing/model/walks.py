@@ -30,7 +30,7 @@ from epaxos.testing.model.invariants import Broken, Facts, Judge, check_restart
 from epaxos.testing.model.rates import AMNESIA, DISORDER, STANDOFF, draw
 from epaxos.testing.model.scope import CHECKPOINT, Scope
 from epaxos.testing.model.site import Crash, Deliver, Event, Fire, Move, Recover, Resend, Submit, Sync, What
-from epaxos.testing.sim.workers import workers
+from epaxos.testing.sim.workers import as_ready
 
 COMMANDS_MAX: Final = 4
 SUBMITS_MAX: Final = 2
@@ -150,8 +150,7 @@ def walk_many(n: int, seed: int, first: int, count: int, jobs: int) -> Iterator[
         results: Iterator[Summary] = map(_chunk, chunks)
         yield from _until_broken(results)
         return
-    with workers(jobs) as pool:
-        yield from _until_broken(pool.imap_unordered(_chunk, chunks))
+    yield from _until_broken(result for _, result in as_ready(_chunk, chunks, jobs))
 
 
 def _chunk(chunk: tuple[int, int, int, int]) -> Summary:

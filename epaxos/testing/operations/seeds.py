@@ -23,7 +23,7 @@ from epaxos.testing.operations.ledger import READ, Violation
 from epaxos.testing.operations.system import virtual_system
 from epaxos.testing.operations.world import World
 from epaxos.testing.sim.seeds import spare_collector
-from epaxos.testing.sim.workers import workers
+from epaxos.testing.sim.workers import as_ready
 
 STEPS_A_SEED: Final = 5
 LAST_STEP_S: Final = 8
@@ -93,8 +93,8 @@ def run_seeds(program: Program, seeds: Iterable[int], jobs: int = 1) -> Iterator
     if jobs == 1:
         yield from map(partial(run_seed, program), seeds)
         return
-    with workers(jobs, spare_collector) as pool:
-        yield from pool.imap_unordered(partial(_run_and_collect, program), seeds)
+    for _, result in as_ready(partial(_run_and_collect, program), seeds, jobs, spare_collector):
+        yield result
 
 
 def _run_and_collect(program: Program, seed: int) -> Result:

@@ -20,11 +20,11 @@ from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Sink, Trace
-from epaxos.testing.sim.workers import workers
+from epaxos.testing.sim.workers import as_ready
 from epaxos.testing.sim.world import KV, Play, World
 
 SEEDS_A_JOB: Final = 4
-"""The number of seeds that a process takes at a time."""
+"""The fewest seeds that are worth the start of a process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,8 +200,8 @@ def run_seeds(
     if jobs == 1:
         yield from map(run, seeds)
         return
-    with workers(jobs, spare_collector) as pool:
-        yield from pool.imap_unordered(run, seeds, chunksize=SEEDS_A_JOB)
+    for _, result in as_ready(run, seeds, jobs, spare_collector):
+        yield result
 
 
 def spare_collector() -> None:

@@ -1,20 +1,138 @@
-"""Processes that run seeds or walks. An interrupt goes to the process that started them, which ends them and prints a
-summary."""
+"""Processes that run seeds, walks or cells. An interrupt goes only to the process that started them, which ends them.
+
+`multiprocessing.Pool` would wait forever for the task of a process that was killed, as by a lack of memory.
+"""
 
 from __future__ import annotations
 
 import multiprocessing
+import os
 import signal
-from collections.abc import Callable
-from multiprocessing.pool import Pool
+import threading
+import traceback
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from multiprocessing import resource_tracker
+from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
+from typing import Any, TypeVar
+
+from epaxos.errors import EpaxosError
+
+_Task = TypeVar("_Task")
+_Result = TypeVar("_Result")
 
 
-def workers(jobs: int, begin: Callable[[], None] | None = None) -> Pool:
-    """Return a pool of `jobs` processes for a `with` block. Each calls `begin` first."""
-    return multiprocessing.get_context("spawn").Pool(jobs, _begin, (begin,))
+class WorkerError(EpaxosError):
+    """A process ended before it had finished its task."""
 
 
-def _begin(begin: Callable[[], None] | None) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+def as_ready(
+    run: Callable[[_Task], _Result], tasks: Iterable[_Task], jobs: int, begin: Callable[[], None] | None = None
+) -> Generator[tuple[int, _Result], None, None]:
+    """Run the tasks in up to `jobs` processes, and yield (the position of a task, its result) when it is ready.
+
+    Each process calls `begin` first. Raises what `run` raises, and WorkerError. Closing the generator ends them all.
+    """
+    waiting = enumerate(tasks)
+    busy: dict[Connection, tuple[int, _Worker]] = {}
+
+    def assign(worker: _Worker, position: int, task: _Task) -> None:
+        worker.send(task)
+        busy[worker.pipe] = position, worker
+
+    with ExitStack() as stack:
+        for _, first in zip(range(jobs), waiting, strict=False):
+            with _interrupts_held():
+                worker = stack.enter_context(closing(_Worker(run, begin)))
+            assign(worker, *first)
+        while busy:
+            ready = wait(busy)
+            for pipe in [each for each in busy if each in ready]:
+                position, worker = busy.pop(pipe)
+                result = worker.receive()
+                if following := next(waiting, None):
+                    assign(worker, *following)
+                yield position, result
+
+
+def in_order(run: Callable[[_Task], _Result], tasks: Iterable[_Task], jobs: int) -> Generator[_Result, None, None]:
+    """Run the tasks as `as_ready` does, and yield their results in the order of the tasks."""
+    early: dict[int, _Result] = {}
+    due = 0
+    with closing(as_ready(run, tasks, jobs)) as results:
+        for position, result in results:
+            early[position] = result
+            while due in early:
+                yield early.pop(due)
+                due += 1
+
+
+@contextmanager
+def _interrupts_held() -> Iterator[None]:
+    """Put off SIGINT until the end of the block. A process that starts in the block never gets one."""
+    resource_tracker.ensure_running()  # its start would unblock the signal
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+class _Worker:
+    """A process that runs one task at a time."""
+
+    def __init__(self, run: Callable[[Any], object], begin: Callable[[], None] | None) -> None:
+        context = multiprocessing.get_context("spawn")
+        self.pipe, theirs = context.Pipe()
+        self._process = context.Process(target=_serve, args=(theirs, run, begin), daemon=True)
+        with theirs:
+            self._process.start()
+
+    def send(self, task: object) -> None:
+        with self._alive():
+            self.pipe.send(task)
+
+    def receive(self) -> Any:
+        with self._alive():
+            result, error = self.pipe.recv()
+        if error is not None:
+            raise error
+        return result
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.join()
+        self.pipe.close()
+
+    @contextmanager
+    def _alive(self) -> Iterator[None]:
+        try:
+            yield
+        except (EOFError, OSError):
+            self._process.join()
+            code = self._process.exitcode or 0
+            how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+            raise WorkerError(f"a process of --jobs {how}; if memory ran out, lower --jobs") from None
+
+
+def _serve(pipe: Connection, run: Callable[[Any], object], begin: Callable[[], None] | None) -> None:
+    threading.Thread(target=_end_with, args=(multiprocessing.parent_process(),), daemon=True).start()
     if begin is not None:
         begin()
+    with suppress(EOFError, ConnectionError):  # the parent is gone
+        while True:
+            pipe.send(_outcome(run, pipe.recv()))
+
+
+def _outcome(run: Callable[[Any], object], task: object) -> tuple[object, Exception | None]:
+    try:
+        return run(task), None
+    except Exception as error:  # noqa: BLE001  # the parent raises it
+        error.add_note(traceback.format_exc())  # a traceback is not pickled
+        return None, error
+
+
+def _end_with(parent: BaseProcess) -> None:
+    parent.join()
+    os._exit(1)
