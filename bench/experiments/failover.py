@@ -6,7 +6,7 @@ key that the dead replica was writing. The second is how long all answers stop w
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import product
@@ -126,6 +126,8 @@ def run_failover(options: FailoverOptions, progress: Progress = lambda text: Non
     """
     matrix = load_matrix(options.matrix)
     leader, victim = who_dies(options, matrix)
+    if options.tuned and not any(spec_of(each).has_leader for each in options.protocols):
+        raise ConfigError("--tuned shortens the election of a leader: add a protocol that has one to --protocols")
     backend = places.chosen(options.backend)
     with places.place(matrix, backend) as lab:
         runs = _Runs(options, matrix, lab, leader, backend == "virtual")
@@ -265,9 +267,10 @@ def as_table(result: FailoverResult) -> str:
         for named, each in zip(plain["timelines"], result.timelines, strict=True)
         if each.seed == load["seed"]
     }
+    seed = f"seed {load['seed']}" + ", and all seeds in the last table" * (len(result.timelines) > len(first))
     lines = [
         f"{result.matrix}: {load['rate_per_s']:g} commands/s at each of {len(result.sites)} sites{half};"
-        f" open loop at equal intervals, {100 * load['shared']:g} % write one key from all sites; seed {load['seed']}",
+        f" open loop at equal intervals, {100 * load['shared']:g} % write one key from all sites; {seed}",
         places.in_words(result.backend),
         "",
         *(line for name, timeline in first.items() for line in _spark_lines(name, timeline, result.bucket_us)),
@@ -283,22 +286,33 @@ def as_table(result: FailoverResult) -> str:
         over_seeds(plain).text(),
         "",
         *cautions(plain),
-        f"epaxos, other keys: no gap at a surviving site longer than one RTT, dead or back: {_verdict(result)}",
+        *_verdict(result),
     ]
     return "\n".join(lines)
 
 
-def _verdict(result: FailoverResult) -> str:
-    far = [
-        f"{gap.site} {ms(max(gap.down_us, gap.back_us))}, before {ms(gap.before_us)},"
-        f" none due for {ms(gap.spacing_us)}, RTT {ms(gap.rtt_us)}"
+def _verdict(result: FailoverResult) -> Iterator[str]:
+    """Yield whether EPaxos kept answering, if it ran. If not, yield its worst gap, and how often the load paused."""
+    found = [
+        (gap, f"{dead.site} dead or back, seed {timeline.seed}")
         for timeline in result.timelines
         if timeline.leader is None
-        for found in timeline.gaps
-        for gap in found
-        if gap.kind == OTHER and not gap.within_rtt
+        for dead, gaps_ in zip(timeline.outages, timeline.gaps, strict=True)
+        for gap in gaps_
+        if gap.kind == OTHER
     ]
-    return f"NO ({'; '.join(far)})" if far else "yes"
+    far = [(gap, when) for gap, when in found if not gap.within_rtt]
+    if found:
+        answer = "NO" if far else "yes"
+        yield f"epaxos, other keys: no gap at a surviving site longer than one RTT, dead or back: {answer}"
+    if far:
+        gap, when = max(far, key=lambda each: max(each[0].down_us, each[0].back_us) - each[0].rtt_us)
+        yield (
+            f"{len(far)} of {len(found)} are longer. The worst is at {gap.site} ({when}):"
+            f" {ms(max(gap.down_us, gap.back_us))} ms; RTT {ms(gap.rtt_us)}, gap before {ms(gap.before_us)}."
+        )
+    if sparse := sum(gap.spacing_us > gap.rtt_us for gap, _ in far):
+        yield f"In {sparse} of them the load itself paused for longer than one RTT: raise --rate."
 
 
 _COLUMNS: Final = [

@@ -90,9 +90,24 @@ def test_each_seed_runs_the_protocol_as_it_is_and_tuned(tmp_path: Path) -> None:
     assert [(each["seed"], each["is_tuned"]) for each in timelines] == [(4, False), (4, True), (5, False), (5, True)]
     assert len({json.dumps(each["gaps"]) for each in timelines}) == 4
     assert all(count > 0 for each in timelines for count in each["own_unanswered"])
-    assert "raft-tuned" in ran.output
+    assert "raft-tuned" in ran.output and "seed 4, and all seeds" in ran.output
+    assert "epaxos, other keys" not in ran.output
     assert CliRunner().invoke(bench, ["report", str(out), "--out", str(page)]).exit_code == 0
     assert "The median of 2 seeds" in page.read_text()
+
+
+def test_gaps_of_a_sparse_load_are_not_blamed_on_the_protocol(tmp_path: Path) -> None:
+    matrix = tmp_path / "three.toml"
+    matrix.write_text(NEAR)
+    options = FailoverOptions(matrix=str(matrix), backend="virtual", protocols=("epaxos",), rate_per_s=3, phase_s=1)
+    *_, verdict, worst, advice = failover_table(run_failover(options)).splitlines()
+    assert verdict.endswith("NO") and worst.startswith("4 of 4 are longer")
+    assert advice.startswith("In 4 of them") and advice.endswith("raise --rate.")
+
+
+def test_only_a_protocol_with_a_leader_can_be_tuned() -> None:
+    with pytest.raises(ConfigError, match="add a protocol that has one"):
+        run_failover(FailoverOptions(backend="virtual", protocols=("epaxos",), tuned=True))
 
 
 def test_who_leads_cannot_be_who_dies_first() -> None:
