@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import click
 
 from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.options import JSON
-from epaxos.bench.report.document import differences, read
+from epaxos.bench.report.document import complete, differences, read
 from epaxos.bench.report.plain import Key, Result
 from epaxos.errors import ConfigError
 from epaxos.terminal.amount import NOT_NEGATIVE
@@ -33,8 +34,27 @@ def changes(old: Result, new: Result) -> list[dict[str, Any]]:
     ]
 
 
+def _settings(result: Result) -> dict[str, Any]:
+    chosen = result.get("options", result.get("load"))
+    return {"backend": result.get("backend")} | (chosen if isinstance(chosen, dict) else {})
+
+
+def _other_settings(old: Result, new: Result) -> Iterator[str]:
+    """Yield a sentence if two results differ in settings that both files record. It has the values that are short."""
+    before, now = _settings(old), _settings(new)
+    changed = [
+        name if isinstance(value, list | dict) else f"{name} {before[name]} and {value}"
+        for name, value in now.items()
+        if before.get(name, value) != value
+    ]
+    if changed:
+        yield f"These results have different settings: {'; '.join(changed)}."
+
+
 def as_table(rows: list[dict[str, Any]], least: float) -> str:
     """Return the rows that changed by at least the share `least`, the largest changes first."""
+    if not rows:
+        return "These results have no metric in common: their workloads or systems differ."
     moved = [row for row in rows if abs(row["change"]) >= least or row["old"] == 0 != row["new"]]
     names = [name for name in Key._fields if any(row[name] for row in moved)]
     cells = [
@@ -69,7 +89,10 @@ def diff(old: Path, new: Path, least: float, as_json: bool) -> None:
     Example: epaxos bench diff before.json after.json --least 3
     """
     results = read(old), read(new)
+    for path, result in zip((old, new), results, strict=True):
+        with complete(path, result):
+            changes(result, result)
     rows = changes(*results)
-    for text in differences(results):
+    for text in (*differences(results), *_other_settings(*results)):
         click.echo(f"epaxos: {text}", err=True)
     click.echo(json.dumps(rows) if as_json else as_table(rows, least / 100))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import json
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import count, groupby
 from pathlib import Path
 from typing import Final
@@ -39,12 +40,19 @@ def read(path: Path) -> Result:
     if value.get("format") != (known := EXPERIMENTS[what].format):
         raise ConfigError(f"{path}: this release reads `{what}` in format {known} only; run it again")
     result: Result = value
-    try:
+    with complete(path, result):
         _parts([result])
         provenance_lines([result])
-    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError) as error:
-        raise ConfigError(f"{path}: an incomplete result of `{what}` ({error!r}); run it again") from error
     return result
+
+
+@contextmanager
+def complete(path: Path, result: Result) -> Iterator[None]:
+    """Raise ConfigError if the block fails on a missing or wrong field of the result in a file."""
+    try:
+        yield
+    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RuntimeError) as error:
+        raise ConfigError(f"{path}: an incomplete result of `{result['what']}` ({error!r}); run it again") from error
 
 
 def differences(results: Sequence[Result]) -> Iterator[str]:

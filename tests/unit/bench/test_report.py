@@ -312,6 +312,25 @@ def test_what_moved_is_told(tmp_path: Path) -> None:
     assert "0 of 20" in CliRunner().invoke(bench, ["diff", str(old), str(old)]).output
 
 
+def test_a_diff_names_the_file_that_lacks_a_metric(tmp_path: Path) -> None:
+    old, new, edited = tmp_path / "old.json", tmp_path / "new.json", comparison()
+    old.write_text(json.dumps(edited), encoding="utf-8")
+    del edited["cells"][0]["pooled_us"]["p50"]
+    new.write_text(json.dumps(edited), encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"new\.json: an incomplete result"):
+        CliRunner().invoke(bench, ["diff", str(old), str(new)], catch_exceptions=False)
+
+
+def test_a_diff_names_other_settings_and_says_if_nothing_compares(tmp_path: Path) -> None:
+    old, new, one = tmp_path / "old.json", tmp_path / "new.json", comparison()
+    old.write_text(json.dumps(one | {"backend": "tun"}), encoding="utf-8")
+    cells = [cell | {"label": "other"} for cell in one["cells"]]
+    new.write_text(json.dumps(one | {"backend": "virtual", "cells": cells}), encoding="utf-8")
+    said = CliRunner().invoke(bench, ["diff", str(old), str(new)]).output
+    assert "different settings: backend tun and virtual." in said and "no metric in common" in said
+    assert "different" not in CliRunner().invoke(bench, ["diff", str(old), str(old)]).output
+
+
 def report(folder: Path, *more: str) -> str:
     result = comparison()
     (folder / "run.json").write_text(json.dumps(result | {"cells": result["cells"][:2]}))
