@@ -185,7 +185,7 @@ async def _links(cluster: LocalCluster, matrix: Matrix) -> dict[str, dict[str, i
     in_use = "" if busy_share is None else f" Meanwhile {busy_share:.0%} of this machine's CPU time was in use."
     raise CellError(
         f"the links are not those of {matrix.name}: {'; '.join(off)}.{in_use}"
-        " A busy machine adds delay: stop other work, or measure in virtual time"
+        " A busy machine adds delay: stop other work, or try `epaxos bench compare --backend virtual`"
     )
 
 
