@@ -75,6 +75,7 @@ def status(**changes: Any) -> dict[str, Any]:
         },
         "memory": {"used_bytes": 70, "max_bytes": 100, "shortage": 0},
         "backup_at_s": 0,
+        "local_reads": None,
         "log": {"dropped": 3},
         **changes,
     }
