@@ -59,7 +59,9 @@ cdef inline bint is_large(bytes value) noexcept:
     return len(value) >= LARGE_BYTES
 
 
-def encode_write_batch(batch, Py_ssize_t size, uint32_t pages, uint64_t incarnation_id, uint64_t sequence, uint64_t synced):
+def encode_write_batch(
+    batch, Py_ssize_t size, uint32_t pages, uint64_t incarnation_id, uint64_t sequence, uint64_t synced
+):
     """See `wal.py_encode_write_batch`."""
     cdef tuple puts = tuple(batch.puts), drops = tuple(batch.drops)
     cdef Py_ssize_t used = sizeof(Head) + sizeof(Entry) * (len(puts) + len(drops)) + records_size(puts, drops)
