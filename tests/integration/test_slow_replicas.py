@@ -73,6 +73,16 @@ async def test_no_disk_lags_unless_a_majority_is_faster(
         assert why_not_ready(cluster) == {}
 
 
+async def test_writes_of_a_hot_key_succeed_although_all_disks_turn_slow(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        await write(cluster, NAMES, 1)
+        set_syncs(cluster, NAMES, 500_000)
+        await write(cluster, NAMES, 3)
+        assert await put(cluster, "CA") == 3 * 5 * (1 + 3) + 1
+
+
 async def test_one_stall_is_no_lag(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     async with running(make_config(3)) as cluster:
         await write(cluster, ["VA"], 1)
@@ -119,7 +129,9 @@ async def test_a_client_leaves_a_lagging_disk_and_returns_once_it_is_fast(
 
 async def test_status_and_log_name_a_late_member(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     async with running(make_config(3)) as cluster:
-        await write(cluster, NAMES, 5)
+        while not all(replica.status()["detail"]["core"] for replica in cluster.replicas.values()):
+            await write(cluster, NAMES, 1)
+        await write(cluster, NAMES, 2)
         late, other = (NAMES[lane] for lane in cluster.replicas["CA"].status()["detail"]["core"])
         well = [name for name in NAMES if name != late]
         set_syncs(cluster, [late], 400_000)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from epaxos.ids import InstanceId
 from epaxos.protocols.epaxos.messages import CommitQuery, Nack, PreAccept, Recover, RecoverOK
 from epaxos.protocols.epaxos.peers import RTT_SAMPLES
@@ -97,6 +99,47 @@ def test_the_ballots_of_a_crash_loop_delay_a_recovery_only_briefly() -> None:
     protocol.state.now = protocol.state.now._replace(mono_us=protocol.state.now.mono_us + 40 * RETRY_US)
     protocol.trigger.needed([(A1, 99)])
     assert A1 in protocol.recovery.active
+
+
+@pytest.mark.parametrize(
+    ("save_us", "ballot", "is_gone", "waits_s"),
+    [
+        (1_000, 0, False, 0),
+        (1_000_000, 0, False, 6),
+        (1_000_000, 0, True, 0),
+        (1_000_000, 2, True, 6),
+        (60_000_000, 0, False, 12),
+    ],
+)
+def test_a_replica_with_a_slow_disk_gives_others_the_time_of_a_recovery(
+    save_us: int, ballot: int, is_gone: bool, waits_s: int
+) -> None:
+    protocol = ByHand(3).sites[2].protocol
+    state = protocol.state
+    state.disk.usual_us, began_us = save_us, state.now.mono_us
+    state.join(state.touch(A1), ballot)
+    if is_gone:
+        state.peers.link_down(A1.lane, began_us)
+    while A1 not in protocol.recovery.active:
+        protocol.trigger.needed([(A1, 99)])
+        state.now = state.now._replace(mono_us=state.now.mono_us + 10_000)
+    assert round((state.now.mono_us - began_us) / 1e6) == waits_s
+
+
+def test_a_recoverer_with_a_slow_disk_waits_longer_for_a_validation() -> None:
+    cluster = ByHand(3)
+    cluster.submit(0, set_("k", "x"))
+    cluster.pass_on(PreAccept, target=1)
+    cluster.drop()
+    recover(cluster, 1, 2)
+    cluster.wait(RETRY_US // 2)
+    protocol = cluster.sites[1].protocol
+    assert protocol.recovery.waits(A1)
+    protocol.state.disk.usual_us = 1_000_000
+    cluster.wait(5_000_000)
+    assert protocol.recovery.started == 1
+    cluster.wait(2_000_000)
+    assert protocol.recovery.started == 2
 
 
 def test_a_gap_that_nobody_can_fill_is_asked_about_ever_more_rarely() -> None:

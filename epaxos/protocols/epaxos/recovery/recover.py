@@ -29,6 +29,10 @@ BACK_OFF_MAX: Final = 10
 """The most doublings of the time between two attempts."""
 ROUNDS_MAX: Final = 4
 """The most doublings that other replicas' ballots cause. A replica in a crash loop takes a new ballot at each start."""
+RECOVERY_SAVES: Final = 6
+"""The saves in a row that a recovery needs: in each of its three rounds, one at the recoverer and one at a peer."""
+SAVE_MAX_US: Final = 2_000_000
+"""The most that one save counts for. An idle replica keeps its last measurement, which may be of a disk that hung."""
 
 
 class Recoverer:
@@ -361,7 +365,7 @@ class Recoverer:
         if not self.active:
             return
         state, now_us = self.state, self.state.now.mono_us
-        patience_us = state.peers.round_trip_us
+        patience_us = state.peers.round_trip_us + self.disk_wait_us()
         again: dict[tuple[ReplicaId, ...], list[Instance]] = {}
         stale: list[Instance] = []
         for id_ in list(self.active):
@@ -447,6 +451,14 @@ class Recoverer:
         instance = self.state.live.get(id_)
         rounds = 0 if instance is None else min(instance.bal // self.state.n, ROUNDS_MAX)
         return self.state.peers.round_trip_us << min(max(self.attempts.get(id_, 0), rounds), BACK_OFF_MAX)
+
+    def disk_wait_us(self) -> int:
+        """Return how much longer to wait for any recovery because disks are slow. It is 0 if they are fast.
+
+        Pings do not pass a disk, so the round trips do not show this time. This replica's disk stands for all.
+        """
+        state = self.state
+        return max(0, RECOVERY_SAVES * min(state.disk.usual_us, SAVE_MAX_US) - state.peers.round_trip_us)
 
     def settled(self, id_: InstanceId) -> None:
         """Drop the bookkeeping of an id that was decided."""

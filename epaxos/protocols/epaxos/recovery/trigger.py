@@ -71,7 +71,7 @@ class Trigger:
                 if self._my_turn(id_):
                     start.append(instance)
                 else:
-                    later.append(self._due[id_][1])
+                    later.append(self._turn_at_us(id_))
         self.recoverer.start(start)
         if later:
             soonest_us = state.now.mono_us + self._turn_us() // TURNS_APART
@@ -122,10 +122,16 @@ class Trigger:
                 back_off_us = self.recoverer.back_off_us(id_)
                 wait_us += back_off_us + state.rng.randrange(0, back_off_us)
             self._due[id_] = ballot, state.now.mono_us + wait_us
-        if state.now.mono_us < self._due[id_][1]:
+        if state.now.mono_us < self._turn_at_us(id_):
             return False
         del self._due[id_]
         return True
+
+    def _turn_at_us(self, id_: InstanceId) -> int:
+        """Return the time of the turn. Slow disks put it off, except for an orphan that no replica seems to recover."""
+        ballot, at_us = self._due[id_]
+        is_abandoned = not ballot and id_.lane in self.state.peers.gone
+        return at_us if is_abandoned else at_us + self.recoverer.disk_wait_us()
 
     def _turn_us(self) -> int:
         """Return the length of a turn: longer than a message takes on the longest link."""
