@@ -74,7 +74,10 @@ class Ports:
             await trio.sleep_forever()
         assert listener is not None
         mine, theirs = stream_pair(Wire(), Wire())
-        listener.calls.send_nowait(theirs)
+        try:
+            listener.calls.send_nowait(theirs)
+        except trio.BrokenResourceError:
+            raise ConnectionRefusedError("the port is closed") from None
         return mine
 
     def client(self, config: Config, near: str | None = None, **options: Any) -> Client:
