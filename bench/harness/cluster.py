@@ -183,15 +183,28 @@ class LocalCluster:
             _signal(process, signal.SIGCONT)
 
     async def wait_ready(self, *, within_s: float) -> None:
-        """Wait until every replica answers and sees all its peers. Raises ClusterError if one ends, or at the limit."""
+        """Wait until every replica answers and sees all its peers. Raises ClusterError if one ends, or at the limit.
+
+        A new cluster takes a sync more to use its cluster version, and refuses newer commands until then.
+        """
         names = set(self.spec.names)
+        seen: dict[str, dict[str, Any]] = {}
 
         def connected(name: str, status: dict[str, Any]) -> bool:
+            seen[name] = status
             up = {peer for peer, link in status["peers"].items() if link["up"]}
             return up >= names - {name}
 
+        def has_version(name: str, status: dict[str, Any]) -> bool:
+            return bool(
+                status.get("cluster_version", 1) >= min(each.get("newest_version", 1) for each in seen.values())
+            )
+
         for name in self.spec.names:
             await self.wait_until(name, connected, within_s=within_s, what="serve with all its peers")
+        is_new = all(status["incarnation"] == 1 and status["peers"].keys() <= names for status in seen.values())
+        for name in self.spec.names if is_new else ():
+            await self.wait_until(name, has_version, within_s=within_s, what="reach its cluster version")
 
     async def wait_until(
         self, name: str, holds: Callable[[str, dict[str, Any]], bool], *, within_s: float, what: str

@@ -65,7 +65,7 @@ def leave_while_waiting(ports: list[int]) -> None:
         connection = gone.connection_pool.get_connection()
         connection.send_command("BLPOP", "left", 0)
         while other.info("clients")["blocked_clients"] != 1:
-            pass
+            assert not connection.can_read(), connection.read_response()
         connection.disconnect()
         while other.info("clients")["blocked_clients"]:
             pass
