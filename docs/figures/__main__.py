@@ -37,6 +37,14 @@ def check_idle() -> None:
     raise EpaxosError(f"other work uses {share:.0%} of the CPUs, and a real figure needs an idle machine")
 
 
+def measured_commit() -> str | None:
+    """Return the commit of the checkout. It has a + only if more than the manual and its raw results differ from it."""
+    commit: str | None = provenance()["commit"]
+    if commit is None or subprocess.call(["git", "diff", "--quiet", "HEAD", "--", ":!docs", ":!README.md"], cwd=ROOT):
+        return commit
+    return commit.removesuffix("+")
+
+
 def tutorial(folder: Path) -> Result:
     """Type the tutorial up to the block whose output varies, and return that output."""
     moved = other_ports([7401, 6401], count=5)
@@ -83,7 +91,7 @@ def figures(names: tuple[str, ...], resume: bool, render: bool, trial: Path | No
     (root / pages.RAW).mkdir(parents=True, exist_ok=True)
     chosen = [] if render else [part for name in names or PARTS for part in GROUPS.get(name, [name])]
     paths = {name: root / pages.RAW / f"{name}.json" for name in chosen}
-    commit = provenance()["commit"]  # before the raw results make the checkout differ from it
+    commit = measured_commit()
     for path in () if resume else paths.values():
         path.unlink(missing_ok=True)
     for number, (name, path) in enumerate(paths.items(), 1):

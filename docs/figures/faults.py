@@ -9,7 +9,7 @@ from epaxos.bench.harness.tuning import TUNING_WORDS
 from epaxos.bench.harness.virtual_clients import LEAVE_US
 from epaxos.bench.report.failover import cautions, over_seeds
 from epaxos.bench.report.faults import by_role, counts
-from epaxos.bench.report.findings import Table, real_or_virtual
+from epaxos.bench.report.findings import Table
 from epaxos.bench.report.plain import Result
 
 _FAULTS: Final = {
@@ -40,12 +40,12 @@ def failover(result: Result) -> Iterator[str | Table]:
     """Yield the table of `bench failover`, and how to read it."""
     load = result["load"]
     yield over_seeds(result)
-    yield from dict.fromkeys(cautions(result))
     yield (
-        f"{real_or_virtual(result)}. Milliseconds at the worst surviving site, {_seeds(load.get('seeds', 1))}. A gap is"
+        f"Milliseconds at the worst surviving site, {_seeds(load.get('seeds', 1))}. A gap is"
         f" a time without an answer on other keys. Each site sends {load['rate_per_s']:g} commands/s. The dead site's"
         " own clients do not fail over here. Failed commands are summed over the seeds."
     )
+    yield from (f"In a run of {text.rpartition(':')[0]}." for text in dict.fromkeys(cautions(result)))
 
 
 def _seeds(count: int) -> str:

@@ -89,11 +89,12 @@ def _figure(name: str, results: Results) -> Pieces:
             yield f"```console varies\n$ epaxos status\n{results[name]['shown']}```"
             yield f"That is the output of a real run on {_hardware(results[name])}."
         case _:
-            table, *notes = _TABLES[name](results[name])
+            pieces = list(_TABLES[name](results[name]))
             if name == "latency":
-                notes += tables.agreement(results[name], results["protocols"])
-            yield table
-            yield " ".join([f"**{'Real' if PARTS[name].is_real else 'Virtual'}**, `{name}`.", *map(str, notes)])
+                pieces += tables.agreement(results[name], results["protocols"])
+            notes = [piece for piece in pieces if isinstance(piece, str)]
+            yield from (piece for piece in pieces if isinstance(piece, Table))
+            yield " ".join([f"**{'Real' if PARTS[name].is_real else 'Virtual'}**, `{name}`.", *notes])
 
 
 def _hardware(result: Result) -> str:

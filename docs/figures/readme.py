@@ -55,10 +55,17 @@ def _ms(us: float | None) -> str:
 
 
 def _death(result: Result, number: int) -> list[str]:
-    """Return the longest wait on any key after one kill, as the median of the seeds. Raft has its default timeouts."""
-    waits: dict[str, list[int]] = {}
+    """Return the longest waits after one kill, as the medians of the seeds. Raft has its default timeouts."""
+    seeds: dict[str, list[list[Result]]] = {}
     for each in result["timelines"]:
         if not each["is_tuned"]:
-            waits.setdefault(each["protocol"], []).append(max(gap["wait_us"] or 0 for gap in each["gaps"][number]))
-    texts = [whole_ms(median(waits[system])) if system in waits else ABSENT for system in _SYSTEMS]
-    return [f"{result['timelines'][0]['outages'][number]['site']} is killed: the longest wait elsewhere", *texts]
+            seeds.setdefault(each["protocol"], []).append(each["gaps"][number])
+
+    def wait(system: str, kind: str) -> str:
+        return whole_ms(median(max(gap["wait_us"] for gap in gaps if gap["kind"] == kind) for gaps in seeds[system]))
+
+    texts = [
+        f"{wait(system, 'shared')} / {wait(system, 'other')}" if system in seeds else ABSENT for system in _SYSTEMS
+    ]
+    site = result["timelines"][0]["outages"][number]["site"]
+    return [f"{site} is killed: the longest wait elsewhere, hot key / other keys", *texts]

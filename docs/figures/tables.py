@@ -55,17 +55,19 @@ def duels(result: Result) -> Pieces:
     """Yield a row for each workload and kind of command, with EPaxos beside Raft."""
     found = Findings(result)
     head = ["load", "commands", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
-    extra = {"local": "local_share"} if result["load"].get("local_reads") else {}
-    extra |= {"CPUs busy": "busy_share"} if len(found.rates) > 1 else {}
+    busy = ["CPUs busy, EPaxos / Raft"] * (len(found.rates) > 1)
     rows = [
         [
             *(load, f"{ours['kinds'][kind]['count']:,} {kind}", *_latency(ours, kind), *_latency(raft, kind)),
-            *(" / ".join(percent(each[field]) for each in (ours, raft)) for field in extra.values()),
+            *(" / ".join(percent(each["busy_share"]) for each in (ours, raft)) for _ in busy),
         ]
         for load, kind, ours, raft in found.duels()
     ]
-    yield Table([*head, *(f"{title}, EPaxos / Raft" for title in extra)], rows, 1)
+    yield Table([*head, *busy], rows, 1)
     yield _offered(found)
+    if result["load"].get("local_reads"):
+        shares = (f"{percent(cell['local_share'])} under {name_of(cell['protocol'])}" for cell in found.cells)
+        yield f"Answered locally: {', '.join(shares)}."
 
 
 def agreement(real: Result, virtual: Result) -> Pieces:

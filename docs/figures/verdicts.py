@@ -23,6 +23,7 @@ _LOADS: Final = {
     "one command": "one writer",
     "256 clients, one command each": "256 writers",
     "3 000 in flight": "pipelined",
+    "3 000 in flight, 2 % on one key": "pipelined with conflicts",
 }
 
 
@@ -54,10 +55,10 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     """Yield the title of each row, the section with its measurement, and its findings."""
     yield "Writes in five regions", "five-protocols-and-etcd", _duel(results["latency"], "writes")
     yield "Reads in five regions", "five-protocols-and-etcd", _duel(results["latency"], "reads")
-    yield "Writes at the leader's site", "the-place-of-the-leader", _at_the_leader(results["leaders"])
-    yield "All writes on one key", "conflicts", _duel(results["conflicts"], "writes")
+    yield "Writes at the leader's site", "five-protocols-and-etcd", _at_the_leader(results["leaders"])
+    yield "All writes on one key", "conflicts-and-ycsb", _duel(results["conflicts"], "writes")
     yield "One key, three regions", "hot-keys", _hot(results["hot"], "gryff5:3", "hot")
-    yield "Zipf keys, seven regions", "hot-keys", _hot(results["hot"], "gcp13:7", "zipf")
+    yield "One key, seven regions", "hot-keys", _hot(results["hot"], "gcp13:7", "hot")
     yield "Thirteen voters", "thirteen-sites", _duel(results["thirteen"], "writes")
     yield "Local reads", "local-reads", _duel(results["local"], "reads")
     yield "Writes of locally read keys", "local-reads", _duel(results["local"], "writes")
