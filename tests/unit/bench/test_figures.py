@@ -17,6 +17,11 @@ def test_the_pages_show_the_raw_results(repository):
         assert pages.filled(text, results) == text, "make figures ARGS=--render"
 
 
+def test_all_figures_are_of_one_commit(repository):
+    (commit,) = {each["provenance"]["commit"] for each in pages.read(repository).values()}
+    assert not commit.endswith("+"), "the checkout had changes"
+
+
 def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
     for name, *words in (f"{part.command} {part.trial}".split() for part in PARTS.values() if part.command):
         bench.commands[name].make_context(name, words)
