@@ -112,14 +112,14 @@ def expected() -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def shops(folder: Path, **limits: int) -> AsyncIterator[list[Any]]:
+async def running(cls: type[epaxos.Replicated], folder: Path, **limits: int) -> AsyncIterator[list[Any]]:
     """Run three replicas on the directories of `folder`, and give their handles."""
     config = program.configuration("epaxos", limits)
     with trio.fail_after(program.WITHIN_S):
         async with AsyncExitStack() as stack:
             yield [
                 await stack.enter_async_context(
-                    epaxos.replicate(Shop, config, name, data=folder / name, timeout_s=program.WITHIN_S)
+                    epaxos.replicate(cls, config, name, data=folder / name, timeout_s=program.WITHIN_S)
                 )
                 for name in program.NAMES
             ]
@@ -127,7 +127,7 @@ async def shops(folder: Path, **limits: int) -> AsyncIterator[list[Any]]:
 
 async def write(folder: Path) -> None:
     """Make the calls before a snapshot and in the log after it, take a backup, and kill the process."""
-    async with shops(folder, **program.COMPACTING) as handles:
+    async with running(Shop, folder, **program.COMPACTING) as handles:
         replicas = [epaxos.replica_of(handle) for handle in handles]
         await _make(handles, "saved:")
         await handles[0].ignore(bytes(program.FILLER_BYTES))

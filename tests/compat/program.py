@@ -322,7 +322,8 @@ async def write(folder: Path, protocol: str, machine: str, note: Path) -> None:
     """Fill the directories, write down in `note` what the users know, and die in the middle of a load.
 
     A release that takes snapshots gets its commands twice: before a snapshot, and in the log after it. One that has
-    epochs changes its protocol and its voters at both times, and takes a backup.
+    epochs changes its protocol and its voters at both times, and takes a backup. One that has local reads
+    declares them at both times, for the keys of the load.
     """
     limits = COMPACTING if hasattr(epaxos, "LogTruncated") else {}
     has_epochs, known = hasattr(epaxos.Replica, "switch_protocol"), {}
@@ -331,14 +332,14 @@ async def write(folder: Path, protocol: str, machine: str, note: Path) -> None:
         calls = await _calls(asked)
         cuts = dict.fromkeys(NAMES, 0)
         if has_epochs:
-            await _change_epochs(replicas, protocol)
+            await _change_epochs(replicas, protocol, holders=())
         if limits:
             await say_all(asked, [*asked.later_lines("saved:"), asked.filler])
             await compacted(replicas[0])
             await say_all(asked, asked.later_lines("logged:"))
             calls += await _calls(asked)
             if has_epochs:
-                await _change_epochs(replicas, protocol)
+                await _change_epochs(replicas, protocol, holders=NAMES[-1:])
                 known["backed_up"] = await asked.everything(0)
                 await replicas[0].backup(folder / BACKUP)
             cuts = {replica.name: await compacted(replica) for replica in replicas}
@@ -351,12 +352,14 @@ async def write(folder: Path, protocol: str, machine: str, note: Path) -> None:
             nursery.start_soon(load.client, client)
 
 
-async def _change_epochs(replicas: Sequence[epaxos.Replica], protocol: str) -> None:
-    """Run another protocol for a while, and give the last voter a new member id."""
+async def _change_epochs(replicas: Sequence[epaxos.Replica], protocol: str, holders: Sequence[str]) -> None:
+    """Run another protocol for a while, give the last voter a new member id, and name the leaseholders."""
     await replicas[0].switch_protocol("raft" if protocol == "epaxos" else "epaxos")
     await replicas[1].remove_members(NAMES[-1])
     await replicas[0].add_members(NAMES[-1])
     await replicas[1].switch_protocol(protocol)
+    if hasattr(epaxos.Replica, "local_reads"):
+        await replicas[0].local_reads(["load", "logged:"], at=holders, lease_ms=800)
     for replica in replicas:
         await replica.barrier()
 
@@ -457,7 +460,10 @@ async def read(folder: Path, protocol: str, machine: str, known: dict[str, Any])
 
 def _members(replica: epaxos.Replica) -> list[Any]:
     found = replica.members()
-    return [found["protocol"], *([row["name"], row["id"], row["disk"]] for row in found["members"])]
+    rows = [found["protocol"], *([row["name"], row["id"], row["disk"]] for row in found["members"])]
+    if table := found.get("local_reads"):
+        rows += [[row["prefix"], row["holders"], table["lease_ms"]] for row in table["prefixes"]]
+    return rows
 
 
 async def _check_log(replica: epaxos.Replica, entries: list[Any], cut: int) -> None:

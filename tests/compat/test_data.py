@@ -12,13 +12,14 @@ import trio
 
 import epaxos
 from epaxos.kv.parse.table import TABLE
-from tests.compat import objects, program
+from tests.compat import mall, objects, program
 from tests.compat.releases import HERE, RELEASES, extract
 
 READS = {spec.op for spec in TABLE.values() if "readonly" in spec.flags}
 
 ARCHIVES = sorted((HERE / "data").glob("*.tar.xz"))
 OBJECTS = sorted((HERE / "data" / "objects").glob("*.tar.xz"))
+MALLS = sorted((HERE / "data" / "mall").glob("*.tar.xz"))
 
 
 @pytest.mark.quick
@@ -95,7 +96,22 @@ async def test_a_replicated_object_of_a_release_opens_whole(path: Path, tmp_path
         extract(archive, tmp_path)
     epaxos.load_state(tmp_path / program.BACKUP, backed_up := objects.Shop())
     assert backed_up.everything() == objects.expected()
-    async with objects.shops(tmp_path) as handles:
+    async with objects.running(objects.Shop, tmp_path) as handles:
         assert [await handle.everything() for handle in handles] == [objects.expected()] * len(handles)
         await handles[0].pay("saved:plain")
         assert (await handles[1].everything())["orders"]["saved:plain"].status is objects.Status.PAID
+
+
+@pytest.mark.quick
+@pytest.mark.trio
+@pytest.mark.parametrize("path", MALLS, ids=lambda path: path.name)
+async def test_parts_times_random_numbers_and_outcomes_are_those_of_the_release(path: Path, tmp_path: Path) -> None:
+    with tarfile.open(path) as archive:
+        extract(archive, tmp_path)
+    known = json.loads((tmp_path / mall.NOTE).read_text(encoding="utf-8"))
+    epaxos.load_state(tmp_path / program.BACKUP, backed_up := mall.Mall())
+    assert backed_up.everything() == known["state"]
+    async with objects.running(mall.Mall, tmp_path) as handles:
+        assert [await handle.everything() for handle in handles] == [known["state"]] * len(handles)
+        assert await mall.outcomes(handles[0], known["cursor"]) == known["outcomes"]
+        assert [await handles[1].locks.holder(name) for name in ("saved", "logged")] == ["ann", "ann"]

@@ -35,11 +35,15 @@ LATER = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.compat.later"
 """The command line of a release with a new operation."""
 SINCE = {"SHOUT hello": NEWEST_VERSION, "SET lease CA EX 1000": 2, "EXPIRE lease 1000": 2}
 """Commands, and the cluster versions that they need."""
+EARLIER = [each for each in RELEASES if each.schema < NEWEST_VERSION]
+"""The releases whose upgrade raises the cluster version. One of today's schema only joins a mixed cluster."""
+MIXED = [*((each, "epaxos") for each in RELEASES[1:]), *((each, "raft") for each in EARLIER[1:])]
+"""The release and the protocol of each mixed cluster."""
 
 
-@pytest.fixture(params=RELEASES, ids=lambda release: release.version)
+@pytest.fixture(params=EARLIER, ids=lambda release: release.version)
 def release(request: pytest.FixtureRequest) -> Release:
-    """Each released version."""
+    """Each release of an earlier schema."""
     return request.param
 
 
@@ -108,8 +112,7 @@ async def test_replicas_are_upgraded_one_by_one_under_load(
     assert not judgement.undecided
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda release: release.version)
+@pytest.mark.parametrize(("release", "protocol"), MIXED, ids=lambda each: getattr(each, "version", each))
 async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol: str, tmp_path: Path) -> None:
     """Each release coordinates the commands whose results a later version changes, and fetches the other's snapshot."""
     limits = {**COMPACTING, "away_bytes": 0, "request_timeout_ms": int(WITHIN_S * 1000)}

@@ -5,7 +5,7 @@
 The source of the release comes from the history of the repository and runs in a temporary folder. For each protocol and
 machine that makes an archive of three directories, whose replicas were killed in the middle of a load, and beside it
 what the same release said of them when it was started again. From schema 3 on each archive also has a backup, and
-one more has a replicated object.
+further archives have replicated objects.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import json
 import signal
 import sys
 import tarfile
+from importlib import import_module
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -28,10 +29,11 @@ WRITERS = {
     1: list(product(("epaxos", "raft"), ("store", "notes"))),
     2: list(product(("epaxos", "raft"), ("types", "notes"))),
     3: [*product(("epaxos", "raft", "paxos", "vr", "zab"), ("types",)), ("epaxos", "notes")],
+    4: list(product(("epaxos", "raft"), ("types",))),
 }
 """Schema -> the protocols, and the keys of `program.USERS`, that write its directories."""
-OBJECTS_SINCE = 3
-"""The first schema with replicated objects."""
+OBJECTS_SINCE = {"objects": 3, "mall": 4}
+"""The module of each replicated object -> the first schema that writes it."""
 
 
 def write(version: str, source: Path, protocol: str, machine: str) -> None:
@@ -46,11 +48,11 @@ def write(version: str, source: Path, protocol: str, machine: str) -> None:
         Path(f"{target}.json").write_text("{" + ",\n".join(lines) + "}\n", encoding="utf-8")
 
 
-def write_object(version: str, source: Path) -> None:
-    """Make the archive of the replicated object."""
+def write_object(version: str, source: Path, module: str) -> None:
+    """Make the archive of the replicated object in a module."""
     with TemporaryDirectory() as name:
-        _run(source, "write-object", name)
-        _pack(Path(name), DATA / "objects" / version)
+        _run(source, "write-object", module, name)
+        _pack(Path(name), DATA / module / version)
 
 
 def _pack(folder: Path, target: Path) -> None:
@@ -85,9 +87,8 @@ def _read(folder: Path, protocol: str, machine: str, note: Path) -> None:
 def main(words: list[str]) -> None:
     """Make all archives of a release; or, run by itself with the released code, one half of the program."""
     if words[0] == "write-object":
-        from tests.compat import objects  # earlier releases cannot import it
-
-        trio.run(objects.write, Path(words[1]))  # ends with the process
+        module = import_module(f"tests.compat.{words[1]}")  # earlier releases cannot import it
+        trio.run(module.write, Path(words[2]))  # ends with the process
     if words[0] in ("write", "read"):
         half, folder, protocol, machine, note = words
         if half == "write":
@@ -99,8 +100,9 @@ def main(words: list[str]) -> None:
         source = release(version).unpack(Path(name))
         for protocol, machine in WRITERS[release(version).schema]:
             write(version, source, protocol, machine)
-        if release(version).schema >= OBJECTS_SINCE:
-            write_object(version, source)
+        for module, since in OBJECTS_SINCE.items():
+            if release(version).schema >= since:
+                write_object(version, source, module)
 
 
 if __name__ == "__main__":
