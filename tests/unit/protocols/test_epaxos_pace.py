@@ -107,6 +107,8 @@ def test_the_ballots_of_a_crash_loop_delay_a_recovery_only_briefly() -> None:
         (1_000, 0, False, 0),
         (1_000_000, 0, False, 6),
         (1_000_000, 0, True, 0),
+        (1_000_000, 1, True, 0),
+        (1_000_000, 1, False, 6),
         (1_000_000, 2, True, 6),
         (60_000_000, 0, False, 12),
     ],

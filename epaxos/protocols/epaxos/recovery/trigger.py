@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from epaxos.ids import EPOCH, Ballot, InstanceId
+from epaxos.ids import EPOCH, Ballot, InstanceId, ballot_owner
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
@@ -128,10 +128,10 @@ class Trigger:
         return True
 
     def _turn_at_us(self, id_: InstanceId) -> int:
-        """Return the time of the turn. Slow disks put it off, except for an orphan that no replica seems to recover."""
+        """Return the time of the turn. Slow disks put it off, unless the leader of the id is taken for dead."""
         ballot, at_us = self._due[id_]
-        is_abandoned = not ballot and id_.lane in self.state.peers.gone
-        return at_us if is_abandoned else at_us + self.recoverer.disk_wait_us()
+        leader = ballot_owner(ballot, self.state.n) if ballot else id_.lane
+        return at_us if leader in self.state.peers.gone else at_us + self.recoverer.disk_wait_us()
 
     def _turn_us(self) -> int:
         """Return the length of a turn: longer than a message takes on the longest link."""
