@@ -131,6 +131,23 @@ def test_the_reads_behind_a_dirty_key_follow_it_without_a_quorum() -> None:
     assert b"new" in calls[0].data and returned == sorted(returned)
 
 
+def test_a_turn_answers_a_bounded_number_of_the_reads_behind_a_dirty_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    s, retry, answered = Leased(), reads.LeasedReads.retry, []
+    s.drops = lambda source, peer, kind: kind == "ReadDepsOK"
+    s.set(A)
+    s.until(lambda: s.status(C)["dirty_keys"])
+    calls = [s.get(C, connection_id=CONNECTION) for _ in range(5 * reads.RETRY_ROUNDS_MAX)]
+
+    def counted(self: reads.LeasedReads) -> None:
+        before = len(self._out.turn.executions)
+        retry(self)
+        answered.append(len(self._out.turn.executions) - before)
+
+    monkeypatch.setattr(reads.LeasedReads, "retry", counted)
+    s.wait(50)
+    assert max(answered) == reads.RETRY_ROUNDS_MAX and sum(answered) == len(calls)
+
+
 @pytest.mark.parametrize("connection_id", [lambda: CONNECTION, lambda: 0], ids=["one connection", "one each"])
 def test_reads_that_wait_are_not_judged_again_in_every_turn(
     connection_id: Callable[[], int], monkeypatch: pytest.MonkeyPatch

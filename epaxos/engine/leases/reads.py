@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
+from typing import Final
 
 from epaxos.command import CONT, READ, WHOLE, Batch
 from epaxos.engine.apply.replies import Answers
@@ -26,6 +27,9 @@ from epaxos.engine.leases.prefixes import EVERYTHING, Prefixes, keyed_entries
 from epaxos.engine.output import Output
 from epaxos.ids import BatchNumber
 from epaxos.protocols.interface import Now
+
+RETRY_ROUNDS_MAX: Final = 16
+"""The most submissions of a connection that one turn answers by a retry. Each costs a copy of the rest of its batch."""
 
 _OTHER, _HELD, _LOCAL = range(3)
 """The verdicts on a command: it is no read of held keys; it is one, and cannot be answered now; it can be."""
@@ -87,7 +91,7 @@ class LeasedReads:
         self._asking: dict[int, list[_Asking]] = {}
         """For each connection, a heap of its unlogged reads that may have held keys. Some are answered already."""
         self._due: set[int] = set()
-        """The connections that the next `retry` looks at: they have new reads, or wait for an earlier command."""
+        """The connections that the next `retry` looks at: those with new or further reads, or behind a command."""
 
     def on_arrival(self, slice_: CommandSlice) -> CommandSlice | None:
         """Answer the commands of a new slice that are local reads (LH3). Return the others, or None if none is left."""
@@ -126,7 +130,9 @@ class LeasedReads:
         """
         due = set(self._asking) if self.is_due or self._dirty.has_shrunk else self._due
         self._due, self.is_due, self._dirty.has_shrunk = set(), False, False
-        while due:
+        rounds = 0
+        while due and rounds < RETRY_ROUNDS_MAX:
+            rounds += 1
             ready: dict[ProposedBatch, set[CommandSlice]] = defaultdict(set)
             for first in filter(None, map(self._first_if_local, due)):
                 ready[first.proposed].add(first.slice_)
@@ -136,6 +142,7 @@ class LeasedReads:
                 assert taken is not None
                 self._answer(taken)
                 self._queue.wake_us = self._out.now.mono_us  # later commands of these connections may go now
+        self._due |= due
 
     def _first_if_local(self, connection_id: int) -> _Asking | None:
         """Return the first reads of a connection if they may be answered now. Drop those that never will be."""
