@@ -40,6 +40,7 @@ from epaxos.engine.submission import (
     Change,
     PeerEpoch,
     Submit,
+    too_new,
 )
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId
@@ -178,7 +179,7 @@ class Reconfiguration:
             return Rejected("malformed", f"protocol {following.protocol!r} is none of {', '.join(PROTOCOLS)}")
         since = max(EPOCHS_SINCE if following.leases is None else LEASES_SINCE, spec.since)
         if self._out.now.version < since:
-            return Rejected("too_new", f"it needs cluster version {since}: run `epaxos finish-upgrade`")
+            return too_new(since)
         if following.epoch != epoch.number + 1:
             return _lost()
         refusal_reason = following.refusal_reason(epoch.configuration)

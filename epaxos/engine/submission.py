@@ -45,6 +45,12 @@ NO_CLIENT: Final[Waiter] = _NoClient()
 """The waiter of a submission whose outcome no client awaits."""
 
 
+def too_new(version: int) -> Rejected:
+    """Return the outcome of a command that needs a higher cluster version than the one in use."""
+    advice = "run `epaxos finish-upgrade`, or in a new cluster wait until all replicas have met"
+    return Rejected("too_new", f"it needs cluster version {version}: {advice}")
+
+
 @quick
 @dataclass(slots=True, unsafe_hash=True)  # never changed; a frozen dataclass takes three times as long to create
 class Submit:

@@ -14,7 +14,7 @@ from typing import Final
 
 from epaxos.command import is_barrier, operations
 from epaxos.engine.batching.slices import CommandSlice
-from epaxos.engine.submission import Limits, Submit
+from epaxos.engine.submission import Limits, Submit, too_new
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import read_mask
 from epaxos.protocols.interface import NEVER
@@ -129,7 +129,7 @@ class Queue:
             self._enqueue(slice_.cut(0, half))
             self._enqueue(slice_.cut(half, slice_.count - half))
         else:
-            slice_.fail(Rejected("too_new", f"it needs cluster version {version}: run `epaxos finish-upgrade`"))
+            slice_.fail(too_new(version))
 
     def _count(self, slice_: CommandSlice) -> None:
         heapq.heappush(self._deadlines, (slice_.deadline_us, next(self.orders), slice_))
