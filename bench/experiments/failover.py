@@ -109,10 +109,21 @@ class FailoverResult:
     timelines: list[Timeline] = field(default_factory=list)
 
     @property
-    def kept_answering(self) -> bool:
-        """True if no gap of EPaxos on other keys was longer than one round trip at a surviving site."""
-        found = [gap for each in self.timelines if each.leader is None for gaps_ in each.gaps for gap in gaps_]
-        return all(gap.within_rtt for gap in found if gap.kind == OTHER)
+    def kept_answering(self) -> bool | None:
+        """True if no gap of `leaderless_gaps` was longer than one round trip. None if EPaxos did not run."""
+        found = self.leaderless_gaps()
+        return all(gap.within_rtt for gap, _ in found) if found else None
+
+    def leaderless_gaps(self) -> list[tuple[Gap, str]]:
+        """Return the gaps of EPaxos on other keys at the surviving sites, each with its outage in words."""
+        return [
+            (gap, f"{dead.site} dead or back, seed {timeline.seed}")
+            for timeline in self.timelines
+            if timeline.leader is None
+            for dead, gaps_ in zip(timeline.outages, timeline.gaps, strict=True)
+            for gap in gaps_
+            if gap.kind == OTHER
+        ]
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as plain values."""
@@ -293,14 +304,7 @@ def as_table(result: FailoverResult) -> str:
 
 def _verdict(result: FailoverResult) -> Iterator[str]:
     """Yield whether EPaxos kept answering, if it ran. If not, yield its worst gap, and how often the load paused."""
-    found = [
-        (gap, f"{dead.site} dead or back, seed {timeline.seed}")
-        for timeline in result.timelines
-        if timeline.leader is None
-        for dead, gaps_ in zip(timeline.outages, timeline.gaps, strict=True)
-        for gap in gaps_
-        if gap.kind == OTHER
-    ]
+    found = result.leaderless_gaps()
     far = [(gap, when) for gap, when in found if not gap.within_rtt]
     if found:
         answer = "NO" if far else "yes"
