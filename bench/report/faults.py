@@ -40,12 +40,17 @@ def by_role(runs: Sequence[Result], matrix: str) -> Table:
 def _row(role: str, runs: Sequence[Result], systems: Sequence[str]) -> list[str]:
     victims = list(dict.fromkeys(run["victim"] for run in runs))
     cells = [f"{role} ({', '.join(victims)})" if role else ABSENT]
-    for metric in WAITS.values():
-        for system in systems:
-            own = [run for run in runs if run["system"] == system]
-            waits = ([run["metrics"].get(metric) for run in own if run["victim"] == victim] for victim in victims)
-            cells.append(median_and_worst(*waits))
+    cells += (median_and_worst(*waits_by_victim(runs, each, metric)) for metric in WAITS.values() for each in systems)
     return cells
+
+
+def waits_by_victim(runs: Sequence[Result], system: str, metric: str) -> list[list[int]]:
+    """Return a series for each victim: the values of a metric in those runs of a system that have it."""
+    series: dict[str, list[int]] = {}
+    for run in runs:
+        if run["system"] == system and (us := run["metrics"].get(metric)) is not None:
+            series.setdefault(run["victim"], []).append(us)
+    return list(series.values())
 
 
 def counts(runs: Sequence[Result]) -> str:

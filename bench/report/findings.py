@@ -86,6 +86,21 @@ def with_interval(latency: dict[str, Any], name: str) -> str:
     return f"{ms(latency[name])} {interval}"
 
 
+class Estimate(NamedTuple):
+    """A measured time, and the ends of the range in which it may lie."""
+
+    value: float
+    low: float
+    high: float
+
+
+def compare(ours: Estimate, theirs: Estimate) -> Verdict:
+    """Return how one time compares with another. They tie if they are close, or if their ranges overlap."""
+    if ours.high < theirs.low and LOSS * ours.value < theirs.value:
+        return "faster"
+    return "slower" if theirs.high < ours.low and LOSS * theirs.value < ours.value else "tie"
+
+
 def verdict(cell: Result, other: Result, kind: str, name: str) -> Verdict | None:
     """Return how `p50` or `p99` of a cell compares with that of another. Both are cells of `Findings`.
 
@@ -94,10 +109,7 @@ def verdict(cell: Result, other: Result, kind: str, name: str) -> Verdict | None
     ours, theirs = cell["kinds"][kind], other["kinds"][kind]
     if ours[name] is None or theirs[name] is None or doubts(cell) or doubts(other):
         return None
-    (low, high), (their_low, their_high) = (ends(each, name) or (each[name], each[name]) for each in (ours, theirs))
-    if high < their_low and LOSS * ours[name] < theirs[name]:
-        return "faster"
-    return "slower" if their_high < low and LOSS * theirs[name] < ours[name] else "tie"
+    return compare(*(Estimate(each[name], *(ends(each, name) or (each[name], each[name]))) for each in (ours, theirs)))
 
 
 def _with_ends(latency: dict[str, Any]) -> dict[str, Any]:

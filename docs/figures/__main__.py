@@ -25,6 +25,8 @@ from tests.e2e.pages import Typed, blocks, other_ports, type_into_a_shell
 ROOT: Final = Path(__file__).resolve().parents[2]
 IDLE_MAX: Final = 0.15
 """The share of the CPUs that other work may use before and after a real measurement."""
+NOT_WRITTEN: Final = (":!*.md", ":!*.svg", ":!docs/figures/raw", ":!docs/sample-report")
+"""All files but those that this program writes, as paths for git. A change of one may change a figure."""
 
 
 def check_idle() -> None:
@@ -40,7 +42,7 @@ def check_idle() -> None:
 def measured_commit() -> str | None:
     """Return the commit of the checkout. It has a + only if more than the manual and its raw results differ from it."""
     commit: str | None = provenance()["commit"]
-    if commit is None or subprocess.call(["git", "diff", "--quiet", "HEAD", "--", ":!docs", ":!README.md"], cwd=ROOT):
+    if commit is None or subprocess.call(["git", "diff", "--quiet", "HEAD", "--", *NOT_WRITTEN], cwd=ROOT):
         return commit
     return commit.removesuffix("+")
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Final, NamedTuple
 
-from epaxos.bench.report.faults import WAITS
-from epaxos.bench.report.findings import LOSS, Findings, Table, Verdict, verdict
+from epaxos.bench.report.faults import WAITS, waits_by_victim
+from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, verdict
 from epaxos.bench.report.plain import Result
 
 _COLUMNS: Final[dict[Verdict, str]] = {"faster": "EPaxos wins at", "tie": "ties at", "slower": "loses at"}
@@ -92,12 +92,8 @@ def _fault(result: Result, load: str, role: str) -> Iterator[Finding]:
     """Yield the longest waits under the worst victim of a role. Raft has the better of its two timeouts."""
     runs = [run for run in result["runs"] if (run["load"], run["role"]) == (load, role)]
 
-    def worst(system: str, metric: str) -> list[float]:
-        victims: dict[str, list[float]] = {}
-        for run in runs:
-            if run["system"] == system:
-                victims.setdefault(run["victim"], []).append(run["metrics"][metric])
-        return max(victims.values(), key=median)
+    def worst(system: str, metric: str) -> list[int]:
+        return max(waits_by_victim(runs, system, metric), key=median)
 
     for figure, metric in WAITS.items() if runs else ():
         yield of_runs(figure, worst("epaxos", metric), min((worst(each, metric) for each in _RAFTS), key=median))
@@ -110,8 +106,6 @@ def _throughput(result: Result) -> Iterator[Finding]:
 
 
 def of_runs(figure: str, ours: Sequence[float], raft: Sequence[float]) -> Finding:
-    """Compare the medians of repeated runs. They tie if they are close, or if the ranges of the runs overlap."""
-    mine, theirs = median(ours), median(raft)
-    is_faster = max(ours) < min(raft) and LOSS * mine < theirs
-    is_slower = max(raft) < min(ours) and LOSS * theirs < mine
-    return Finding(figure, mine, theirs, "faster" if is_faster else "slower" if is_slower else "tie")
+    """Compare the medians of repeated runs, each with the range of its runs."""
+    mine, theirs = (Estimate(median(runs), min(runs), max(runs)) for runs in (ours, raft))
+    return Finding(figure, mine.value, theirs.value, compare(mine, theirs))
