@@ -315,7 +315,8 @@ async def _served() -> list[Fact]:
                     lines = (await asked.say(0, f"{word} HELP"))[0]
                     facts += ((f"redis {word.lower()}", line.lower()) for line in lines[1:] if not line.startswith(" "))
                 async with epaxos.Client(replicas[0].config) as client:
-                    information = (await client.execute("INFO")).decode()
+                    while "role:slave" in (information := (await client.execute("INFO")).decode()):
+                        await replicas[0].barrier()  # a replica that is not ready has a field more
                 facts += (("redis info", field) for field in re.findall(r"^(\w+):", information, re.MULTILINE))
                 async with replicas[0].session() as session:
                     for name, value in (("epaxos.Replica", replicas[0]), ("epaxos.Replica.session()", session)):
