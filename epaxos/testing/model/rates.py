@@ -2,8 +2,8 @@
 
 A walk with a little of everything meets some bugs only once in millions of walks. So a walk has a profile. One in five
 is a mix. Three look for the situations in which recoveries have been got wrong most often, and one has checkpoints.
-Walks with scheduled instances have one more. `STANDOFF` and `AMNESIA` are never drawn: the number of a walk selects
-them.
+Walks with scheduled instances have one more. `STANDOFF`, `AMNESIA` and `REMATCH` are never drawn: the number of a
+walk selects them.
 """
 
 from __future__ import annotations
@@ -243,14 +243,33 @@ AMNESIA: Final = WalkProfile(
 )
 """Coordinators lose the record of what they have just sent or decided (E1, F2)."""
 
+REMATCH: Final = WalkProfile(
+    name="rematch",
+    losses={
+        PreAccept: (0.5,),
+        PreAcceptOK: (1.0,),
+        Accept: (0.5, 1.0),
+        AcceptOK: (1.0,),
+        Commit: (1.0,),
+        Recover: (0.4,),
+    },
+    lates=DUEL.lates,
+    commands=(2,),
+    recoveries=(5, 7),
+    one_victim=1.0,
+    silence=0.0,
+    brisk=0.9,
+    alone=(0.02,),
+)
+"""A longer `DUEL`: a replica with an old vote joins several later ballots, and votes in none of them (S1)."""
+
 PROFILES: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
+_NEVER_DRAWN: Final = {profile.name: profile for profile in (STANDOFF, AMNESIA, REMATCH)}
 
 
 def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False) -> WalkProfile:
     """Return the profile of a walk: the one of this name, or a random one."""
-    if name == STANDOFF.name:
-        return STANDOFF
-    if name == AMNESIA.name:
-        return AMNESIA
+    if name in _NEVER_DRAWN:
+        return _NEVER_DRAWN[name]
     profiles = (*PROFILES, DISORDER, DISORDER, DISORDER) if has_kinds else PROFILES
     return rng.choice([profile for profile in profiles if name in (None, profile.name)])

@@ -1,6 +1,6 @@
 """Random walks through worlds that are too large to visit: five or seven replicas, two to four commands.
 
-A walk has two parts. The first has a limited number of events: commands, up to three recoveries, up to three restarts,
+A walk has two parts. The first has a limited number of events: commands, up to seven recoveries, up to three restarts,
 replicas that fall silent, disks that take their time, and messages that are lost, late or repeated, at rates
 that the walk drew for each kind. Few decisions arrive and recoveries are many, since a bug in them shows only where
 several meet. In the second part a quorum survives, and one of its members recovers everything undecided. That must end,
@@ -27,7 +27,7 @@ from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bitmap
 from epaxos.testing.model.executing import ExecutingSite, Moments
 from epaxos.testing.model.invariants import Broken, Facts, Judge, check_restart
-from epaxos.testing.model.rates import AMNESIA, DISORDER, STANDOFF, draw
+from epaxos.testing.model.rates import AMNESIA, DISORDER, REMATCH, STANDOFF, draw
 from epaxos.testing.model.scope import CHECKPOINT, Scope
 from epaxos.testing.model.site import Crash, Deliver, Event, Fire, Move, Recover, Resend, Submit, Sync, What
 from epaxos.testing.sim.workers import as_ready
@@ -43,7 +43,7 @@ _ROUNDS: Final = 12
 """The most rounds of recoveries in the second part."""
 _SETTLING_MAX: Final = 1_000
 _CYCLE: Final = 16
-_SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 11: AMNESIA.name, 14: STANDOFF.name}
+_SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 8: REMATCH.name, 11: AMNESIA.name, 14: STANDOFF.name}
 """The profiles of the walks with these places in each cycle, unless a profile is given. Only odd ones have kinds."""
 _RESERVED_SLOTS: Final = (0, 2)
 """The values of `InternalLimits.reserved_slots`. Each reserved slot is one more instance after a restart."""
@@ -64,7 +64,7 @@ _LATE_COMES: Final = 0.04
 def walking_scope(n: int) -> Scope:
     """Return a scope in which every replica may submit, on a shared key or on one of its own."""
     commands = [(lane, key) for lane in range(n) for key in (*("k",) * SUBMITS_MAX, f"own{lane}", CHECKPOINT)]
-    story = f"walks: {n} replicas, 2 to 4 commands, up to 3 recoveries and 3 restarts"
+    story = f"walks: {n} replicas, 2 to 4 commands, up to 7 recoveries and 3 restarts"
     return Scope(name=f"walks-{n}", story=story, commands=tuple(commands), n=n, recoveries=3, restarts=3)
 
 

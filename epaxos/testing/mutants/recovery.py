@@ -38,7 +38,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             ),
         ),
         where="walks",
-        profile="duel",
+        profile="rematch",
         n=3,
     ),
     Mutant(
