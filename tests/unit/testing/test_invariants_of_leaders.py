@@ -100,14 +100,18 @@ def test_an_old_entry_is_committed_only_by_one_of_the_leaders_own_term() -> None
     begun = [*TWO_TERMS, appends(C, 2, 1, 1), appends(C, 2, 2, 2, prev_term=1)]
     good = watch()
     tell(good, begun)
-    for index in (1, 2):
-        decide(good, C, index)
     tell(good, [appends(C, 2, 3, 0, prev_term=2, commit=2)])
     bad = watch()
     tell(bad, begun)
-    decide(bad, C, 1)
     with pytest.raises(Violation, match=r"own_term.*commits entry 1, which is of term 1, in term 2"):
         tell(bad, [appends(C, 2, 3, 0, prev_term=2, commit=1)])
+
+
+def test_a_leader_may_be_the_first_to_execute_what_an_earlier_one_has_committed() -> None:
+    watching = watch()
+    tell(watching, [*TWO_TERMS, appends(C, 2, 2, 2, prev_term=1, commit=1)])
+    decide(watching, C, 1)
+    tell(watching, [appends(C, 2, 3, 0, prev_term=2, commit=1)])
 
 
 @pytest.mark.parametrize(("executed", "stale"), [(2, False), (1, True)])

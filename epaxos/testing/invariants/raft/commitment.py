@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from epaxos.command import Payload
-from epaxos.ids import InstanceId, ReplicaId
+from epaxos.ids import ReplicaId
 from epaxos.messages import Message
-from epaxos.protocols.interface import Order
 from epaxos.protocols.raft.messages import AppendEntries
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 
 
 class OwnTerm(Invariant):
-    """The replica that decides an index first leads. The commit index that it then tells is one of its own term."""
+    """A leader begins with the commit index that it knew. Any higher one that it tells is of an entry of its own term.
+
+    Only messages show that. Executors learn of a leased write when its wait has ended, perhaps in a later term.
+    """
 
     name = "own_term"
     reason = "An entry of an older term may be on a majority and still be overwritten by a leader that lacks it."
@@ -23,25 +24,17 @@ class OwnTerm(Invariant):
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
-        self._leads: dict[Incarnation, int] = {}
         self._logs: dict[Incarnation, dict[int, int]] = defaultdict(dict)
         """For each incarnation, the terms of the entries that it sent while it led."""
-        self._first: dict[int, tuple[Incarnation, int]] = {}
-        """index -> (incarnation that decided it first, the term that it led then)."""
-
-    def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
-        if isinstance(order, int) and incarnation in self._leads:
-            self._first.setdefault(order, (incarnation, self._leads[incarnation]))
+        self._inherited: dict[tuple[Incarnation, int], int] = {}
+        """(incarnation, term) -> the commit index of its first message as the leader."""
 
     def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if not isinstance(message, AppendEntries):
             return
-        self._leads[incarnation] = message.term
-        log = self._logs[incarnation]
+        log, commit, led = self._logs[incarnation], message.commit, message.term
         log[message.prev_index] = message.prev_term
         if message.payload is not None:
             log[message.prev_index + 1] = message.entry_term
-        first, led = self._first.get(message.commit, (incarnation, 0))
-        term = log.get(message.commit, led)
-        if first == incarnation and led == message.term and term != led:
-            raise self.no(f"{incarnation} commits entry {message.commit}, which is of term {term}, in term {led}")
+        if commit > self._inherited.setdefault((incarnation, led), commit) and (term := log.get(commit, led)) != led:
+            raise self.no(f"{incarnation} commits entry {commit}, which is of term {term}, in term {led}")
