@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 
 from epaxos.command import NOP, Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
-from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
+from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK, TimeoutNow
 from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote
 from epaxos.protocols.registry import RAFT
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Form, Incarnation, Part, Record, Violation
 from epaxos.testing.invariants import Watch
+from epaxos.testing.invariants.leader.handovers import Handovers
 
 A, B, C, A2, B2 = Incarnation(0, 1), Incarnation(1, 1), Incarnation(2, 1), Incarnation(0, 2), Incarnation(1, 2)
 ALL_BUT = {0: (1, 2), 1: (0, 2), 2: (0, 1)}
@@ -112,6 +114,14 @@ def test_a_leader_may_be_the_first_to_execute_what_an_earlier_one_has_committed(
     tell(watching, [*TWO_TERMS, appends(C, 2, 2, 2, prev_term=1, commit=1)])
     decide(watching, C, 1)
     tell(watching, [appends(C, 2, 3, 0, prev_term=2, commit=1)])
+
+
+def test_a_handover_is_judged_only_if_it_leaves_the_leader() -> None:
+    leader = Mock(**{"protocol.status.return_value": {"term": 1, "copies": [8, 8, 0, 0, 0]}})
+    handovers = Handovers(Record(KvModel(), (b"k",), spec=RAFT, replicas=lambda: [leader]))
+    handovers.sent(A, (), TimeoutNow(term=1))
+    with pytest.raises(Violation, match="hands over to replica 1; 2 have its log, and 3 elect"):
+        handovers.sent(A, (1,), TimeoutNow(term=1))
 
 
 @pytest.mark.parametrize(("executed", "stale"), [(2, False), (1, True)])

@@ -24,11 +24,10 @@ class Handovers(Invariant):
         copies = status.get("copies")
         if isinstance(copies, list) and copies and status["term"] == message.term:
             needed = status.get("election_quorum", len(copies) // 2 + 1)
-            ready = 1 + sum(
-                index >= copies[peers[0]] for peer, index in enumerate(copies) if peer != incarnation.replica
-            )
             assert isinstance(needed, int)
-            if ready < needed:
-                raise self.no(
-                    f"{incarnation} hands over to replica {peers[0]}; {ready} have its log, and {needed} elect"
-                )
+            for target in peers:  # there is none if the leader crashed before the message left
+                ready = 1 + sum(at >= copies[target] for peer, at in enumerate(copies) if peer != incarnation.replica)
+                if ready < needed:
+                    raise self.no(
+                        f"{incarnation} hands over to replica {target}; {ready} have its log, and {needed} elect"
+                    )
