@@ -43,7 +43,7 @@ _ROUNDS: Final = 12
 """The most rounds of recoveries in the second part."""
 _SETTLING_MAX: Final = 1_000
 _CYCLE: Final = 16
-_SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 8: REMATCH.name, 11: AMNESIA.name, 14: STANDOFF.name}
+_SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 11: AMNESIA.name, 12: REMATCH.name, 14: STANDOFF.name}
 """The profiles of the walks with these places in each cycle, unless a profile is given. Only odd ones have kinds."""
 _RESERVED_SLOTS: Final = (0, 2)
 """The values of `InternalLimits.reserved_slots`. Each reserved slot is one more instance after a restart."""
