@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import sys
 from collections.abc import Callable
@@ -56,12 +57,15 @@ def host_values(run: Callable[[], object]) -> list[HostValue]:
             name = f"random.{name.rpartition('.')[2]}" if is_unseeded else name.replace("posix", "os")
             found[HostValue(caller.f_globals.get("__name__", ""), _place(caller), name, replacement)] = None
 
-    before = sys.getprofile()
+    before, was_collecting = sys.getprofile(), gc.isenabled()
+    gc.disable()  # callbacks and finalizers would run between the calls, and what they take is not the program's
     sys.setprofile(profile)
     try:
         run()
     finally:
         sys.setprofile(before)
+        if was_collecting:
+            gc.enable()
     return list(found)
 
 

@@ -2,6 +2,7 @@
 
 import enum
 import errno
+import gc
 import inspect
 import json
 import random
@@ -398,6 +399,23 @@ def test_the_kit_names_the_true_cause(source, cause):
         with pytest.raises(MachineFault, match=cause) as raised:
             check_replicated(Last, lambda last, _: last.draw("a"), count=3)
         assert "order" not in raised.value.text
+
+
+def test_the_kit_does_not_blame_a_class_for_what_the_garbage_collector_calls():
+    class Last(epaxos.Replicated):
+        @epaxos.writes("key")
+        def draw(self, key):
+            return len([[] for _ in range(2 * gc.get_threshold()[0])])
+
+    def timed(phase, info):
+        time.time()
+
+    gc.callbacks.append(timed)
+    try:
+        assert check_replicated(Last, lambda last, rng: last.draw(rng.choice("ab")), count=10).pairs
+    finally:
+        gc.callbacks.remove(timed)
+    assert gc.isenabled()
 
 
 def test_a_nested_object_keeps_its_calls_when_its_attribute_is_renamed():
