@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from itertools import count, islice, product
+from itertools import count, islice, pairwise, product
 from unittest.mock import Mock
 
 import pytest
@@ -17,9 +17,10 @@ from epaxos.testing.sim.faults import KINDS, KINDS_MIN, draw
 from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
-from epaxos.testing.sim.seeds import MIX, SeedResult, Setting, play_of, run_seed, run_seeds, setting
+from epaxos.testing.sim.seeds import MIX, SeedResult, Setting, play_of, replay_with, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import shrink
 from epaxos.testing.sim.summary import Summary
+from epaxos.testing.sim.world import KV
 from tests.sim.sequencer import Sequencer
 from tests.support.askew import Askew, factory
 
@@ -137,6 +138,15 @@ def test_a_failing_seed_shrinks_to_the_faults_and_commands_that_matter() -> None
     assert f"--commands {small.commands}" in small.replay and f"--without {small.without[0]}" in small.replay
     with pytest.raises(ValueError, match="does not fail"):
         shrink(0, protocol=factory(Sequencer))
+
+
+def test_the_replay_of_a_run_without_changes_of_epoch_has_none_either() -> None:
+    seed = next(each for each in count() if faults.MEMBERS in draw(Forks(each), 3).kinds)
+    play = KV._replace(changes=False)
+    fixed = run_seed(seed, n=3, play=play, commands=20)
+    words = replay_with(seed, "epaxos", 3, play).split()
+    without = [kind for flag, kind in pairwise(words) if flag == "--without"]
+    assert run_seed(seed, n=3, without=without, commands=20).trace_hash == fixed.trace_hash
 
 
 def test_a_seed_runs_with_less_in_it(capsys: pytest.CaptureFixture[str]) -> None:

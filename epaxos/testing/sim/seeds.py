@@ -116,7 +116,7 @@ def run_seed(
         with as_violation(lambda: f" at {world.now_us} us"):
             world.run()
     except Violation as violation:
-        replay = replay_with(seed, protocol, n, load=play.name, without=without, commands=commands)
+        replay = replay_with(seed, protocol, n, play, without=without, commands=commands)
         violations = (f"{violation}\nreplay with: {replay} --trace (epaxos {VERSION})",)
         trace.line(f"{world.now_us} {violation.invariant}")
     outcomes = Counter(call.outcome.value for call in world.record.calls)
@@ -151,15 +151,23 @@ def replay_with(
     seed: int,
     protocol: str | Factory,
     n: int,
+    play: Play,
     *,
-    load: str = "",
     without: Iterable[str] = (),
     commands: int | None = None,
 ) -> str:
     """Return the command line that runs the seed again."""
-    named = (f" --protocol {protocol}" if isinstance(protocol, str) else "") + (f" --load {load}" if load else "")
-    less = "".join(f" --without {kind}" for kind in without) + ("" if commands is None else f" --commands {commands}")
-    return f"epaxos sim --seed {seed}{named} --replicas {n}{less}"
+    words = [f"epaxos sim --seed {seed}"]
+    if isinstance(protocol, str):
+        words.append(f"--protocol {protocol}")
+    if play.name:
+        words.append(f"--load {play.name}")
+    words.append(f"--replicas {n}")
+    left_out = dict.fromkeys((*without, *(() if play.changes else sorted(faults.CHANGES))))
+    words += (f"--without {kind}" for kind in left_out)
+    if commands is not None:
+        words.append(f"--commands {commands}")
+    return " ".join(words)
 
 
 # ------------------------------------------------------------------------------------------------------- many seeds

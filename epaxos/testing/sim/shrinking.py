@@ -94,7 +94,7 @@ def shrink(
     found = _Shrink(seed, protocol, n, play, progress)
     while found.fewer_commands() | found.fewer_faults():
         pass
-    replay = replay_with(seed, protocol, n, load=play.name, without=found.without, commands=found.commands)
+    replay = replay_with(seed, protocol, n, play, without=found.without, commands=found.commands)
     return Shrunk(result=found.result, without=found.without, commands=found.commands, runs=found.runs, replay=replay)
 
 
