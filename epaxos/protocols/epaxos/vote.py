@@ -7,15 +7,15 @@ value.
 from __future__ import annotations
 
 from epaxos.command import NOP, Batch, Payload
-from epaxos.ids import Ballot, ReplicaId, Vector, ballot_owner
+from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector, ballot_owner
 from epaxos.protocols.epaxos.instance import Instance, Own, Phase
 from epaxos.protocols.epaxos.messages import Accept, AcceptOK, Nack
 from epaxos.protocols.epaxos.state import State
 
 
-def owner(instance: Instance, ballot: Ballot, n: int) -> ReplicaId:
+def owner(id_: InstanceId, ballot: Ballot, n: int) -> ReplicaId:
     """Return the replica that may propose at `ballot`. At 0 that is the coordinator."""
-    return ballot_owner(ballot, n) if ballot else instance.id.lane
+    return ballot_owner(ballot, n) if ballot else id_.lane
 
 
 def propose(
@@ -58,7 +58,7 @@ def _vote(state: State, instance: Instance, ballot: Ballot, payload: Payload, de
 def on_accept(state: State, peer: ReplicaId, message: Accept) -> Instance | None:
     """Vote for a proposal, unless a guard forbids it. Return the instance if there may be something to decide."""
     instance = state.touch(message.id)
-    if owner(instance, message.ballot, state.n) != peer:
+    if owner(instance.id, message.ballot, state.n) != peer:
         state.note("wrong_owner", instance, f"Accept({message.ballot}) from {peer}")
         return None
     if instance.phase is Phase.COM:

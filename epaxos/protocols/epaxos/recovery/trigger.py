@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from epaxos.ids import EPOCH, Ballot, InstanceId, ballot_owner
+from epaxos.ids import EPOCH, Ballot, InstanceId
+from epaxos.protocols.epaxos import vote
 from epaxos.protocols.epaxos.recovery.recover import Recoverer
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
@@ -130,7 +131,7 @@ class Trigger:
     def _turn_at_us(self, id_: InstanceId) -> int:
         """Return the time of the turn. Slow disks put it off, unless the leader of the id is taken for dead."""
         ballot, at_us = self._due[id_]
-        leader = ballot_owner(ballot, self.state.n) if ballot else id_.lane
+        leader = vote.owner(id_, ballot, self.state.n)
         return at_us if leader in self.state.peers.gone else at_us + self.recoverer.disk_wait_us()
 
     def _turn_us(self) -> int:
