@@ -14,6 +14,12 @@ _ROWS: Final = (
         ("epaxos.engine.batching.admission", "elif not all(stays):", "elif False:"),
     ),
     (
+        "orphans-behind-catch-up",
+        "orphans-wait-for-catch-up",
+        "catch-up keeps back the ids behind one that no peer can supply, so they are recovered one after another",
+        ("epaxos.protocols.epaxos.catchup", "instance.batch is None or self._flows(lane)", "True"),
+    ),
+    (
         "orphans-of-a-frozen-replica",
         "asked-in-vain",
         "each new attempt to catch up forgets how often a needed id was asked for, so it is not recovered",

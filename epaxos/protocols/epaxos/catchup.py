@@ -189,12 +189,16 @@ class CatchUp:
     def has_its_turn(self, id_: InstanceId) -> bool:
         """True if catch-up is about to request the id, or expects its answer.
 
-        Such an id need not be asked for elsewhere, or recovered.
+        Such an id need not be asked for elsewhere, or recovered. While no answers come, the window may be full of ids
+        that no peer has decided. An id whose batch is here does not wait behind those: it is probably undecided too.
         """
         lane, slot = id_.lane, id_.slot
         if slot <= self._asked[lane]:
             return (slot in self._under_way[lane] or slot in self._cut[lane]) and self._flows(lane)
-        return self._stepping and slot <= self._goal[lane]
+        if not self._stepping or slot > self._goal[lane]:
+            return False
+        instance = self.state.live.get(id_)
+        return instance is None or instance.batch is None or self._flows(lane)
 
     def _flows(self, lane: Lane) -> bool:
         """True if the peer that was asked for this lane is answering. Missing answers then queue behind its last."""
