@@ -24,9 +24,8 @@ SMALLER: Final = {
     "epaxos bench catchup": "--away 100 --matrix mine.toml",
     "epaxos bench (checkpoint|hotkey)": "--seconds 1 --rate 20 --matrix mine.toml",
     "epaxos bench compare": "--backend virtual --seconds 1 --clients 1 --matrix mine.toml",
-    "epaxos bench contention .*--each-victim": (
-        "--loads death --systems raft-tuned --seeds 1 --jobs 1 --rate 2 --seconds 1 --matrix mine.toml"
-    ),
+    "epaxos bench contention": "--seeds 1 --jobs 1 --rate 2 --seconds 1",
+    "epaxos bench contention .*--each-victim": "--loads death --systems raft-tuned --matrix mine.toml",
     "epaxos bench election": "--runs 1 --matrix mine.toml",
     "epaxos bench failover": "--backend virtual --rate 2 --seconds 2 --matrix mine.toml",
     "epaxos bench recovery": "--runs 1 --matrix mine.toml",

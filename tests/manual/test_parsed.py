@@ -54,3 +54,10 @@ def test_every_command_has_an_example() -> None:
 @pytest.mark.parametrize("pattern", [*SMALLER, *NOT_RUN])
 def test_every_exception_is_still_needed(pattern: str) -> None:
     assert any(matches([pattern], example) for example in EXAMPLES)
+
+
+def test_no_benchmark_is_run_at_its_printed_size() -> None:
+    """The page of results prints commands that take many minutes."""
+    instant = ["epaxos bench (report|diff|matrix)"]
+    benchmarks = [each for each in EXAMPLES if each.startswith("epaxos bench ")]
+    assert [each for each in benchmarks if not matches([*SMALLER, *NOT_RUN, *instant], each)] == []
