@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import os
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -20,6 +21,20 @@ WITHIN_S = 600.0
 pytest.register_assert_rewrite("tests.support")
 settings.register_profile("suite", deadline=None)  # a slow machine is not a wrong program
 settings.load_profile("suite")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the modules and the tests themselves: half a million objects that stay.
+
+    A full collection would pass them all, and so would each test that looks for leaks.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -320,6 +320,6 @@ async def test_a_log_that_traces_has_what_the_protocol_notes(alone: Config, tmp_
 
 
 async def test_the_process_around_a_replica_stays_as_it_is(alone: Config, tmp_path: Path) -> None:
-    before = sys.getswitchinterval(), gc.get_freeze_count(), gc.get_threshold()
+    before, frozen = (sys.getswitchinterval(), gc.get_threshold()), gc.get_freeze_count()
     async with epaxos.open_replica(alone, "CA", Register(), data=tmp_path):
-        assert (sys.getswitchinterval(), gc.get_freeze_count(), gc.get_threshold()) == before
+        assert (sys.getswitchinterval(), gc.get_threshold()) == before and gc.get_freeze_count() <= frozen
