@@ -158,7 +158,7 @@ async def test_the_tests_of_redis_py_itself(cluster: LocalCluster, dialect: int)
     """Where they are: `.ci/run` fetches them."""
     assert redis_py.listed() > 400
     if not redis_py.FOLDER.is_dir():
-        return
+        pytest.skip("`python -m tests.e2e.redis_py` fetches them")
     with trio.fail_after(3 * WITHIN_S):
         words = redis_py.command(cluster.port("CA"), dialect)
         done = await trio.run_process(words, cwd=redis_py.FOLDER, capture_stdout=True, check=False)
