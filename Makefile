@@ -31,7 +31,7 @@ NEWEST    ?= python3.14
 PACKAGES  := $(patsubst tests/packages/requirements/%.txt,$(VENV)/packages/%/.installed,$(wildcard tests/packages/requirements/*.txt))
 
 .DEFAULT_GOAL := help
-.PHONY: help install compiled demo test check check-e2e check-computing test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered proof model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
+.PHONY: help install environments compiled demo test check check-e2e check-computing test-lowest test-newest test-packages lint bench bench-full bench-redis sim sim-long uncovered proof model model-deep mutants virtual fuzz fuzz-machine powercut redis-diff figures docs clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -46,6 +46,8 @@ $(STAMP): pyproject.toml setup.py $(wildcard ext/*.pyx ext/*.pxd ext/*.pxi)
 
 install: $(STAMP)  ## into .venv, with the dependencies of tests and benchmarks
 
+environments: $(STAMP) $(LOWEST)/.installed $(PACKAGES)  ## the further virtual environments that `make check` needs
+
 compiled: $(STAMP)  ## fail unless every extension of ext/ was compiled
 	$(BIN)/python -P tests/compiled.py
 
@@ -56,12 +58,12 @@ test: $(STAMP)  ## prove in a few minutes that this checkout works
 	$(TESTS) -m "quick and not thorough" $(ARGS)
 	$(BIN)/epaxos sim --seeds 1..50
 
-check: $(STAMP) $(PACKAGES)  ## every other test: pure Python, killed replicas, old data, Redis clients, emulated networks
+check: environments  ## every other test: pure Python, killed replicas, old data, Redis clients, emulated networks
 	$(TESTS) -m "$(THOROUGH)" $(addprefix --ignore ,$(COMPUTING)) $(ARGS)
 	EPAXOS_PURE=1 $(TESTS) -m "quick and not thorough" tests/unit tests/compat $(ARGS)
 	$(MAKE) -j2 --output-sync=line check-e2e check-computing
 	$(BIN)/python -m pytest -q -m alone $(ARGS)
-	$(MAKE) test-lowest test-packages fuzz SECONDS=20 ARGS=
+	$(MAKE) -j2 --output-sync=line test-lowest test-packages fuzz SECONDS=20 ARGS=
 	$(MAKE) -j2 fuzz-machine SECONDS=20 ARGS=-seed=1
 
 check-e2e: $(STAMP)
