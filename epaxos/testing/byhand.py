@@ -346,7 +346,9 @@ class ByHand:
     def poke(self, i: ReplicaId, action: Callable[[Protocol], None]) -> None:
         """Carry out an action of the protocol at site `i`, as one of its rules would."""
         action(self.sites[i].protocol)
-        self.turn(i, Rtt(peer=(i + 1) % self.n, rtt_us=0))
+        # The effects leave with the protocol's next step. A round trip that it knows already tells it nothing else.
+        peer = (i + 1) % self.n
+        self.turn(i, Rtt(peer=peer, rtt_us=self.sites[i].engine.peers.rtts_us.get(PeerId(peer), 0)))
 
     def sync(self, i: ReplicaId, upto: int | None = None) -> None:
         """Sync the disk of site `i`, and tell its engine."""
