@@ -12,6 +12,7 @@ import pytest
 
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.echo import Echoes
+from epaxos.protocols.leader.flow import Window
 from epaxos.protocols.raft.elect import Elect
 from epaxos.testing.invariants import ALL, OUTSIDE
 from epaxos.testing.sim import faults
@@ -23,6 +24,8 @@ from epaxos.testing.sim.seeds import SeedResult, run_seed
 
 BURST_SEED = 14
 """Its overload is a burst of large values at all sites, half of them on a hot key."""
+NARROW_SEED = 13147
+"""One of its followers lacks nearly the whole log, and gets one entry in each round trip of almost half a second."""
 
 pytestmark = pytest.mark.slow
 
@@ -79,6 +82,12 @@ def test_no_fetched_state_is_lost_after_the_faults_have_ended() -> None:
 def test_a_cluster_that_never_logged_anything_comes_to_rest() -> None:
     result = run_seed(1, protocol="paxos", n=3, without=faults.KINDS, commands=0)
     assert result.instances == 0 and result.violations == ()
+
+
+def test_a_window_of_one_entry_on_a_long_link_gets_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_seed(NARROW_SEED, protocol="raft", n=3).violations == ()
+    monkeypatch.setattr(Window, "is_open", lambda self: False)
+    assert run_seed(NARROW_SEED, protocol="raft", n=3).violations[0].startswith("convergence: ")
 
 
 def test_a_throttled_link_sends_slowly_until_its_time() -> None:
