@@ -7,7 +7,7 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant, of_leader
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
-_CONNECTIONS: Final = "epaxos.engine.batching.connections"
+_CONNECTIONS: Final = "epaxos.engine.batching.connection_order"
 
 ORDER_KNOWN: Final = (
     ("epaxos/a-read-after-a-read", "read-by-a-minority"),

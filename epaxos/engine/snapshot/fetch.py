@@ -17,8 +17,8 @@ from epaxos.engine.snapshot.parts import SEAL_BYTES, checksum, seal
 from epaxos.engine.snapshot.store import Head
 from epaxos.ids import PeerId
 from epaxos.messages import Fetch, Part
+from epaxos.protocols.arrivals import Arrivals
 from epaxos.protocols.interface import NEVER
-from epaxos.protocols.window import Arrivals
 
 PARTS_MIN: Final = 4
 """The smallest window: the number of parts that may be requested and unanswered."""

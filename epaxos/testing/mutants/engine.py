@@ -141,7 +141,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         story="a pipelined command does not wait until its conflicting predecessor is decided (S43)",
         edits=(
             (
-                "epaxos.engine.batching.connections",
+                "epaxos.engine.batching.connection_order",
                 "if conflicting(before.packed, packed)",
                 "if False",
             ),

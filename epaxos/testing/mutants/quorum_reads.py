@@ -7,7 +7,7 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant
 
 _READS: Final = "epaxos.protocols.epaxos.reads"
-_CONNECTIONS: Final = "epaxos.engine.batching.connections"
+_CONNECTIONS: Final = "epaxos.engine.batching.connection_order"
 
 
 def _bug(name: str, story: str, edit: tuple[str, str, str], n: int = 3) -> Mutant:
