@@ -5,6 +5,8 @@ dependencies of a batch are the maxima over its keys: a read takes the writes, a
 every instance up to it (D1). More dependencies than needed only delay a command. With one too few, two conflicting
 commands could each lack the other, and replicas would run them in different orders.
 
+A *lane* is the sequence of slots that one replica coordinates, and an instance is *registered* once it is in the index.
+
 **No command is ordered through another** (D5). The newest conflicting instance alone is not enough: it may become a
 NOP, which has no dependencies, and nothing would order the batch behind the older ones. Reads in the log are registered
 too. Otherwise a later write would not name them, and two readers could see two writes in opposite orders.

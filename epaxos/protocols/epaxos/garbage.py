@@ -2,9 +2,14 @@
 
 `protocol` calls this module for the events `GarbageCollect`, `Compact` and `Install` of `protocols/interface.py`.
 
+A *checkpoint* is a command that conflicts with every other, and after which each replica takes a snapshot. Its *low
+watermark* has one slot for each lane, and all instances up to it have executed wherever the checkpoint has. An id is
+*collected* once it has left the conflict index (`deps`), and *compacted* once its records may be deleted. `initDep` is
+the dependencies that a coordinator proposes. docs/reference/rules.md lists ids such as D3.
+
 Recovery concludes from "the coordinator of y answered without naming y" that y had not been submitted yet, and may make
-a NOP of an acknowledged write on that evidence. So no id may ever leave the answers of a replica (D3). The *low
-watermark* of a checkpoint keeps an id in the answers after the index has dropped it:
+a NOP of an acknowledged write on that evidence. So no id may ever leave the answers of a replica (D3). The low
+watermark keeps an id in the answers after the index has dropped it:
 
 - From its execution of a checkpoint on, a replica names the checkpoint's low watermark in every `initDep` and every
   answer to PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
@@ -63,7 +68,11 @@ class GarbageCollector:
         return clone
 
     def restore(self) -> None:
-        """Load the watermarks that an earlier incarnation saved. Call it before the rest of the state is restored."""
+        """Load the watermarks that an earlier incarnation saved. Call it before the rest of the state is restored.
+
+        `State.restore` reads only the records above `State.collected`, and takes the ids up to it for decided. A record
+        of another version is from a newer release. Without its watermarks, deleted ids would pass for unknown ones.
+        """
         value = self.state.log.get(KEY)
         if value is None:
             return
@@ -79,6 +88,8 @@ class GarbageCollector:
         Validate no longer reports these ids, so a command may be decided without them, and then stand against them in a
         recovery. That is why a majority must hold the snapshot first: none of it votes for a NOP in their place. With
         fewer holders, the others could erase a write that has executed (D8, S53).
+
+        The watermark never falls, since the records below it may be gone, and Validate would look for them.
         """
         state = self.state
         state.collected = join(state.collected, low_watermark)
@@ -114,8 +125,8 @@ class GarbageCollector:
     def memory(self, low_watermark: Vector, executed: Frontier) -> bytes:
         """Return the decisions that have executed above `low_watermark`, as CBOR: the SCC of the checkpoint.
 
-        The receiver of a snapshot needs them. They stay in the index, so its answers must name them, and peers may ask
-        it for their decisions.
+        An SCC is a group of instances that depend on each other, and execute together. The receiver of a snapshot needs
+        them. They stay in the index, so its answers must name them, and peers may ask it for their decisions.
         """
         watermark, beyond = executed
         ids = [
@@ -135,6 +146,7 @@ class GarbageCollector:
         """Save the records with which the next incarnation begins after the checkpoint with this low watermark.
 
         `memory` is the result of the method `memory` at the sender of the snapshot.
+        The save is urgent, since that incarnation begins only once it is durable.
         """
         state = self.state
         state.collected = state.compacted = self._saved = low_watermark
@@ -161,6 +173,8 @@ def without_compacted(state: State, message: Any) -> Any:
     Without its record, this replica would answer as if it had never heard of the id. A recovery could then gather a
     quorum for a NOP in place of a write that has executed. Silence is safe: every slow quorum has a holder of the
     snapshot, which answers with the decision or not at all.
+
+    A Recover names a range of slots. It keeps those that are not compacted, since their recoveries need the answer.
     """
     if isinstance(message, Recover):
         first = max(message.first, state.compacted[message.lane] + 1)
