@@ -24,7 +24,7 @@ import lmdb
 import trio
 
 from epaxos.backup.file import quiet
-from epaxos.backup.load import apply
+from epaxos.backup.playback import apply
 from epaxos.backup.recover import recovered
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.command import LAST_VERSION, READ, Batch, Entry

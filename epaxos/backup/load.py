@@ -6,17 +6,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from epaxos.backup.file import Backup, Progress, open_backup, quiet
+from epaxos.backup.file import Progress, open_backup, quiet
+from epaxos.backup.playback import apply
 from epaxos.backup.recover import recovered
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.replicated import Replicated
-from epaxos.engine.apply.applier import Applier
-from epaxos.engine.snapshot.parts import chunks_of
 from epaxos.errors import ConfigError
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.storage.identity import takes_machine
-from epaxos.storage.memory import MemoryDisk
 
 
 def load_state(
@@ -45,13 +43,3 @@ def load_state(
         progress("loading the state")
         applier = apply(backup, OpaqueMachine(machine) if isinstance(machine, StateMachine) else machine)
         return backup.summary() | {"newest_ms": applier.newest_ms}
-
-
-def apply(backup: Backup, machine: BatchMachine) -> Applier:
-    """Load the snapshot into a new machine, and apply the batches."""
-    applier = Applier(machine=machine, log=MemoryDisk(), recall=lambda scc, id_: None)
-    if (head := backup.manifest.head) is not None:
-        applier.load(chunks_of(backup.parts()), head.commands, head.positions[-1])
-    for _, batch in backup.batches():
-        applier.execute(batch)
-    return applier

@@ -15,7 +15,7 @@ import trio
 
 import epaxos
 from epaxos import cli
-from epaxos.backup.load import apply
+from epaxos.backup.playback import apply
 from epaxos.backup.recover import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration, Member

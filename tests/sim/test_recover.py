@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from epaxos.backup import recover, rerun
-from epaxos.backup.load import apply
+from epaxos.backup.playback import apply
 from epaxos.backup.survivors import Survivor
 from epaxos.command import HEADER
 from epaxos.errors import StorageError

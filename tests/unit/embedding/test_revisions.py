@@ -6,18 +6,27 @@ import socket
 import zoneinfo
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import cbor2
 import pytest
 
 import epaxos
+from epaxos.backup.file import Backup
+from epaxos.backup.playback import mixed_methods
+from epaxos.command import Batch, Entry
 from epaxos.embedding.commands import Header, command_of
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.outcomes import result_of
 from epaxos.embedding.releases.revisions import SWITCH
 from epaxos.embedding.schema import schema_of
 from epaxos.engine.apply.applied_log import LogEntry
+from epaxos.engine.epochs.position import CheckpointPosition
+from epaxos.engine.snapshot.parts import plain_parts
+from epaxos.ids import BatchNumber
 from epaxos.machines.interface import OtherCode
+from epaxos.packing import pack_commands
+from epaxos.sessions.table import Sessions
 from epaxos.testing import MachineFault, check_replicated, check_upgrade, check_versions
 
 FEE = 1
@@ -262,3 +271,24 @@ def test_a_released_lock_leaves_nothing_and_its_tokens_still_rise():
         tokens.append(call(machine, "acquire", "job", "ann", 10, time_ms=taken_ms))
         assert call(machine, "release", "job", "ann", time_ms=released_ms)
     assert tokens == [1_000, 1_001, 1_005] and not any(vars(machine.state).values())
+
+
+def mixed(chunks, *commands):
+    """Return `mixed_methods` of a backup with this snapshot and these commands."""
+    head = SimpleNamespace(commands=0, positions=[CheckpointPosition(1, 0, 0, 0, 0, 0)])
+    parts = [part for _, part in plain_parts([Sessions().save(), *chunks])]
+    batch = Batch.of(BatchNumber(0, 0, 0), pack_commands(bytes(16), [(Entry(1, 0, b"", each),) for each in commands]))
+    return mixed_methods(Backup(SimpleNamespace(head=head), lambda: iter(parts), lambda: iter([(None, batch)])))
+
+
+@pytest.mark.parametrize("has_marks", [False, True])
+def test_a_backup_mixes_two_versions_only_if_calls_of_both_take_effect(has_marks):
+    machine = opened(Seats) if has_marks else ObjectMachine(Seats)
+    old, new = command(Seats, "book", "a", 1, has_marks=has_marks), command(Dear, "book", "a", 2)
+    before = machine.save()
+    machine.apply(closing := machine.revisions.next_switch(schema_of(Dear).revisions)[0])
+    opening, _ = machine.revisions.next_switch(schema_of(Dear).revisions)
+    assert mixed(before, old, closing, opening, new) == ["book"]
+    assert mixed(before, old, closing, opening) == mixed(before, closing, old, opening, new) == []
+    assert mixed(machine.save(), old, closing, opening, new) == []
+    assert mixed([b"\x1c is no object"], old, closing, opening, new) == []
