@@ -149,6 +149,28 @@ _ROWS: Final = (
         ),
     ),
     (
+        "a-copy-completes-the-majority",
+        "a-copy-of-too-few",
+        "a voter gets a snapshot that no majority holds even with its copy",
+        (
+            "epaxos.engine.snapshot.checkpoints",
+            "holders >= quorums(self._n).majority and not is_disputed",
+            "not is_disputed",
+        ),
+    ),
+    (
+        "a-copy-completes-the-majority",
+        "the-copy-does-not-count",
+        "a voter waits for a majority that only its own copy can complete",
+        ("epaxos.engine.snapshot.checkpoints", " or at == lane for at", " for at"),
+    ),
+    (
+        "a-copy-completes-the-majority",
+        "a-copy-of-a-dispute",
+        "a voter gets a disputed snapshot, and its copy decides the dispute",
+        ("epaxos.engine.snapshot.checkpoints", " and not is_disputed else self.confirmed()", " else self.confirmed()"),
+    ),
+    (
         "m22-unaware-voter",
         "voting-without-memory",
         "a promoted learner installs only the state",
