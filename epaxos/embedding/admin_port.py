@@ -21,6 +21,7 @@ from epaxos.config import Config
 from epaxos.config.security import UserConfig
 from epaxos.machines.interface import DescribedMachine
 from epaxos.net.endpoint import remote_address
+from epaxos.net.tcp import Eager
 from epaxos.replica import Replica
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.users import Users, needs_admin, no_permission
@@ -54,7 +55,7 @@ class _Calls(Interface):
 
 async def serve_admin(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
     """Answer on the client port of an embedded replica until cancelled."""
-    await trio.serve_listeners(AdminPort(driver, is_embedded=True).serve, list(listeners))
+    await trio.serve_listeners(AdminPort(driver, is_embedded=True).serve, [*map(Eager, listeners)])
 
 
 class AdminPort:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import socket
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
@@ -37,6 +38,8 @@ LOOKUP_US: Final = 30_000_000
 NEXT_ADDRESS_S: Final = 0.25
 """How long an address of a name is tried before the next one is tried beside it."""
 SLOW_START: Final = Path("/proc/sys/net/ipv4/tcp_slow_start_after_idle")
+ACCEPTS_MAX: Final = 64
+"""The most connections that a port accepts between two turns. Setting them up delays the next turn."""
 _BACKLOG: Final = 0xFFFF
 """The kernel lowers it to `net.core.somaxconn`."""
 _ABSENT: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
@@ -257,3 +260,33 @@ def _listen(sockets: Sequence[socket.socket]) -> list[trio.SocketListener]:
             each.listen(_BACKLOG)
         on_error.pop_all()
     return [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in sockets]
+
+
+class Eager(trio.abc.Listener[trio.abc.Stream]):
+    """A listener that also takes the connections which wait behind the first.
+
+    trio lets all other tasks run after each connection. A busy replica would accept one in each turn, so clients that
+    reconnect together would wait for seconds.
+    """
+
+    def __init__(self, listener: trio.SocketListener) -> None:
+        self._listener = listener
+        self._taken = deque[trio.abc.Stream]()
+
+    async def accept(self) -> trio.abc.Stream:
+        if not self._taken:
+            self._taken.append(await self._listener.accept())
+            if isinstance(self._taken[0], trio.SocketStream):
+                self._take_waiting()
+        return self._taken.popleft()
+
+    def _take_waiting(self) -> None:
+        port = self._listener.socket
+        # An error ends the round. If it lasts, as a lack of descriptors does, trio's own call meets and handles it.
+        with suppress(OSError), socket.fromfd(port.fileno(), port.family, port.type) as twin:
+            twin.setblocking(False)
+            while len(self._taken) < ACCEPTS_MAX:
+                self._taken.append(trio.SocketStream(trio.socket.from_stdlib_socket(twin.accept()[0])))
+
+    async def aclose(self) -> None:
+        await self._listener.aclose()

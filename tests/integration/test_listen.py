@@ -6,6 +6,7 @@ import errno
 import io
 import socket
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ import trio
 from epaxos.config import Address, Config
 from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.net import tcp
-from epaxos.net.tcp import TcpNetwork, listen_on, reserve
+from epaxos.net.tcp import Eager, TcpNetwork, listen_on, reserve
 from epaxos.observe.log import Log
 from epaxos.terminal.console import EXIT_FAILED, exit_code
 
@@ -167,3 +168,17 @@ async def test_a_name_that_does_not_resolve_yet_is_waited_for(autojump_clock: tr
     assert said.getvalue().count("address_unknown") == 1
     with pytest.raises(AddressUnavailable, match=r"typo.test:0.*Check the name"):
         await listen_on(Address("typo.test", 0))
+
+
+async def test_waiting_clients_are_accepted_together_up_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tcp, "ACCEPTS_MAX", 3)
+    (listener,) = await listen_on(Address("127.0.0.1", 0))
+    with ExitStack() as clients:
+        for number in range(5):
+            clients.enter_context(socket.create_connection(listener.socket.getsockname())).sendall(bytes([number]))
+        async with Eager(listener) as port:
+            for number in range(5):
+                with trio.testing.assert_no_checkpoints() if number % 3 else trio.testing.assert_checkpoints():
+                    stream = await port.accept()
+                async with stream:
+                    assert await stream.receive_some() == bytes([number])

@@ -15,6 +15,7 @@ from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.embedding.admin_port import AdminPort
 from epaxos.kv.server.gateway import Gateway
+from epaxos.net.tcp import Eager
 from epaxos.replica import Replica
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
@@ -62,7 +63,7 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         stack.enter_context(live.following(reload))
         nursery.start_soon(gateway.run)
-        nursery.start_soon(trio.serve_listeners, serve, list(listeners))
+        nursery.start_soon(trio.serve_listeners, serve, [*map(Eager, listeners)])
         while True:
             await membership.wait(takes_clients=True)
             for host, port in addresses:
