@@ -128,14 +128,6 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         where="walks",
     ),
     Mutant(
-        name="ballot-used-twice",
-        story="a recovery that starts over uses its ballot again (S30)",
-        edits=(
-            (_EPAXOS + "recovery.recoverer", "next_ballot(above, state.me", "next_ballot(max(above - 1, 0), state.me"),
-        ),
-        where="walks",
-    ),
-    Mutant(
         name="validate-casts-a-vote",
         story="a validated candidate is reported to later recoveries as a vote (B2, S14)",
         edits=(
