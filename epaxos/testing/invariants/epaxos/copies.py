@@ -78,7 +78,7 @@ class SingleCopy(Invariant):
         key = (id_, message.ballot) if isinstance(message, Accept) and message.ballot else id_
         for peer in set(peers) - state.peers.suspected:
             link = self._links[incarnation, peer]
-            if link.carried.get(key, 0) > link.cleared and id_ not in link.skipped:
+            if key in link.carried and id_ not in link.skipped and link.carried[key] > link.cleared:
                 name = type(message).__name__
                 raise self.no(f"{incarnation} sends {peer} the batch of {id_} again, in {name}, without an echo")
             link.carried[key] = next(self._moments)

@@ -89,7 +89,8 @@ class FinalDecisions(Invariant):
             return
         last, value = self._decisions[id_]
         for ballot, (nop, dep) in self._proposals[id_].items():
-            if ballot > last and (nop, dep) != value and not (nop and any(covers(c, id_) for c in self._checkpoints)):
+            is_collected = nop and any(covers(c, id_) for c in self._checkpoints)
+            if ballot > last and not is_collected and (nop, dep) != value:
                 raise self.no(f"{id_} is decided as (NOP?, dep) {value}, and {(nop, dep)} is proposed at {ballot}")
 
 
