@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from docs.figures import __main__ as program, pages, verdicts
-from docs.figures.parts import GROUPS, PARTS
+from docs.figures.parts import PARTS
 from epaxos.bench.__main__ import bench
 from epaxos.errors import EpaxosError
 
@@ -19,11 +19,9 @@ def test_the_pages_show_the_raw_results(repository):
         assert pages.filled(text, results) == text, "make figures ARGS=--render"
 
 
-def test_the_figures_of_a_table_are_of_one_commit(repository):
-    commits = {name: each["provenance"]["commit"] for name, each in pages.read(repository).items()}
-    for together in ([*GROUPS["real"], "protocols"], GROUPS["unclean"], ["paper3", "paper5"]):
-        assert len({commits[name] for name in together}) == 1
-    assert not any(commit.endswith("+") for commit in commits.values()), "the checkout had changes"
+def test_all_figures_are_of_one_commit(repository):
+    (commit,) = {each["provenance"]["commit"] for each in pages.read(repository).values()}
+    assert not commit.endswith("+"), "the checkout had changes"
 
 
 def test_the_sample_report_has_every_benchmark(repository):
