@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import html
+import re
 from collections.abc import Sequence
 
 
 def paragraph(text: str, style: str = "") -> str:
-    """Return a paragraph, with a class of the style sheet."""
-    return f'<p class="{style}">{html.escape(text)}</p>'
+    """Return a paragraph, with a class of the style sheet. Words in backticks are set as code."""
+    content = re.sub("`([^`]+)`", r"<code>\1</code>", html.escape(text))
+    return f'<p class="{style}">{content}</p>'
 
 
 def folded(summary: str, content: str) -> str:
