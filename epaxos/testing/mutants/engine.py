@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants.base import Mutant
-from epaxos.testing.sim.faults import MEMBERS, SMALL_LIMITS
+from epaxos.testing.sim.faults import FULL_DISK, MEMBERS, SMALL_LIMITS
 
 ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
@@ -110,6 +110,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         name="writes-on-a-full-disk",
         story="a replica whose disk is full takes what its clients write",
         edits=(("epaxos.engine.intake", "None if submit.waiter is NO_CLIENT else self.no_room", "None"),),
+        n=3,
+        needs=(FULL_DISK,),
         quick=True,
     ),
     Mutant(

@@ -66,6 +66,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="Validate looks for competitors and does not make the candidate known (S8)",
         edits=((_EPAXOS + "recovery.validate", "    if instance.init_dep is None:\n", "    if False:\n"),),
         where="walks",
+        n=3,
         quick=True,
     ),
     Mutant(
@@ -80,7 +81,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
         story="W3 is content with one replica less (S6)",
         edits=((_EPAXOS + "recovery.verdict", "k > state.n - state.quorums.f", "k >= state.n - state.quorums.f"),),
         where="walks",
-        profile="rivals",
+        profile="standoff",
     ),
     Mutant(
         name="whose-coordinator-is-away",
