@@ -1,7 +1,8 @@
 """The choice of the core: the majority whose equal answers decide a contended batch.
 
 The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another core is better.
-`protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety.
+`protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a member in the
+quorum of every recovery, which so learns what the core may have decided.
 
 Only an epoch's end changes the core (K0). With two cores in one epoch, a crashed replica may have decided an instance
 of either. Their recoveries would wait for each other until it returns, and so would all commands on their keys (H1).

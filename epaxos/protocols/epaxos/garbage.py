@@ -8,8 +8,8 @@ watermark* has one slot for each lane, and all instances up to it have executed 
 the dependencies that a coordinator proposes. docs/reference/rules.md lists ids such as D3.
 
 Recovery concludes from "the coordinator of y answered without naming y" that y had not been submitted yet, and may make
-a NOP of an acknowledged write on that evidence. So no id may ever leave the answers of a replica (D3). The low
-watermark keeps an id in the answers after the index has dropped it:
+a NOP of an acknowledged write on that evidence. So no id may ever leave a replica's answers to PreAccept (D3). The low
+watermark keeps an id in them after the index has dropped it:
 
 - From its execution of a checkpoint on, a replica names the checkpoint's low watermark in every `initDep` and every
   answer to PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
@@ -55,8 +55,9 @@ class GarbageCollector:
         self._saved = state.zero
         """The value of `State.compacted` that the next incarnation will find.
 
-        It rises only in a turn in which something executes. The engine records in the same write that consumers of the
-        log cannot read these records any more. Otherwise a restart would delete records that it still offers them.
+        It rises only in a turn in which something executes, or with a snapshot. The engine records in the same write
+        that consumers of the log cannot read these records any more. Otherwise a restart would delete records that it
+        still offers them.
         """
         self._erased = list(state.zero)
         """For each lane, the slot up to which the records have been deleted."""
@@ -98,11 +99,17 @@ class GarbageCollector:
         self._save(())
 
     def compact(self, low_watermark: Vector) -> None:
-        """Treat the ids up to `low_watermark` as compacted. `proceed` deletes their records as commands execute."""
+        """Treat the ids up to `low_watermark` as compacted. `proceed` deletes their records as commands execute.
+
+        The engine names ever later checkpoints, and only garbage-collected ones. So no index needs these records.
+        """
         self.state.compacted = low_watermark
 
     def proceed(self, executed: int) -> None:
-        """Delete the next records: those of up to `PACE` ids for each of the `executed` ids that have just run."""
+        """Delete the next records: those of up to `PACE` ids for each of the `executed` ids that have just run.
+
+        To delete all at once would make one long write, and every command would wait for it.
+        """
         self.state.unregistered.tidy(PACE * executed)  # it gets few registrations, which would do that
         if tuple(self._erased) == self.state.compacted:
             return
@@ -145,8 +152,9 @@ class GarbageCollector:
     def install(self, low_watermark: Vector, memory: bytes) -> None:
         """Save the records with which the next incarnation begins after the checkpoint with this low watermark.
 
-        `memory` is the result of the method `memory` at the sender of the snapshot.
-        The save is urgent, since that incarnation begins only once it is durable.
+        `memory` is the result of the method `memory` at the sender of the snapshot. The checkpoint is later than all
+        that have executed here, so no watermark falls. The watermarks are saved last, and so are never on disk without
+        the decisions above them. That save is urgent, since the next incarnation begins only once it is durable.
         """
         state = self.state
         state.collected = state.compacted = self._saved = low_watermark

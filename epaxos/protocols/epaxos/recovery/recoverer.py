@@ -178,7 +178,11 @@ class Recoverer:
     # -- step 2
 
     def on_recover_ok(self, peer: ReplicaId, message: RecoverOK) -> None:
-        """Read an answer to Recover at the current ballot (S29). A late one may end a wait (W4)."""
+        """Read an answer to Recover at the current ballot. A late one may end a wait (W4).
+
+        The sender of an answer to an older ballot may have voted since. A recovery that counted it would miss that
+        vote, and could replace a decided write with a NOP (S29).
+        """
         instance = self.state.live.get(message.id)
         if instance is not None and instance.recovery is not None and instance.recovery.ballot == message.ballot:
             if message.payload is not None:
@@ -236,7 +240,11 @@ class Recoverer:
                 self._read_evidence(instance)
 
     def _test_candidate(self, instance: Instance) -> None:
-        """Ask all of Q to validate the candidate, or propose a NOP if there is none (R3, R4)."""
+        """Ask all of Q to validate the candidate (R4), or propose a NOP if there is none (R3).
+
+        Without a candidate too few of Q agree for any fast decision, so no client was answered. The request repeats how
+        the coordinator submitted the instance. Validators register it so, and other recoveries judge it by that.
+        """
         state = self.state
         recovery = instance.recovery
         assert recovery is not None
@@ -286,7 +294,10 @@ class Recoverer:
             self._weigh(instance)
 
     def on_validate_ok(self, peer: ReplicaId, message: ValidateOK) -> None:
-        """Read an answer to Validate. Only members of Q count, each once. An early one may come before Q is known."""
+        """Read an answer to Validate. Only members of Q count. An early one may come before Q is known.
+
+        An answer to another ballot may be about another candidate, and then names the wrong competitors.
+        """
         instance = self.state.live.get(message.id)
         if instance is None or instance.recovery is None or instance.recovery.ballot != message.ballot:
             return
@@ -313,7 +324,7 @@ class Recoverer:
             recovery.scheduled |= {id_ for id_, standing in answer.invalid if standing == SCHEDULED}
             recovery.is_partial |= isinstance(answer, ValidatePart)
         if any(state.is_compacted(id_) for id_ in recovery.against) and not any(recovery.against.values()):
-            self.start([instance])  # nothing here says what became of the competitor
+            self.start([instance])  # nothing here says what became of the competitor, so either verdict could be wrong
             return
         recovery.enter(Stage.COMPETITORS, state.now.mono_us)
         if self._judge(instance):
@@ -385,8 +396,8 @@ class Recoverer:
             del recovery.against[other]
             if recovery.against:
                 return
-            if recovery.is_partial:  # W6: ask for the others. This is progress, so the back-off does not grow
-                self.attempts[instance.id] -= 1
+            if recovery.is_partial:  # an unnamed competitor may be decided without the candidate: ask again (W6)
+                self.attempts[instance.id] -= 1  # this is progress, so the back-off does not grow
                 self.start([instance])
                 return
         elif not verdict.beats(self.state, instance.id, other):

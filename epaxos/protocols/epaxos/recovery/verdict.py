@@ -6,7 +6,8 @@ rules do not apply or the recovery must wait.
 A verdict can be wrong in two ways. It may give up an instance that was decided without votes: a write that a client was
 told of then exists at some replicas only. Or it may keep a candidate beside a conflicting decision, with no dependency
 in either direction: replicas then run the two in different orders, and two increments return the same number. So each
-NOP needs a proof that nothing was decided, and each kept candidate a proof that every competitor depends on it.
+NOP needs a proof that nothing was decided, and each kept candidate a proof that every competitor depends on it. Only
+for a garbage-collected write can a NOP be proposed in error, and then a majority refuses to vote (`garbage`).
 
 Q is the set of replicas whose answers the recovery has read. A slow quorum lacks f replicas, and a fast quorum e.
 """
@@ -96,6 +97,8 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
     - If just enough of Q agree, a fast quorum would have to include all replicas outside Q. A competitor's coordinator
       among them would have named one of the two in the other's dependencies, so there was no such quorum (V3). The
       coordinator of a scheduled batch registers it only later, so such a competitor proves nothing (L6).
+    - V3 and W3 count on a fast quorum. The core that decides a unanimous candidate is a mere majority, so they could
+      give up an acknowledged write. Neither applies to such a candidate (K4).
     - In all other cases either verdict could be wrong, and the recovery waits.
     """
     assert recovery.candidate is not None
@@ -124,7 +127,10 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
 
 
 def _from_late_members(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
-    """Apply K6: R1 and K2 again, with the answers that came after those of Q."""
+    """Judge a unanimous candidate again, with the answers that came after those of Q (K6).
+
+    Such a decision needs equal answers of the whole core, so one member that differs rules it out, however late.
+    """
     found = from_evidence(state, id_, recovery.replies)
     if found is None and candidate(state, recovery.replies) is None:
         return NOP, state.zero
@@ -135,8 +141,9 @@ def beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
     """True if a competitor rules the candidate out, by its decision (W1) or by its evidence (W3).
 
     The k replicas that answered the competitor without `id_` had not seen `id_`, and neither had its coordinator. None
-    of them can have agreed with the candidate later. Above the bound, too few remain for a fast quorum. Without this
-    rule, two recoveries could wait for each other for ever.
+    of them can have agreed with the candidate later. The quorum sizes make the bound at least e − 1, so above it more
+    than e replicas are missing from a fast quorum. Without this rule, two recoveries could wait for each other for
+    ever.
     """
     instance = state.get(other)
     if instance is not None and instance.phase is Phase.COM:
