@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import random
 import tracemalloc
 from collections.abc import Callable
+
+import pytest
 
 from epaxos.command import HEADER, READ, WHOLE, Entry
 from epaxos.engine.batching.admission import ROUND_MAX_US, Admission
@@ -522,3 +525,66 @@ def test_few_commands_and_far_replicas_have_no_rounds() -> None:
         assert adm.close(0)
     adm.rounds.measured(2, 70_000)
     assert crowd(adm, 3, 0) and crowd(adm, 4, 0)
+
+
+def leased_keys(*keys: bytes) -> Callable[[bytes], int]:
+    """A lease table in which one voter holds these keys."""
+    return lambda packed: any(blocked_keys(*keys)(packed))
+
+
+@pytest.mark.parametrize("event", ["table", "contention", "cancel"])
+def test_no_unleased_batch_passes_a_leased_write_of_its_pipeline(event: str) -> None:
+    """The pipeline is divided first. Then the event changes the holders of its parts, or divides them further."""
+    pipeline = [b"%d" % number for number in range(6)]
+    for seed in range(1_000):
+        rng = random.Random(seed)
+        leased, unanswered = rng.sample(pipeline, 3), list(pipeline)
+        adm = admission(*rng.sample(pipeline, 3))
+        submit(adm, *map(read, pipeline))  # until these are answered, the parts of the pipeline stay in the queue
+        earlier = adm.close(0) + adm.close(1_000)
+        adm.leased = leased_keys(*leased)
+        waiter = submit(adm, *map(write, pipeline), now_us=1_000)
+        assert not adm.close(1_000)
+        for each in earlier:
+            adm.in_flight.answered(each.batch.name)
+        if event == "table":
+            leased = rng.sample(pipeline, 2)
+            adm.enter(1, blocked_keys(), reads_apart=False)
+            adm.leased, adm.in_flight.credit = leased_keys(*leased), 100
+        elif event == "contention":
+            adm._contended = blocked_keys(*rng.sample(pipeline, 3))
+        else:
+            adm.cancel([Cancel(waiter, int(leased[0]))])
+            unanswered.remove(leased[0])
+        for now_us in range(1_500, 20_000, 1_000):
+            batches = adm.close(now_us)
+            for last in (max(keys(each)) for each in batches if not each.holders):
+                assert not [key for key in unanswered if key in leased and key < last], f"seed {seed}"
+            for each in batches:
+                adm.in_flight.answered(each.batch.name)
+                unanswered = [key for key in unanswered if key not in keys(each)]
+        assert not unanswered, f"seed {seed}"
+
+
+def test_no_command_passes_a_parked_leased_write_after_a_cancel() -> None:
+    adm = admission(b"k", entangled_window=1)
+    adm.leased = leased_keys(b"k")
+    submit(adm, write(b"k"), connection_id=9)
+    assert adm.close(1_000)
+    waiter = submit(adm, write(b"k"), write(b"k"), now_us=1_000)
+    assert not adm.close(2_000) and adm.queue.parked
+    adm.cancel([Cancel(waiter, 1)])
+    submit(adm, write(b"version"), now_us=2_000)
+    assert not adm.close(4_000)
+
+
+@pytest.mark.parametrize("leased", [(), (b"cold", b"hot")])
+def test_slices_that_wait_for_the_same_holders_are_not_cut(leased: tuple[bytes, ...]) -> None:
+    """A pass over a slice for each command would take quadratic time."""
+    adm = admission(b"hot")
+    adm.leased = leased_keys(*leased)
+    submit(adm, write(b"cold"))
+    assert adm.close(0)
+    submit(adm, *[write(b"cold"), write(b"hot")] * 50)
+    assert not adm.close(0) and not adm.close(500)
+    assert len(adm.queue.slices) == 2
