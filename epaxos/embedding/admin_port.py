@@ -55,7 +55,8 @@ class _Calls(Interface):
 
 async def serve_admin(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
     """Answer on the client port of an embedded replica until cancelled."""
-    await trio.serve_listeners(AdminPort(driver, is_embedded=True).serve, [*map(Eager, listeners)])
+    port = AdminPort(driver, is_embedded=True)
+    await trio.serve_listeners(port.serve, [Eager(each, port.room) for each in listeners])
 
 
 class AdminPort:
@@ -79,9 +80,13 @@ class AdminPort:
         """Take the users of a configuration. A connection whose user has lost a right ends at its next command."""
         self._users = Users(config.password, config.users, self._log, config.next_password)
 
+    def room(self) -> int:
+        """Return how many more clients may connect."""
+        return self._clients["max"] - self._clients["connected"]
+
     async def serve(self, stream: trio.abc.Stream) -> None:
         """Serve one connection until it is closed."""
-        if self._clients["connected"] >= self._clients["max"]:
+        if self.room() <= 0:
             self._clients["refused"] += 1
             return
         self._clients["connected"] += 1

@@ -40,6 +40,8 @@ NEXT_ADDRESS_S: Final = 0.25
 SLOW_START: Final = Path("/proc/sys/net/ipv4/tcp_slow_start_after_idle")
 ACCEPTS_MAX: Final = 64
 """The most connections that a port accepts between two turns. Setting them up delays the next turn."""
+_ROOM_MIN: Final = 4 * ACCEPTS_MAX
+"""The free places that such a round needs. The previous round may not be counted yet, and a port has two listeners."""
 _BACKLOG: Final = 0xFFFF
 """The kernel lowers it to `net.core.somaxconn`."""
 _ABSENT: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
@@ -267,16 +269,20 @@ class Eager(trio.abc.Listener[trio.abc.Stream]):
 
     trio lets all other tasks run after each connection. A busy replica would accept one in each turn, so clients that
     reconnect together would wait for seconds.
+
+    `room` returns the number of free places. Near the limit the port takes one connection at a time. Each one that it
+    refuses holds a file for a moment, so a crowd of them could take the files of the links and the disk.
     """
 
-    def __init__(self, listener: trio.SocketListener) -> None:
+    def __init__(self, listener: trio.SocketListener, room: Callable[[], int]) -> None:
         self._listener = listener
+        self._room = room
         self._taken = deque[trio.abc.Stream]()
 
     async def accept(self) -> trio.abc.Stream:
         if not self._taken:
             self._taken.append(await self._listener.accept())
-            if isinstance(self._taken[0], trio.SocketStream):
+            if isinstance(self._taken[0], trio.SocketStream) and self._room() >= _ROOM_MIN:
                 self._take_waiting()
         return self._taken.popleft()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 from contextlib import AsyncExitStack
@@ -58,7 +59,9 @@ async def test_clients_never_take_the_files_of_links(tmp_path: Path, cluster_tex
 
             ca = await start("CA")
             assert "few_files" in await until("listening", ca)
+            ca.send_signal(signal.SIGSTOP)  # so that it finds them all at once
             idle = [await stack.enter_async_context(await trio.open_tcp_stream(*client)) for _ in range(CLIENTS)]
+            ca.send_signal(signal.SIGCONT)
             # The last to come is told why it cannot stay.
             assert await idle[-1].receive_some() == b"-ERR max number of clients reached\r\n"
             await until("clients_refused", ca)

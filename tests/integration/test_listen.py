@@ -176,9 +176,21 @@ async def test_waiting_clients_are_accepted_together_up_to_a_bound(monkeypatch: 
     with ExitStack() as clients:
         for number in range(5):
             clients.enter_context(socket.create_connection(listener.socket.getsockname())).sendall(bytes([number]))
-        async with Eager(listener) as port:
+        async with Eager(listener, room=lambda: 10_000) as port:
             for number in range(5):
                 with trio.testing.assert_no_checkpoints() if number % 3 else trio.testing.assert_checkpoints():
                     stream = await port.accept()
                 async with stream:
                     assert await stream.receive_some() == bytes([number])
+
+
+async def test_a_port_that_is_nearly_full_accepts_one_client_at_a_time() -> None:
+    (listener,) = await listen_on(Address("127.0.0.1", 0))
+    with ExitStack() as clients:
+        for _ in range(3):
+            clients.enter_context(socket.create_connection(listener.socket.getsockname()))
+        async with Eager(listener, room=lambda: tcp.ACCEPTS_MAX) as port:
+            for _ in range(3):
+                with trio.testing.assert_checkpoints():
+                    stream = await port.accept()
+                await stream.aclose()

@@ -63,7 +63,7 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         stack.enter_context(live.following(reload))
         nursery.start_soon(gateway.run)
-        nursery.start_soon(trio.serve_listeners, serve, [*map(Eager, listeners)])
+        nursery.start_soon(trio.serve_listeners, serve, [Eager(each, gateway.room) for each in listeners])
         while True:
             await membership.wait(takes_clients=True)
             for host, port in addresses:
