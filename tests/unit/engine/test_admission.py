@@ -529,7 +529,7 @@ def test_few_commands_and_far_replicas_have_no_rounds() -> None:
 
 def leased_keys(*keys: bytes) -> Callable[[bytes], int]:
     """A lease table in which one voter holds these keys."""
-    return lambda packed: any(blocked_keys(*keys)(packed))
+    return lambda packed: max(blocked_keys(*keys)(packed))
 
 
 @pytest.mark.parametrize("event", ["table", "contention", "cancel"])
