@@ -66,7 +66,9 @@ def annotation_of(hint: Any, forms: Forms) -> Annotation:
 
 
 def _name(kind: type, forms: Forms) -> str:
-    return forms[kind].name if kind in forms else kind.__name__ if kind in SCALARS or kind is list else ""
+    if kind in forms:
+        return "" if forms[kind].is_standard else forms[kind].name
+    return kind.__name__ if kind in SCALARS or kind is list else ""
 
 
 def misfit(value: Any, before: Annotation, now: Annotation, forms: Forms) -> str:

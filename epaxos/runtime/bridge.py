@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
@@ -19,18 +21,29 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from epaxos.errors import Rejected, Unknown
+from epaxos.errors import ConfigError, Rejected, Unknown
 
 Work = Callable[[], Awaitable[Any]]
 T = TypeVar("T")
 R = TypeVar("R")
 
 
+def refuse_gevent() -> None:
+    """Raise ConfigError if gevent has taken what the thread of trio needs: real threads, and `select.epoll`."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and (monkey.is_module_patched("threading") or not hasattr(select, "epoll")):
+        raise ConfigError(
+            "gevent has patched this process, and epaxos needs real threads: use workers with threads "
+            "(`gunicorn -k gthread`) or with asyncio. For the key-value store, a Redis client also works under gevent"
+        )
+
+
 class Bridge(Generic[R]):
     """Keeps a resource open in a thread of its own, from `start` to `end`."""
 
     def __init__(self, noun: str, opening: Callable[[], AbstractAsyncContextManager[R]]) -> None:
-        """`noun` names the resource in errors."""
+        """`noun` names the resource in errors. Raises ConfigError under gevent."""
+        refuse_gevent()
         self.opened: Future[R] = Future()
         """Resolves to the resource once it takes calls, or to the error that prevented opening it."""
         self.ended: Future[None] = Future()

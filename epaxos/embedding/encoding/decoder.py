@@ -11,7 +11,17 @@ from typing import Any
 
 import cbor2
 
-from epaxos.embedding.encoding.forms import CONVERTED, MEMBER, REFERENCE, SCALARS, UNUSED, Form, UnknownType, paired
+from epaxos.embedding.encoding.forms import (
+    CONVERTED,
+    MEMBER,
+    RECORD,
+    REFERENCE,
+    SCALARS,
+    UNUSED,
+    Form,
+    UnknownType,
+    paired,
+)
 
 Forms = Mapping[tuple[int, str], Form]
 """The forms by their tags and stored names."""
@@ -33,16 +43,20 @@ class StoredValue:
 class Decoder:
     """Builds the values of one call or one snapshot from what `cbor2` has decoded."""
 
-    __slots__ = ("_check", "_forms", "_is_exact", "_values", "has_misfits")
+    __slots__ = ("_check", "_forms", "_is_exact", "_is_lenient", "_values", "has_misfits")
 
-    def __init__(self, forms: Forms, check: Callable[[Any], object], *, is_exact: bool = False) -> None:
+    def __init__(
+        self, forms: Forms, check: Callable[[Any], object], *, is_exact: bool = False, is_lenient: bool = False
+    ) -> None:
         """`check` raises UnknownType for a value with a `StoredValue` in it.
 
         With `is_exact`, a record does not fit if it would lose an unused field: a migration may want to read that.
+        With `is_lenient`, it loses every field that its class lacks.
         """
         self._forms = forms
         self._check = check
         self._is_exact = is_exact
+        self._is_lenient = is_lenient
         self._values: list[Any] = []
         """All values so far that are no scalars, as references number them."""
         self.has_misfits = False
@@ -76,9 +90,15 @@ class Decoder:
             if self.has_misfits and form.tag == CONVERTED:
                 self._check(items)  # the converter could hide it
             if self._is_exact and form.width and form.fields:
-                for label in _fields(items).keys() - {each.name for each in form.fields}:
+                for label in _fields(items).keys() - form.labels():
                     raise UnknownType(f"{name} has no field {label!r} in this release of the program")
-            return form.build(items)
+            try:
+                return form.build(items)
+            except UnknownType:
+                if not (self._is_lenient and tag == RECORD):
+                    raise
+            given = _fields(items)
+            return form.build([x for label in given.keys() & form.labels() for x in (label, given[label])])
         except UnknownType as error:
             self.has_misfits = True
             return StoredValue(str(error), _attributes(tag, items))
