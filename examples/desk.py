@@ -1,6 +1,4 @@
-"""A desk that hands out tickets. Run `python desk.py CA`, and so for VA and IR. The workers of `web.py` call it."""
-
-import sys
+"""A desk that hands out tickets: `epaxos run desk:Desk --dev`. The workers of `api.py` and `web.py` call it."""
 
 import epaxos
 
@@ -8,17 +6,15 @@ import epaxos
 class Desk(epaxos.Replicated):
     def __init__(self) -> None:
         self.holders: list[str] = []
+        self.tickets: dict[str, int] = {}
 
     @epaxos.writes
-    def draw(self, holder: str) -> int:
-        self.holders.append(holder)
-        return len(self.holders)
+    def draw(self, holder: str, request_id: str) -> int:
+        if request_id not in self.tickets:  # a form that is submitted twice draws one ticket
+            self.holders.append(holder)
+            self.tickets[request_id] = len(self.holders)
+        return self.tickets[request_id]
 
     @epaxos.reads
     def all(self) -> list[str]:
         return self.holders
-
-
-if __name__ == "__main__":
-    with epaxos.replicate(Desk, "cluster.toml", sys.argv[1], data=sys.argv[1], clients=True) as desk:
-        epaxos.replica_of(desk).serve_forever()

@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import uuid
 from contextlib import ExitStack
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -15,8 +16,9 @@ desk = stack.enter_context(epaxos.connect(Desk, "cluster.toml", near=os.environ[
 
 
 def app(environ: WSGIEnvironment, respond: StartResponse) -> list[bytes]:
+    request_id = environ.get("HTTP_IDEMPOTENCY_KEY") or str(uuid.uuid4())
     try:
-        status, body = "200 OK", str(desk.draw(environ["PATH_INFO"][1:]))
+        status, body = "200 OK", str(desk.draw(environ["PATH_INFO"][1:], request_id))
     except epaxos.Rejected as error:  # it had no effect
         status, body = "503 Service Unavailable", str(error)
     except epaxos.Unknown as error:  # it may have had one

@@ -15,7 +15,7 @@ from epaxos.cli import commands
 from epaxos.terminal.console import Commands, run_line
 
 SECTIONS: Final = {
-    "Run a cluster": "demo config certs replica",
+    "Run a cluster": "demo config certs replica run",
     "Operate it": (
         "status health top members protocol local-reads finish-upgrade backup restore recover inspect reset-state"
     ),

@@ -171,7 +171,7 @@ def test_the_same_change_without_a_version_makes_health_name_the_method(processe
 @pytest.mark.parametrize("options", [["--preload"], pytest.param([], marks=pytest.mark.slow)], ids=str)
 def test_four_workers_draw_each_ticket_once_while_replicas_are_killed(processes, options):
     for site in SITES:
-        processes.start(site, "desk.py", site)
+        processes.start(site, "-m", "epaxos", "run", "desk:Desk", site, "--data", site)
     (port,), answers, is_over = free_ports(1), {}, threading.Event()
     processes.start("web", "-m", "gunicorn", "-w", "4", "-t", "300", "-b", f"127.0.0.1:{port}", *options, "web:app")
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -200,7 +200,7 @@ def test_four_workers_draw_each_ticket_once_while_replicas_are_killed(processes,
             serves()
             processes.stop(site, signal.SIGKILL)
             serves()
-            processes.start(site, "desk.py", site)
+            processes.start(site, "-m", "epaxos", "run", "desk:Desk", site, "--data", site)
             processes.until(lambda: processes.is_ready(site))  # noqa: B023
     finally:
         is_over.set()
@@ -252,7 +252,7 @@ def test_the_pages_show_these_programs_and_their_fixture_and_pin_work(repository
         return re.findall(r"(?s)```python\n(.*?)```", (repository / "docs" / "how-to" / f"{page}.md").read_text())
 
     examples = repository / "examples"
-    assert blocks("serve-several-workers") == [(examples / name).read_text() for name in ("desk.py", "web.py")]
+    assert blocks("serve-several-workers") == [(examples / name).read_text() for name in ("desk.py", "api.py")]
     shutil.copy(examples / "accounts.py", tmp_path)
     fixture = next(each for each in blocks("test-your-machine") if "@pytest.fixture" in each)
     pin = next(each for each in blocks("change-a-class") if "check_versions" in each)

@@ -1,0 +1,114 @@
+"""The options and help of `epaxos run`."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import signal
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import reduce
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import click
+from click.core import ParameterSource
+
+from epaxos.cli.commands.replica import replica
+from epaxos.config import Config
+
+DEV_ADDRESS: Final = "127.0.0.1:6401"
+"""The client address of the first replica of `epaxos config new`."""
+_DEV: Final = f'cluster = "dev"\n[[replica]]\nname = "dev"\npeer = "127.0.0.1:0"\nclient = "{DEV_ADDRESS}"'
+_NOT_SHARED: Final = ("name", "data", "emulate", "exit_with_parent")
+
+
+@click.command()
+@click.argument("target", metavar="MODULE:CLASS")
+@click.argument("name", required=False)
+@click.option(
+    "--data",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="The data directory, created if it is missing. Required without --dev.",
+)
+@click.option(
+    "--dev", is_flag=True, help=f"Run alone on {DEV_ADDRESS}, without a file. Without --data the state is not kept."
+)
+def run(
+    target: str,
+    name: str | None,
+    data: Path | None,
+    dev: bool,
+    config_path: str,
+    overrides: Sequence[str],
+    log_form: Literal["auto", "json", "text"],
+    log_level: str | None,
+    trace: bool,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Run the replica NAME of a replicated object, and serve `epaxos.connect`, until SIGINT or SIGTERM.
+
+    MODULE is imported from the working directory. CLASS derives from epaxos.Replicated, or is a function that returns
+    a new instance. The event log goes to stderr; with --json, as JSON lines, to stdout.
+
+    Example: epaxos run desk:Desk CA --config cluster.toml --data ./ca
+    """
+    has_file = click.get_current_context().get_parameter_source("config_path") is ParameterSource.COMMANDLINE
+    if dev and (name is not None or has_file):
+        raise click.UsageError("--dev runs a replica alone: leave out NAME and --config")
+    if not dev and (name is None or data is None):
+        raise click.UsageError("give the replica's NAME and --data, or run one alone with --dev")
+    from epaxos.embedding.proxy import replica_of, replicate
+    from epaxos.observe.levels import level_named
+    from epaxos.observe.log import Log
+    from epaxos.observe.outlet import unwaited
+
+    cls, name = _imported(target), name or "dev"
+    overrides = [*overrides, *([f"observe.log_level={log_level}"] if log_level else [])]
+    config = Config.parse(_DEV, source="--dev", overrides=overrides) if dev else Config.load(config_path, overrides)
+    # A paused pager must not stop the replica.
+    sys.stdout, sys.stderr = unwaited(sys.stdout), unwaited(sys.stderr)
+    out, level = sys.stdout if as_json else sys.stderr, level_named(config.observe.log_level)
+    log = Log(name, config.names, out=out, form="json" if as_json else log_form, trace=trace, level=level)
+    with ExitStack() as stack:
+        stack.callback(log.close)
+        if data is None:
+            # A process that dies of the signal would leave the directory behind.
+            signal.signal(signal.SIGTERM, signal.default_int_handler)
+            data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="epaxos-dev-")))
+        handle = stack.enter_context(replicate(cls, config, name, data=data, clients=True, log=log, **options))
+        if dev and not as_json:
+            address = config.replica(name).client
+            click.echo(f'Call it with epaxos.connect({target.partition(":")[2]}, "{address}")', err=True)
+        replica_of(handle).serve_forever()
+
+
+run.params += [each for each in replica.params if each.name not in _NOT_SHARED]
+
+
+def _imported(target: str) -> Any:
+    """Return the class of `MODULE:CLASS`. An error in the module's own code keeps its traceback."""
+    from epaxos.embedding.schema import schema_of
+
+    module, _, path = target.partition(":")
+    if not all(each.isidentifier() for each in f"{module}.{path}".split(".")):
+        raise click.UsageError(
+            f"expected MODULE:CLASS, such as desk:Desk for the class Desk of desk.py, not {target!r}"
+        )
+    sys.path.insert(0, os.getcwd())
+    try:
+        imported = importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        raise click.UsageError(f"cannot import {module} in {os.getcwd()}: {error}") from None
+    try:
+        cls: Any = reduce(getattr, path.split("."), imported)
+        schema_of(cls)
+    except (AttributeError, TypeError) as error:
+        raise click.UsageError(f"cannot run {target}: {error}") from None
+    return cls
+
+
+COMMANDS = (run,)
