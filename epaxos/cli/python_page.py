@@ -33,6 +33,7 @@ _PUBLIC: Final[dict[type, frozenset[str]]] = {
 
 _RETURNED: Final = (
     Held,
+    epaxos.AsyncHandle,
     epaxos.LogEntry,
     epaxos.Replica,
     epaxos.SyncReplica,
