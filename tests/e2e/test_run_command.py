@@ -95,6 +95,12 @@ def test_a_wrong_command_line_gets_advice(words, advice, capsys, monkeypatch):
     assert advice in " ".join(capsys.readouterr().err.split())
 
 
+def test_an_error_of_the_replica_is_printed(service, start, cluster_text):
+    (service / "cluster.toml").write_text(cluster_text(1))
+    replica, _ = start("no replica 'XX'", "epaxos", "run", "desk:Desk", "XX", "--data", "data")
+    assert replica.wait(120) == 2
+
+
 def test_the_fixture_gives_new_objects_and_the_handle_takes_only_marked_methods(serve_object):  # noqa: F811
     class Tally(epaxos.Replicated):
         count = 0

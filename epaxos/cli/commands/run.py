@@ -74,7 +74,6 @@ def run(
     out, level = sys.stdout if as_json else sys.stderr, level_named(config.observe.log_level)
     log = Log(name, config.names, out=out, form="json" if as_json else log_form, trace=trace, level=level)
     with ExitStack() as stack:
-        stack.callback(log.close)
         if data is None:
             # A process that dies of the signal would leave the directory behind.
             signal.signal(signal.SIGTERM, signal.default_int_handler)
