@@ -9,10 +9,14 @@ from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
 
 
-class SpoiledPart(StorageError):
-    """A part of a snapshot fails its checksum. It holds no vote, so a replica that does not need it can go on."""
+class SpoiledRecord(StorageError):
+    """The record under `key` fails its checksum. The records around it can still be read."""
 
     key = b""
+
+
+class SpoiledPart(SpoiledRecord):
+    """A part of a snapshot fails its checksum. It holds no vote, so a replica that does not need it can go on."""
 
 
 def damaged(what: str) -> StorageError:
