@@ -37,7 +37,10 @@ class ReadLeases(Invariant):
 
 
 class LeasedOrder(Invariant):
-    """Looks at the first execution of each batch that writes no leased key, and so has waited for no holder (LW5)."""
+    """Judges every pair of a connection's writes, when the later one first executes anywhere (LW5).
+
+    If the earlier one has not executed by then, no other replica may be able to read its keys locally.
+    """
 
     name = "leased_order"
     reason = "A client that pipelines SET data, SET version expects every reader of the version to find the data."
@@ -59,8 +62,7 @@ class LeasedOrder(Invariant):
         self._executed.add(applied.batch.name)
         calls = [call for command in applied.commands if (call := self._unexecuted.pop(command, None))]
         for holder, engine, now in self.record.engines():
-            leases = engine.local_reads.current
-            if leases is None or leases.prefixes.written_by(applied.batch).holders:
+            if not reads_locally(engine, now):
                 continue
             for later, earlier in product(calls, self._unexecuted.values()):
                 is_passed = (

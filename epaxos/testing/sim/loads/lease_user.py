@@ -14,7 +14,7 @@ from typing import Final
 from epaxos.engine.epochs.lease_table import LEASE_MIN_US, LeasedPrefix, LeaseTable
 from epaxos.engine.submission import NO_CLIENT, Change, GiveUpLeases
 from epaxos.packing import key_hash
-from epaxos.testing.checkers.record import Call, Incarnation
+from epaxos.testing.checkers.record import Call, Form, Incarnation
 from epaxos.testing.invariants.common.read_leases import reads_locally
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import Swarm
@@ -32,6 +32,7 @@ _HARSH: Final = (
 _READS: Final = 150
 """The most additional reads of a run. More would make its history hard to judge."""
 _RANDOM_READS: Final = 40
+_PIPELINES: Final = 3
 
 
 def leased_swarm(forks: Forks, n: int, without: frozenset[str]) -> Swarm:
@@ -74,7 +75,7 @@ def draw_table(rng: Random, swarm: Swarm, names: tuple[str, ...]) -> LeaseTable:
 
 
 class LeaseUser:
-    """Reads at holders right after writes, changes the table, and freezes or shuts down holders."""
+    """Reads at holders right after writes, pipelines writes, changes the table, and freezes or shuts down holders."""
 
     def __init__(self, clients: Clients, commands: Commands) -> None:
         self._clients, self._commands = clients, commands
@@ -89,6 +90,8 @@ class LeaseUser:
         for _ in range(between(rng, 1, 4)):
             fault = pick(rng, (self._freeze, self._isolate, self._isolate, self._shut_down))
             world.at(between(rng, 0, world.swarm.fault_us // 2), self._strike_a_holder, fault)
+        for _ in range(_PIPELINES):
+            world.at(between(rng, 0, world.swarm.fault_us - 1), self._pipeline, pick(rng, world.nodes))
 
     def answered(self, call: Call) -> None:
         """As `Invariant.answered`."""
@@ -109,6 +112,33 @@ class LeaseUser:
             is_several = key in commands.lists and chance(self._rng, 0.5)
             self._clients.visit(node, form=commands.get_lists() if is_several else commands.get(key))
 
+    def _pipeline(self, node: Node) -> None:
+        """Write a key that another client has just written, and then a second key, once some replica has a lease.
+
+        The first key is contended, so admission would like to let the second write go ahead.
+        """
+        world, clients, commands = self._world, self._clients, self._commands
+        if world.now_us >= world.swarm.fault_us:
+            return
+        if not (node.serves and self._holders()):
+            world.after(self._lease_us // 2, self._pipeline, node)
+            return
+        data = pick(self._rng, commands.lists)
+        clients.visit(node, form=commands.append(data))
+        forms = [commands.append(data), commands.set(pick(self._rng, commands.registers))]
+        runs = [forms] if chance(self._rng, 0.5) else [forms[:1], forms[1:]]
+        world.after(1 + world.swarm.turn_us, self._send, node, runs)
+
+    def _send(self, node: Node, runs: list[list[Form]]) -> None:
+        connection_id = self._clients.new_connection_id()
+        for forms in runs if node.serves else ():
+            self._clients.pipeline(node, connection_id, forms)
+
+    def _holders(self) -> list[Node]:
+        """Return the replicas that have a lease now."""
+        world = self._world
+        return [node for node in world.nodes if node.up and reads_locally(node.engine, node.clocks(world.now_us))]
+
     def _change(self, node: Node) -> None:
         if node.serves:
             present, world = node.engine.epoch_log.current.configuration, self._world
@@ -122,7 +152,7 @@ class LeaseUser:
         """Strike a replica that has a lease, as soon as there is one, and write at the others meanwhile."""
         world, rng = self._world, self._rng
         left_us = world.swarm.fault_us - world.now_us
-        holders = [node for node in world.nodes if node.up and reads_locally(node.engine, node.clocks(world.now_us))]
+        holders = self._holders()
         if left_us <= 0:
             return
         if not holders:
