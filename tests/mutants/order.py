@@ -44,7 +44,7 @@ _ROWS: Final = (
         "a-stale-read-in-its-connection",
         "write-overtakes-a-stale-read",
         "a write does not wait for a deferred stale read of its connection",
-        (_CONNECTIONS, "if slices[0].precedes(slice_) and (", "if proposed.submitted and ("),
+        (_CONNECTIONS, "if slices[0].precedes(slice_)}", "if proposed.submitted}"),
     ),
     (
         "a-stale-read-in-its-connection",

@@ -1,21 +1,13 @@
-"""Keeps the order of a connection across batches: its commands on one key take effect as sent, reads included.
+"""The order of a connection. `docs/reference/ordering.md` states it for callers.
 
-- A logged command waits in the queue while an earlier conflicting one is in an undecided batch, since that batch may
-  be given up and proposed again later. After a pipelined `SET k 1` and `SET k 2`, the key would then be 1.
-- It also waits until every earlier read of its keys is answered. That read may find an expired key and be proposed
-  again. And the log gives two reads no order, so a write of another client may execute between them either way.
-- An unlogged read does not wait in the queue for earlier reads, which would cost it a second round trip. It asks its
-  quorum at once, and is *deferred* if the answers come first: it reads the state only after those reads. The state of a
-  replica never goes back, so it finds nothing older. A stale read is deferred in the same way.
-- A published message implies all that its connection did before. So it waits until every earlier command of its
-  connection has executed, or shares a batch with it. Decided is not enough: an undecided command that conflicts with
-  the earlier one may still be ordered before it, and after the commands of a receiver of the message.
-- A logged command stays behind the earlier leased writes of its connection, whatever its keys (LW5). Without leases,
-  a client that has seen the later command asks a quorum, and that has got the earlier write first. A leaseholder asks
-  no quorum. So a client could read a new version number, and then the old data at a distant holder. The command shares
-  the batch of those writes, or waits for the same holders, or waits in the queue until they have executed.
+**Invariant.** A command takes effect after every earlier command of its connection that it *follows*. It follows
 
-`Admission`, `InFlight` and `StaleReads` consult these rules. `engine/apply/replies.py` keeps the order within a batch.
+1. the commands with which it shares a key, reads included;
+2. all commands, if it publishes a message;
+3. the writes that wait for a leaseholder, if it is logged (LW5).
+
+A batch executes at once and in order. So a command either shares the batch of those that it follows, or waits for them
+in the queue: `Connections.must_wait`. Only reads outside the log wait later, with their answers: `deferred`.
 """
 
 from __future__ import annotations
@@ -23,10 +15,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from itertools import chain
 
-from epaxos.command import HEADER
-from epaxos.engine.batching.slices import READS, CommandSlice, ProposedBatch
+from epaxos.command import HEADER, operations
+from epaxos.engine.batching.slices import BARRIER, LEASED, READS, CommandSlice, ProposedBatch
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.packing import as_exclusive, conflicting, firm_reads, read_mask
+
+Ahead = Mapping[int, list[bytes]]
+"""The packed commands of a connection that a pass has placed so far, by their place: a kind of batch, or the queue."""
 
 
 class Connections(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
@@ -53,33 +48,26 @@ class Connections(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
             else:
                 del self[connection_id][proposed]
 
-    def must_wait(self, slice_: CommandSlice, kind: int, ahead: Mapping[int, list[bytes]], *, publishes: bool) -> bool:
-        """True if a slice may not join the next batch of this kind.
+    def must_wait(self, slice_: CommandSlice, kind: int, ahead: Ahead, leased: Collection[int], ops: bytes) -> bool:
+        """True if the slice would break the invariant by joining the next batch of this kind.
 
-        `ahead` has the packed commands of its connection's earlier waiting slices, by where they go. `publishes` is
-        true if the slice publishes a message.
+        `leased` has the places among `ahead` with leased writes. `ops` are the operations that publish.
         """
-        for other, packed_parts in ahead.items():
-            if other != kind and (publishes or overlaps(packed_parts, slice_.packed)):
-                return True
-        packed = slice_.packed if kind & READS else as_exclusive(slice_.packed)
-        for proposed, slices in self.get(slice_.connection_id, {}).items():
-            if proposed.kind & kind & READS:  # `deferred` orders two unlogged reads
-                continue
-            if slices[0].precedes(slice_) and (publishes or _blocks(proposed, slices, slice_, packed)):
-                return True
-        return False
-
-    def awaited_holders(self, slice_: CommandSlice) -> int:
-        """Return the leaseholders that the earlier unanswered batches of the slice's connection wait for (LW5)."""
-        holders = 0
-        for proposed, slices in self.get(slice_.connection_id, {}).items():
-            if slices[0].order <= slice_.order:
-                holders |= proposed.holders
-        return holders
+        in_flight = self.get(slice_.connection_id, {})
+        earlier = {proposed: slices for proposed, slices in in_flight.items() if slices[0].precedes(slice_)}
+        return (
+            _passes_waiting_key(slice_, kind, ahead)
+            or _passes_proposed_key(slice_, kind, earlier)
+            or _passes_leased_write(slice_, kind, leased, earlier)
+            or (publishes(slice_, ops) and _message_passes(kind, ahead, earlier))
+        )
 
     def deferred(self, proposed: ProposedBatch) -> list[CommandSlice]:
-        """Return the slices of a batch of reads that may not read the state yet."""
+        """Return the slices of a batch of reads that have their quorum, but may not read the state yet.
+
+        Two pipelined `GET k` ask their quorums without waiting for each other, which saves a round trip. If the second
+        read the state first, a write could execute before the first does, and the client would see 2 and then 1.
+        """
         found: list[CommandSlice] = []
         for slice_ in proposed.slices:
             if slice_.waiter is None or (
@@ -91,9 +79,7 @@ class Connections(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
         return found
 
     def is_behind(self, slice_: CommandSlice, own: ProposedBatch | None = None) -> bool:
-        """True if a client awaits an earlier command of this connection on a key of this slice, outside the batch
-        `own`.
-        """
+        """True if a client awaits an earlier command of this connection on a key of this slice, outside `own`."""
         for proposed, slices in self.get(slice_.connection_id, {}).items():
             if proposed is not own and slices[0].order <= slice_.order and _follows(slice_, slices):
                 return True
@@ -103,6 +89,65 @@ class Connections(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
         """True if an earlier command of this connection waits or is in flight, whatever its keys."""
         firsts = (slices[0] for slices in self.get(slice_.connection_id, {}).values())
         return any(each.precedes(slice_) for each in chain(firsts, self._queued.get(slice_.connection_id, ())))
+
+
+def _passes_waiting_key(slice_: CommandSlice, kind: int, ahead: Ahead) -> bool:
+    """A client sends `MSET hot 1 k 1` and `SET k 2`. The first waits for its hot key, and would overwrite the 2."""
+    return any(place != kind and overlaps(packed_parts, slice_.packed) for place, packed_parts in ahead.items())
+
+
+def _passes_proposed_key(slice_: CommandSlice, kind: int, earlier: Mapping[ProposedBatch, list[CommandSlice]]) -> bool:
+    """True behind a write of the same key that is undecided, or a read of it that is unanswered.
+
+    A client sends `SET k 1` and `SET k 2`. If a peer recovers the first batch as a NOP, it is proposed again, behind
+    the second, and the key ends as 1. Once it is decided, that cannot happen.
+
+    A decided read is not safe yet: if `GET k` finds its key expired, it is proposed again, and would see the later
+    `SET k`. And the log does not order two reads, so a second `GET k` could execute first and return an older value.
+    """
+    packed = slice_.packed if kind & READS else as_exclusive(slice_.packed)
+    for proposed, slices in earlier.items():
+        if proposed.kind & kind & READS:  # `deferred` orders two unlogged reads
+            continue
+        if len(slices) > 1 and not conflicting(proposed.batch.data, packed, HEADER.size):  # one call instead of many
+            continue
+        for before in slices:
+            if conflicting(before.packed, packed) and before.precedes(slice_):  # noqa: SIM102
+                if not proposed.decided or any(read_mask(before.packed)):
+                    return True
+    return False
+
+
+def _passes_leased_write(
+    slice_: CommandSlice, kind: int, leased: Collection[int], earlier: Iterable[ProposedBatch]
+) -> bool:
+    """True behind a leased write that has not executed, unless the slice joins its batch (LW5).
+
+    A client sends `SET eu:data new` and `SET version 2`. Ireland holds a read lease on `eu:`, so the first write waits
+    for Ireland. If the second went ahead, a client there could read version 2, and then the old `eu:data` locally.
+    Waiting for Ireland too is not enough, since it may hear of the second write first.
+
+    An unlogged read shows nothing to other clients. A barrier conflicts with the write anyway, and a revocation must
+    pass it, to end its wait for a dead leaseholder. The commands of a pool belong to different callers.
+    """
+    if kind & (READS | BARRIER) or slice_.is_pool:
+        return False
+    return any(place != kind for place in leased) or any(proposed.kind & LEASED for proposed in earlier)
+
+
+def _message_passes(kind: int, ahead: Ahead, earlier: Collection[ProposedBatch]) -> bool:
+    """True if a message would leave before all earlier commands of its connection have executed.
+
+    A client sends `SET job done` and `PUBLISH news job`, and the subscriber reads `job`. That the write is decided is
+    not enough: the read may be ordered before it, through an undecided command that conflicts with both.
+    """
+    return any(place != kind for place in ahead) or bool(earlier)
+
+
+def publishes(slice_: CommandSlice, publishing_ops: bytes) -> bool:
+    """True if the slice has a command that publishes a message."""
+    found = operations(slice_.packed)
+    return len(found.translate(None, publishing_ops)) < len(found)
 
 
 def overlaps(packed_parts: Iterable[bytes], packed: bytes) -> bool:
@@ -116,18 +161,11 @@ def _follows(slice_: CommandSlice, others: Iterable[CommandSlice]) -> bool:
     return overlaps((each.packed for each in earlier if each.waiter not in (None, NO_CLIENT)), slice_.packed)
 
 
-def _blocks(proposed: ProposedBatch, slices: list[CommandSlice], slice_: CommandSlice, packed: bytes) -> bool:
-    if len(slices) > 1 and not conflicting(proposed.batch.data, packed, HEADER.size):  # one call instead of many
-        return False
-    return any(
-        not proposed.decided or any(read_mask(before.packed))
-        for before in slices
-        if conflicting(before.packed, packed) and before.precedes(slice_)
-    )
+def reads_kept_in_place(slices: list[CommandSlice]) -> list[bytes]:
+    """Return each slice's packed commands, with the reads marked as writes that a write of their connection follows.
 
-
-def firm(slices: list[CommandSlice]) -> list[bytes]:
-    """Return each slice's packed commands, such that no write overtakes an earlier read of its connection."""
+    `GET k` and `SET k 1` share a batch, and `k` has expired. A read would be proposed again, and then return 1.
+    """
     written: dict[int, set[int]] = {}
     packed_parts = [
         firm_reads(slice_.packed, written.setdefault(slice_.connection_id, set())) for slice_ in reversed(slices)

@@ -1,13 +1,10 @@
 """The window of a hot key: a bound on this replica's unexecuted batches of contended commands on that key.
 
-A command is *contended* if one of its keys has an unexecuted predecessor. It depends on that predecessor, and the
-predecessor may come to depend on it. While such commands arrive faster than they execute, they form one growing cycle,
-and none executes before the cycle ends. The window ends it. Commands that wait for the window share the next batch, so
-the key loses no throughput.
+A and B each propose an `INCR k` every millisecond. Each one crosses some of the other replica's on the way, so they
+depend on one another, and on the next ones in turn. The cycle of dependencies grows, and no `INCR` executes before it
+ends. It ends when the windows are full. The commands that wait meanwhile share a batch, so the key loses no throughput.
 
-Batches that the protocol has scheduled seldom form cycles, so they take less of the window.
-
-`InFlight` counts the batches in and out, and `Admission` parks the commands whose key has a full window.
+Batches that the protocol has scheduled, by giving them a time, seldom form cycles. So they take less of the window.
 """
 
 from __future__ import annotations

@@ -69,7 +69,6 @@ class MemoryPressure:
     """Tracks which replicas are at their memory limits, and selects the commands that are admitted meanwhile."""
 
     def __init__(self, machine: BatchMachine, queue: Queue) -> None:
-        queue.growth = machine.growth
         self._queue = queue
         self._n = 1
         self._limit_bytes = 0
@@ -83,7 +82,7 @@ class MemoryPressure:
         """Share the spare memory among `n` voters."""
         self._n = max(1, n)
         if self._limit_bytes:  # half as much is spare, and each replica may use its share twice before it measures
-            self._queue.growth_max = max(1, self._limit_bytes // (4 * self._n))
+            self._queue.limit_growth(max(1, self._limit_bytes // (4 * self._n)))
 
     def on_memory_full(self, event: MemoryFull) -> None:
         """Record whether one replica is at its limit. While any is, large commands that wait are rejected too."""

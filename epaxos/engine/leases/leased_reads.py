@@ -83,7 +83,6 @@ class LeasedReads:
         self.is_due = False
         """True if `retry` must look at all connections although no key has become clean."""
         self._out = out
-        self._admission = admission
         self._queue, self._in_flight = admission.queue, admission.in_flight
         self._answers = answers
         self._prefixes = prefixes
@@ -116,7 +115,7 @@ class LeasedReads:
         rest = None if local == slice_.count else slice_.select(verdicts.translate(_IS_NOT_LOCAL))
         answered = slice_ if rest is None else slice_.select(verdicts.translate(_IS_LOCAL))
         name = BatchNumber(UNNAMED.origin, 0, next(self._numbers))  # it seeds random replies
-        batch = Batch.of(name, answered.packed, time_ms=time_ms, version=self._admission.version)
+        batch = Batch.of(name, answered.packed, time_ms=time_ms, version=self._queue.context.version)
         self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {slice_.submitted_us: local}))
         return rest
 
@@ -146,7 +145,7 @@ class LeasedReads:
                 taken = self._in_flight.take_reads(proposed, [each for each in proposed.slices if each not in slices])
                 assert taken is not None
                 self._answer(taken)
-                self._queue.wake_us = self._out.now.mono_us  # later commands of these connections may go now
+                self._queue.wake_at(self._out.now.mono_us)  # later commands of these connections may go now
         self._due |= due
 
     def _first_if_local(self, connection_id: int) -> _Asking | None:
@@ -179,7 +178,7 @@ class LeasedReads:
         transaction is no probe, although its first entry repeats a key: that entry has another operation.
         """
         dirty, held = self._dirty.keys, self._prefixes.held
-        unable = (*self._queue.newer, *(() if time_ms else self._admission.timed_ops))
+        unable = (*self._queue.context.newer, *(() if time_ms else self._queue.context.timed_ops))
         verdicts = bytearray()
         previous = None
         for hash_, key, op, flags in keyed_entries(slice_.packed):
@@ -200,11 +199,11 @@ class LeasedReads:
 def _in_order(slice_: CommandSlice, verdicts: bytearray) -> bytes:
     """Return the verdicts without the local reads that would overtake an earlier command of their slice.
 
-    Commands that are answered singly belong to different callers, so only those on the same key keep their order.
+    The commands of a pool belong to different callers, so only those on the same key keep their order.
     """
     passed: set[int] = set()
     for at, keys in enumerate(_keys_by_command(slice_.packed)):
-        if passed and (not slice_.singly or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)):
+        if passed and (not slice_.is_pool or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)):
             verdicts[at] = min(verdicts[at], _HELD)
         if verdicts[at] != _LOCAL:
             passed.update(keys)

@@ -129,7 +129,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="new-to-the-others",
         story="a replica takes a command before all others have agreed to the cluster version that it came with",
-        edits=(("epaxos.engine.batching.queue", " if self.newer else 0", " if False else 0"),),
+        edits=(("epaxos.engine.batching.queue", " if newer else 0", " if False else 0"),),
         quick=True,
     ),
     Mutant(

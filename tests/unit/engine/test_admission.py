@@ -5,16 +5,22 @@ from __future__ import annotations
 import random
 import tracemalloc
 from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from epaxos.command import HEADER, READ, WHOLE, Entry
 from epaxos.engine.batching.admission import ROUND_MAX_US, Admission
+from epaxos.engine.batching.context import Context
 from epaxos.engine.batching.slices import ProposedBatch
-from epaxos.engine.submission import Cancel, Limits, Submit
+from epaxos.engine.submission import Cancel, Limits, Submit, SubmitPool
 from epaxos.errors import Rejected, Unknown
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.packing import count_commands, pack_barrier, pack_commands, unpack_commands
+from epaxos.testing.mutants import Mutant
+from tests.mutants.admission import ADMISSION
+from tests.mutants.leases import mutate
 
 SECRET = bytes(16)
 FAR_US = 10**9
@@ -59,11 +65,14 @@ def blocked_keys(*keys: bytes) -> Callable[[bytes], bytes]:
 
 
 def admission(*hot: bytes, credit: int = 100, reads_apart: bool = False, **limits: int) -> Admission:
-    made = Admission(
-        me=1, incarnation=3, limits=Limits(**limits), contended=blocked_keys(*hot), reads_apart=reads_apart
-    )
+    context = Context(contended=blocked_keys(*hot), reads_apart=reads_apart)
+    made = Admission(me=1, incarnation=3, limits=Limits(**limits), context=context)
     made.in_flight.credit = credit
     return made
+
+
+def change(adm: Admission, **fields: Any) -> None:
+    adm.queue.adopt(replace(adm.queue.context, **fields))
 
 
 def submit(
@@ -135,7 +144,7 @@ def test_an_contended_command_that_became_clean_joins_the_others() -> None:
     adm = admission(b"hot")
     submit(adm, write(b"hot"))
     assert adm.close(0) == []
-    adm._contended = blocked_keys()
+    change(adm, contended=blocked_keys())
     submit(adm, write(b"cold"), now_us=500)
     (outstanding,) = adm.close(500)
     assert keys(outstanding) == [b"hot", b"cold"]
@@ -358,7 +367,7 @@ def test_what_a_stream_said_stays_in_order_around_a_full_window() -> None:
     def contended(packed: bytes) -> bytes:
         return bytes(any(entry.key in hot for entry in command) for command in unpack_commands(packed))
 
-    adm = Admission(me=1, incarnation=3, limits=Limits(entangled_window=1), contended=contended, reads_apart=False)
+    adm = Admission(me=1, incarnation=3, limits=Limits(entangled_window=1), context=Context(contended=contended))
     adm.in_flight.credit = 100
     submit(adm, write(b"hot"))
     (first,) = close(adm)
@@ -419,7 +428,7 @@ def tell(key: bytes) -> tuple[Entry, ...]:
 
 def test_a_message_shares_the_batch_of_what_its_stream_did_or_waits_until_that_has_executed() -> None:
     adm = admission()
-    adm.publishing_ops = b"\x09"
+    change(adm, publishing_ops=b"\x09")
     submit(adm, write(b"a"))
     submit(adm, tell(b"news"))
     (first,) = adm.close(0)
@@ -437,7 +446,7 @@ def test_a_message_shares_the_batch_of_what_its_stream_did_or_waits_until_that_h
 
 def test_a_message_does_not_wait_for_what_its_stream_does_later() -> None:
     adm = admission()
-    adm.publishing_ops = b"\x09"
+    change(adm, publishing_ops=b"\x09")
     submit(adm, write(b"a"))
     (first,) = adm.close(0)
     submit(adm, tell(b"news"))
@@ -451,7 +460,7 @@ def test_a_message_does_not_wait_for_what_its_stream_does_later() -> None:
 
 def test_a_message_waits_for_an_earlier_command_that_goes_apart_or_stays() -> None:
     adm = admission(b"hot")
-    adm.publishing_ops = b"\x09"
+    change(adm, publishing_ops=b"\x09")
     submit(adm, write(b"hot"), tell(b"news"))
     assert adm.close(0) == []
     (hot,) = adm.close(1_000)
@@ -465,8 +474,8 @@ def test_a_message_waits_for_an_earlier_command_that_goes_apart_or_stays() -> No
 
 def test_only_reads_of_one_key_leave_the_log_and_only_from_their_version_on() -> None:
     adm = admission(b"hot", batch_age_us=0)
-    adm.one_key_reads_since = 3
-    for adm.version, expected in ((2, []), (3, [[b"a"], [b"hot"]])):
+    for version, expected in ((2, []), (3, [[b"a"], [b"hot"]])):
+        change(adm, one_key_reads_since=3, version=version)
         submit(adm, read(b"a"), read(b"hot"), connection_id=1)
         submit(adm, (*read(b"b"), *read(b"c")), connection_id=2)
         submit(adm, (Entry(2, READ | WHOLE, b"", b""),), connection_id=3)
@@ -533,42 +542,66 @@ def leased_keys(*keys: bytes) -> Callable[[bytes], int]:
 
 
 @pytest.mark.parametrize("event", ["table", "contention", "cancel"])
-def test_no_unleased_batch_passes_a_leased_write_of_its_pipeline(event: str) -> None:
-    """The pipeline is divided first. Then the event changes the holders of its parts, or divides them further."""
+def test_no_batch_passes_a_leased_write_of_its_pipeline(event: str) -> None:
+    """The pipeline waits first. Then the event changes which of its keys are leased or contended, or takes one out."""
     pipeline = [b"%d" % number for number in range(6)]
-    for seed in range(1_000):
+    for seed in range(300):
         rng = random.Random(seed)
-        leased, unanswered = rng.sample(pipeline, 3), list(pipeline)
+        leased, unanswered = rng.sample(pipeline, rng.choice((0, 3) if event == "table" else (3,))), list(pipeline)
         adm = admission(*rng.sample(pipeline, 3))
         submit(adm, *map(read, pipeline))  # until these are answered, the parts of the pipeline stay in the queue
         earlier = adm.close(0) + adm.close(1_000)
-        adm.leased = leased_keys(*leased)
-        waiter = submit(adm, *map(write, pipeline), now_us=1_000)
+        change(adm, leaseholders=leased_keys(*leased))
+        waiter = submit(adm, *map(write, pipeline[:4]), now_us=1_000)
+        submit(adm, *map(write, pipeline[4:]), now_us=1_000)
         assert not adm.close(1_000)
         for each in earlier:
             adm.in_flight.answered(each.batch.name)
         if event == "table":
             leased = rng.sample(pipeline, 2)
-            adm.enter(1, blocked_keys(), reads_apart=False)
-            adm.leased, adm.in_flight.credit = leased_keys(*leased), 100
+            change(adm, leaseholders=leased_keys(*leased), contended=blocked_keys(*rng.sample(pipeline, 2)))
+            adm.enter(1)
+            adm.in_flight.credit = 100
         elif event == "contention":
-            adm._contended = blocked_keys(*rng.sample(pipeline, 3))
+            change(adm, contended=blocked_keys(*rng.sample(pipeline, 3)))
         else:
-            adm.cancel([Cancel(waiter, int(leased[0]))])
-            unanswered.remove(leased[0])
+            adm.cancel([Cancel(waiter, number := rng.randrange(4))])
+            unanswered.remove(pipeline[number])
         for now_us in range(1_500, 20_000, 1_000):
             batches = adm.close(now_us)
-            for last in (max(keys(each)) for each in batches if not each.holders):
-                assert not [key for key in unanswered if key in leased and key < last], f"seed {seed}"
+            for each in batches:
+                passed = [key for key in unanswered if key < max(keys(each)) and key not in keys(each)]
+                assert not set(passed) & set(leased), f"seed {seed}"
             for each in batches:
                 adm.in_flight.answered(each.batch.name)
                 unanswered = [key for key in unanswered if key not in keys(each)]
-        assert not unanswered, f"seed {seed}"
+        assert not unanswered and adm.queue.commands == adm.queue.bytes == 0, f"seed {seed}"
+
+
+def test_a_hot_key_holds_back_no_other_leased_write_of_a_pool() -> None:
+    adm = admission(b"hot")
+    change(adm, leaseholders=leased_keys(b"hot", b"cold"))
+    adm.queue.submit(0, SubmitPool(Waiter(), 1, run(write(b"hot"), write(b"cold")), 2, FAR_US))
+    submit(adm, write(b"version"))  # one of the callers goes on, under the id of the pool
+    first = adm.close(0) + adm.close(1_000)
+    assert [keys(each) for each in first] == [[b"cold"], [b"hot"]]
+    for each in first:
+        assert not adm.close(2_000)
+        adm.in_flight.answered(each.batch.name)
+    assert [keys(each) for each in adm.close(2_000)] == [[b"version"]]
+
+
+def test_the_commands_behind_a_leased_write_share_its_batch_and_those_of_others_do_not() -> None:
+    adm = admission()
+    change(adm, leaseholders=leased_keys(b"k"))
+    for connection_id, key in ((1, b"before"), (1, b"k"), (2, b"other"), (1, b"behind")):
+        submit(adm, write(key), connection_id=connection_id)
+    assert [keys(each) for each in adm.close(0)] == [[b"before", b"other"], [b"k", b"behind"]]
 
 
 def test_no_command_passes_a_parked_leased_write_after_a_cancel() -> None:
     adm = admission(b"k", entangled_window=1)
-    adm.leased = leased_keys(b"k")
+    change(adm, leaseholders=leased_keys(b"k"))
     submit(adm, write(b"k"), connection_id=9)
     assert adm.close(1_000)
     waiter = submit(adm, write(b"k"), write(b"k"), now_us=1_000)
@@ -578,13 +611,46 @@ def test_no_command_passes_a_parked_leased_write_after_a_cancel() -> None:
     assert not adm.close(4_000)
 
 
-@pytest.mark.parametrize("leased", [(), (b"cold", b"hot")])
-def test_slices_that_wait_for_the_same_holders_are_not_cut(leased: tuple[bytes, ...]) -> None:
-    """A pass over a slice for each command would take quadratic time."""
+def test_a_waiting_pipeline_is_not_cut_into_a_slice_for_each_command() -> None:
+    """A pass over these would take quadratic time."""
     adm = admission(b"hot")
-    adm.leased = leased_keys(*leased)
     submit(adm, write(b"cold"))
     assert adm.close(0)
     submit(adm, *[write(b"cold"), write(b"hot")] * 50)
     assert not adm.close(0) and not adm.close(500)
     assert len(adm.queue.slices) == 2
+    adm.enter(1)
+    assert [each.count for each in adm.queue.slices] == [1, 100]
+
+
+def test_large_commands_wait_while_those_in_flight_may_need_the_spare_memory() -> None:
+    adm = admission()
+    change(adm, growth=lambda packed: 100_000)
+    adm.queue.limit_growth(150_000)
+    for connection_id in range(3):
+        submit(adm, write(b"k"), connection_id=connection_id)
+    (first,) = adm.close(0)
+    assert len(first.slices) == 2 and not adm.close(0)
+    adm.in_flight.answered(first.batch.name)
+    assert len(adm.close(0)) == 1
+
+
+def test_one_credit_makes_one_batch() -> None:
+    adm = admission(b"hot", credit=1)
+    submit(adm, write(b"cold"), write(b"hot"))
+    assert [keys(each) for each in close(adm)] == [[b"cold"]]
+
+
+def test_a_command_that_needs_the_time_waits_for_it() -> None:
+    adm = admission()
+    change(adm, timed_ops=(1,))
+    submit(adm, write(b"k"))
+    assert not adm.close(0)
+    assert [each.batch.time_ms for each in adm.close(0, time_ms=7)] == [7]
+
+
+@pytest.mark.parametrize(("test", "mutant"), ADMISSION, ids=[mutant.name for _, mutant in ADMISSION])
+def test_each_reason_to_wait_is_needed(test: str, mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    mutate(mutant, monkeypatch)
+    with pytest.raises((AssertionError, ValueError), match=r"assert|values to unpack"):
+        globals()[test]()

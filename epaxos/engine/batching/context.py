@@ -1,0 +1,35 @@
+"""What admission knows of the rest of the engine: of the state machine, the epoch and the cluster version."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+
+from epaxos.engine.batching.slices import CommandSlice
+from epaxos.protocols.interface import NEVER
+from epaxos.storage.identity import FIRST_VERSION
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """The engine replaces this value as a whole, when the protocol, the leases or the cluster version change."""
+
+    contended: Callable[[bytes], bytes]
+    """See `Executor.contended`. The engine calls `Queue.touch` when it may answer differently."""
+    reads_apart: bool = False
+    one_key_reads_since: int = NEVER
+    """This and `reads_apart` are those of the `Protocol`. They say which reads it answers without the log."""
+    is_cut_off: Callable[[], bool] = lambda: False
+    """Returns True if the links of this replica show that no proposal of it can be decided."""
+    leaseholders: Callable[[bytes], int] | None = None
+    """In an epoch with a lease table: `EpochLeases.awaited_by`."""
+    read_locally: Callable[[CommandSlice], CommandSlice | None] | None = None
+    """At a leaseholder: answers the local reads of a new slice, and returns its other commands, if any."""
+    version: int = FIRST_VERSION
+    newer: Mapping[int, int] = field(default_factory=dict)
+    """The operations that some replica may not know, each with the cluster version that it needs."""
+    timed_ops: Collection[int] = ()
+    """The operations that need a batch with a time."""
+    publishing_ops: bytes = b""
+    growth: Callable[[bytes], int] = lambda packed: 0
+    """See `BatchMachine.growth`."""
