@@ -92,6 +92,7 @@ class Client(Commands):
         *,
         retry_ms: int = 30_000,
         fifo: bool = False,
+        ordered: bool = True,
         user: str | None = None,
         password: str | bytes | None = None,
         connect: Connect = open_tcp,
@@ -110,15 +111,19 @@ class Client(Commands):
         With `fifo`, commands that read or write take effect in the order in which they were issued, or not at all. Each
         waits for the outcome of the one before.
 
+        With `ordered=False`, commands that are in flight together take effect in any order. Independent tasks then do
+        not wait for each other on a shared key. A command that is awaited still precedes whatever is issued afterwards.
+
         `user` and `password` take the place of `[login]` in the file. TLS follows its table `[tls]`.
 
-        Raises ConfigError, and ValueError for `fifo` without a session.
+        Raises ConfigError, and ValueError for `fifo` without a session or with `ordered=False`.
         """
         if fifo and not retry_ms:
             raise ValueError("fifo takes a session, and with retry_ms=0 there is none")
-        self._route = Route(
-            as_user(config, user, password), near, connect=connect, connect_timeout_ms=connect_timeout_ms
-        )
+        if fifo and not ordered:
+            raise ValueError("fifo keeps the order of all commands, and ordered=False gives it up: choose one")
+        config = as_user(config, user, password)
+        self._route = Route(config, near, connect=connect, connect_timeout_ms=connect_timeout_ms, ordered=ordered)
         self._retry_s = retry_ms / 1_000
         self._fifo = fifo
         self._turn = trio.Lock()

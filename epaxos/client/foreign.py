@@ -53,9 +53,9 @@ class Holding:
 class Portal(Bridge[Client]):
     """One native client in a thread of its own, with its locks, from `start` to `end`."""
 
-    def __init__(self, config: Config | str | Path, near: str | None, retry_ms: int, fifo: bool) -> None:
+    def __init__(self, config: Config | str | Path, near: str | None, retry_ms: int, fifo: bool, ordered: bool) -> None:
         """As `Client`. Raises ConfigError."""
-        self.client = Client(config, near, retry_ms=retry_ms, fifo=fifo)
+        self.client = Client(config, near, retry_ms=retry_ms, fifo=fifo, ordered=ordered)
         super().__init__("client", lambda: self.client)
         self._fifo = fifo
         self._in_order: deque[Work] = deque()
@@ -131,11 +131,12 @@ class AsyncioClient(Commands):
         *,
         retry_ms: int = 30_000,
         fifo: bool = False,
+        ordered: bool = True,
         user: str | None = None,
         password: str | bytes | None = None,
     ) -> None:
         """The arguments are those of `Client`."""
-        self._portal = Portal(as_user(config, user, password), near, retry_ms, fifo)
+        self._portal = Portal(as_user(config, user, password), near, retry_ms, fifo, ordered)
 
     async def __aenter__(self) -> Self:
         self._portal.start()  # no await: if it were cancelled in between, the thread would stay
@@ -270,12 +271,13 @@ class SyncClient:
         *,
         retry_ms: int = 30_000,
         fifo: bool = False,
+        ordered: bool = True,
         user: str | None = None,
         password: str | bytes | None = None,
         timeout_s: float | None = None,
     ) -> None:
         """The arguments are those of `Client`. A command without a reply after `timeout_s` is `Unknown`."""
-        self._portal = Portal(as_user(config, user, password), near, retry_ms, fifo)
+        self._portal = Portal(as_user(config, user, password), near, retry_ms, fifo, ordered)
         self.commands: Commands = _Waiting(self._portal, timeout_s)
 
     def __enter__(self) -> Self:

@@ -20,6 +20,8 @@ from epaxos.net.endpoint import reason
 from epaxos.security.handshake import NEEDS_TLS
 
 MEMBERS: Final = encode(("EPAXOS", "MEMBERS"))
+UNORDERED: Final = encode(("EPAXOS", "UNORDERED"))
+"""A replica up to 0.4.0 refuses it and keeps the order, which costs only time. So its reply is ignored."""
 _STATUS: Final = encode(("EPAXOS", "STATUS"))
 """The question for releases before 0.2.0, which lack `MEMBERS`."""
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
@@ -66,14 +68,15 @@ class Identity(NamedTuple):
         return None
 
 
-async def identify(stream: trio.abc.Stream, greeting: bytes, name: str) -> Identity | None:
+async def identify(stream: trio.abc.Stream, greeting: bytes, name: str, *, ordered: bool) -> Identity | None:
     """Log in with `greeting`, and return the identity of the server, or None if it is no replica.
 
     `name` is that of the expected replica, for errors. Raises ResponseError if the login is refused, and OSError.
     """
     try:
         # A replica that has no users yet refuses the greeting, and serves all the same.
-        reply = await _ask(stream, greeting + MEMBERS, commands=2 if greeting else 1)
+        commands = [each for each in (greeting, b"" if ordered else UNORDERED, MEMBERS) if each]
+        reply = await _ask(stream, b"".join(commands), commands=len(commands))
         if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("NOAUTH"):
             if greeting:
                 raise ResponseError(

@@ -83,8 +83,11 @@ async def open_tcp(address: Address) -> trio.abc.Stream:
 class Route:
     """The connection of one client to the cluster."""
 
-    def __init__(self, config: Config, near: str | None, *, connect: Connect, connect_timeout_ms: int) -> None:
+    def __init__(
+        self, config: Config, near: str | None, *, connect: Connect, connect_timeout_ms: int, ordered: bool
+    ) -> None:
         self._config = config
+        self._is_ordered = ordered
         self._places = Places(config)
         self._near = 0 if near is None else config.id_of(near)
         self._connect = connect
@@ -244,7 +247,7 @@ class Route:
     async def _shake_hands(self, at: ReplicaId, stream: trio.abc.Stream) -> None:
         """Log in, check the identity of the replica, and learn its members. Raises as `_dial`."""
         try:
-            found = await identify(stream, self._greeting, self._places.names[at])
+            found = await identify(stream, self._greeting, self._places.names[at], ordered=self._is_ordered)
         except ResponseError as error:
             if at < self._config.n:
                 raise

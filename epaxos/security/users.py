@@ -12,7 +12,7 @@ from epaxos.config.security import DEFAULT_USER, Secret, UserConfig
 from epaxos.observe.log import Log
 from epaxos.security.refusals import Refusals
 
-_OPEN: Final = frozenset({b"help", b"status", b"metrics", b"session", b"call", b"stale"})
+_OPEN: Final = frozenset({b"help", b"status", b"metrics", b"session", b"call", b"stale", b"unordered"})
 _ANONYMOUS: Final = UserConfig(name=DEFAULT_USER, role="admin", password=Secret())
 """The user of every connection while there are no users."""
 

@@ -41,7 +41,7 @@ _ALONE: Final = frozenset(
         *(arg + b"subscribe" for arg in (b"", b"un", b"p", b"pun", b"s", b"sun")),
         b"epaxos change",
         *(b"epaxos call", b"epaxos finishupgrade", b"epaxos resetstats", b"epaxos session", b"epaxos stale"),
-        *(b"readonly", b"readwrite"),
+        *(b"epaxos unordered", b"readonly", b"readwrite"),
     }
 )
 """Commands that are refused in a transaction. Most change more than keys, so they would take effect although EXEC does
