@@ -48,7 +48,7 @@ DIFFERENCES: Final[dict[str, list[str]]] = {
         "! eval return(type(coroutine)) 0",
     ],
     "wait": ["! wait 0 0"],
-    "absent": ["! select 1"],
+    "absent": ["! select 1", "! get k", "publish news 1", "select 0", "get k"],
     "readonly": ["! readonly", "! readwrite"],
     "sizes": [
         f"! set {'k' * 65_536} v",

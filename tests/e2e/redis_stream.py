@@ -481,8 +481,8 @@ class Stream:
     def _local(self) -> Words:
         return self.rng.choice(
             (
-                *((b"ping",), (b"ping", self.word()), (b"echo", self.word()), (b"select", b"0"), (b"select", b"99")),
-                *((b"select", b"x"), (b"wait", b"0", b"0"), (b"wait", b"x", b"1"), (b"wait", b"0", b"-1")),
+                *((b"ping",), (b"ping", self.word()), (b"echo", self.word()), (b"echo", b""), (b"ping", b"")),
+                *((b"wait", b"0", b"x"), (b"wait", b"0", b"0"), (b"wait", b"x", b"1"), (b"wait", b"0", b"-1")),
                 *((b"client", b"getname"), (b"client", b"setname", b"a b"), (b"client", b"setname", b"me")),
                 *((b"client", b"no-evict", b"on"), (b"client", b"no-evict", b"x"), (b"client", b"nosuch")),
                 *((b"auth", b"x"), (b"auth", b"default", b"x"), (b"auth", b"other", b"x"), (b"unwatch",)),

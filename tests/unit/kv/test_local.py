@@ -99,13 +99,6 @@ def talk() -> Conversation:
         ("echo x", b"$1\r\nx\r\n"),
         ("quit", b"+OK\r\n"),
         ("select 0", b"+OK\r\n"),
-        ("select 99", b"-ERR DB index is out of range\r\n"),
-        ("select -1", b"-ERR DB index is out of range\r\n"),
-        ("select x", b"-ERR value is not an integer or out of range\r\n"),
-        (
-            "select 99999999999",
-            b"-ERR value is out of range, value must between -2147483648 and 2147483647\r\n",
-        ),
         ("hello 4", b"-NOPROTO unsupported protocol version\r\n"),
         ("hello x", b"-ERR Protocol version is not an integer or out of range\r\n"),
         ("hello 2 foo", b"-ERR Syntax error in HELLO option 'foo'\r\n"),
