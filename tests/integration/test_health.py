@@ -79,6 +79,14 @@ async def test_a_voter_that_was_not_asked_counts_as_down(autojump_clock: MockClo
     assert "needs 2 of the 3 voters, and only CA would" in why_needed([ca, ir], ["IR"])
 
 
+async def test_one_answer_does_not_prove_an_outage(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    async with running(make_config(3)) as cluster:
+        ca, _, _ = statuses(cluster)
+    health, doubt = Health.of([ca]), "and whether writes succeed is unknown without an answer of VA IR"
+    assert (health.summary, health.unreached) == (f"degraded: 1 of 3 ready, {doubt}", ["VA", "IR"])
+    assert Health.of([{**ca, "not_ready_reason": "its disk hangs"}]).summary == f"unknown: 0 of 3 ready, {doubt}"
+
+
 @pytest.mark.parametrize("protocol", BASELINES)
 async def test_a_link_in_one_direction_does_not_count(
     autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, protocol: str

@@ -1,0 +1,62 @@
+"""Tells whether the commands of this replica's own clients complete, for `readiness.py`.
+
+That commands execute here does not show it. If the links of CA drop large packets, one large write holds up all that CA
+sends, while the small writes of VA still arrive and execute. Nor does a read show that writes complete: it needs no
+disk.
+
+A load balancer sends no clients to a replica that is not ready, so none could show that the fault has ended. A stalled
+replica with nothing to do therefore opens a session as a probe. That is logged as a write is, conflicts with no command
+of a client, suits every state machine, and expires by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from epaxos.engine.core import Engine
+from epaxos.engine.submission import Submit
+from epaxos.errors import Rejected, Unknown
+from epaxos.runtime.clock import now_us
+from epaxos.sessions.stamps import pack_open
+
+
+class OwnCommands:
+    """Counts the samples in which own commands have waited in vain. It is the `Waiter` of its probes."""
+
+    def __init__(self, engine: Engine, secret: bytes, submit: Callable[[Submit], None], timeout_s: float) -> None:
+        self.undecided_s = 0
+        """The samples in which writes waited, since the last one was decided. The driver resets it."""
+        self.unanswered_s = 0
+        """The samples in which commands waited, since the last one got its reply. The driver resets it."""
+        self._engine = engine
+        self._secret = secret
+        self._submit = submit
+        self._timeout_s = timeout_s
+
+    @property
+    def stall_s(self) -> int:
+        """For how long own commands have not completed, or 0 if that is less than the timeout."""
+        seconds = max(self.undecided_s, self.unanswered_s)
+        return seconds if seconds > self._timeout_s else 0
+
+    def sample(self) -> None:
+        """Count one second, and send a probe if nothing else can end a stall."""
+        admission = self._engine.admission
+        batches = admission.in_flight.batches.values()
+        self.undecided_s = self._count(self.undecided_s, any(not (each.read or each.decided) for each in batches))
+        self.unanswered_s = self._count(self.unanswered_s, bool(batches))
+        if self.stall_s and not batches and not admission.queue.commands:
+            probe = pack_open(self._secret, self._engine.new_session(), fifo=False)
+            self._submit(Submit(self, 0, probe, 1, now_us() + round(self._timeout_s * 1_000_000)))
+
+    def _count(self, seconds: int, waits: bool) -> int:
+        """Return the next count. The pause between two failed commands takes off only its own length."""
+        return seconds + 1 if waits or seconds >= self._timeout_s else max(0, seconds - 1)
+
+    def reply(self, first: int, count: int, data: bytes) -> None:
+        """See `submission.Waiter`. The driver resets the counts, as for any command."""
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`. A replica that refuses at once, as a learner does, lets no command wait."""
+        if isinstance(error, Rejected) and error.reason not in ("deadline", "no_quorum"):
+            self.undecided_s = self.unanswered_s = 0

@@ -1,0 +1,64 @@
+"""A replica is ready only while the commands of its own clients complete. Times are virtual."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from epaxos.config import LeaderConfig
+from epaxos.errors import Rejected, Unknown
+from epaxos.observe.health import Health
+from epaxos.protocols.registry import PROTOCOLS
+from epaxos.testing.virtual.network import _Pipe
+from tests.conftest import MakeConfig
+from tests.integration.test_health import statuses, takes_writes
+from tests.support.cluster import SETTLE_S, Cluster, running, until
+
+pytestmark = pytest.mark.trio
+
+
+def drop_large_packets(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a connection from CA carry nothing more after a large packet, as TCP does if the path drops that."""
+    wires, put, stuck = [cluster.network.wire("CA", peer) for peer in ("VA", "IR")], _Pipe._put, set()
+
+    def narrow(pipe: _Pipe, chunk: bytes) -> None:
+        if pipe.wire in wires and len(chunk) > 2_000:
+            stuck.add(pipe)
+        if pipe not in stuck:
+            put(pipe, chunk)
+
+    monkeypatch.setattr(_Pipe, "_put", narrow)
+
+
+async def keep_writing(cluster: Cluster, name: str, size: int) -> None:
+    while True:
+        with suppress(Rejected, Unknown):
+            await cluster.replicas[name].propose(b"x" * size, writes=[name.encode()])
+        await trio.sleep(1.3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+async def test_a_replica_whose_writes_time_out_is_not_ready_until_they_would_succeed(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, protocol: str
+) -> None:
+    async with running(replace(make_config(3), protocol=protocol, leader=LeaderConfig(preferred="VA"))) as cluster:
+        await trio.sleep(SETTLE_S)
+        drop_large_packets(cluster, monkeypatch)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_writing, cluster, "VA", 1)
+            nursery.start_soon(keep_writing, cluster, "CA", 3_000)
+            await trio.sleep(15)
+            for _ in range(20):
+                await trio.sleep(1)
+                assert [each["ready"] for each in statuses(cluster)] == [False, True, True]
+            assert "CA" in Health.of(statuses(cluster)).faults
+            nursery.cancel_scope.cancel()
+        monkeypatch.undo()
+        await until(lambda: cluster.replicas["CA"].status()["ready"])
+        await trio.sleep(SETTLE_S)
+        assert await takes_writes(cluster) == ["CA", "IR", "VA"]
