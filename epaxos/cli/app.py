@@ -20,6 +20,7 @@ SECTIONS: Final = {
         "status health top members protocol local-reads finish-upgrade backup restore recover inspect reset-state"
     ),
     "Use its keys": "get set del exists incr decr incrby decrby append strlen mget mset do watch lock",
+    "Move from and to Redis": "import export",
     "Plan and measure": "plan topology bench",
     "Test the protocols": "sim scenario model mutants",
 }

@@ -1,5 +1,7 @@
 """`epaxos restore --prefix`: write keys of a backup into a running cluster, as any client could.
 
+`epaxos import` writes its keys through `KeyWriter` too.
+
 Each key appears whole or not at all, so a second run continues where the first was interrupted. One script judges and
 writes many small keys, or one MSETNX if they are plain strings that do not exist. A large key is built under a
 temporary name, which expires if the command is killed, and is then renamed. A dry run sends the same scripts, which
@@ -14,9 +16,10 @@ from __future__ import annotations
 import json
 import re
 import secrets
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing, suppress
 from itertools import chain, islice
 from typing import Final, NamedTuple, TypeVar
 
@@ -45,6 +48,8 @@ IN_FLIGHT: Final = 4
 SCRIPT_BYTES: Final = 1 << 16
 """The most that one script is given, as `_cost` counts it. Other commands wait while it runs."""
 TEMPORARY_TTL_MS: Final = 600_000
+TEMPORARY: Final = re.compile(rb"\.restoring-[0-9a-f]{16}\Z")
+"""The end of a temporary name."""
 CLEAN_UP_S: Final = 2.0
 
 _HEX: Final = "[0-9a-f]"
@@ -89,7 +94,7 @@ for i = 1, #KEYS do
 end
 return outcomes
 """
-"""Decides the outcome of each `_Key` by the cluster's time and the present value, and runs its `Write`s."""
+"""Decides the outcome of each `Key` by the cluster's time and the present value, and runs its `Write`s."""
 _CALL: Final = "if name == {name!r} then redis.call({args}, key, unpack(ARGV, at + 2, last)) end\n"
 """The script has one for each command that it needs. Passed on as a variable, a name would touch all keys."""
 _HEAD_BYTES: Final = 128
@@ -105,7 +110,7 @@ class Choices(NamedTuple):
     token_base: int | None = None
 
 
-class _Key(NamedTuple):
+class Key(NamedTuple):
     """A key with all of its commands, or with None if they do not fit one script.
 
     | mode | the key |
@@ -128,24 +133,183 @@ class _Key(NamedTuple):
     """The first bytes of a string that may be a lock or a counter."""
 
 
-class KeyRestore:
+class KeyWriter(ABC):
+    """Writes keys into a cluster, each whole or not at all. A subclass says where they come from."""
+
+    def __init__(self, config: Config, at: str | None = None, *, dry_run: bool) -> None:
+        self.refusal = ""
+        """The name of the first key that is too large, and its error."""
+        self._dry_run = dry_run
+        self._client = Client(config, at)
+        self._limits = items.ParseLimits.of(config.limits)
+
+    @abstractmethod
+    def _note(self, name: bytes, outcome: str) -> None:
+        """Take note of one of `OUTCOMES`."""
+
+    @abstractmethod
+    def _pieces(self, name: bytes) -> AsyncGenerator[Iterable[Write]]:
+        """Yield the commands that build a key which does not fit one script."""
+
+    @abstractmethod
+    def _check_large(self, name: bytes, temporary: bytes) -> None:
+        """Raise Rejected if it is known beforehand that a command of such a key is too large."""
+
+    async def _learn_limits(self) -> None:
+        theirs = json.loads(await self._client.execute("EPAXOS", "STATUS")).get("limits", {})
+        self._limits = self._limits._replace(**{name: theirs[name] for name in theirs.keys() & self._limits._fields})
+
+    @property
+    def _script_bytes(self) -> int:
+        return min(SCRIPT_BYTES, self._limits.value_bytes // 2)
+
+    def _key(self, name: bytes, mode: str, writes: Iterable[Write], expiry_ms: int, head: bytes = b"") -> Key:
+        """Return a key, with its commands if they fit one script."""
+        writes = chain(writes, [Write("PEXPIREAT", (b"%d" % expiry_ms,))] if expiry_ms else [])
+        first, *more = islice(self._in_parts(writes, lambda write: _cost([write])), 2)
+        is_small = not more and _cost(first) <= self._script_bytes
+        return Key(name, mode, first if is_small else None, expiry_ms, head)
+
+    def _requests(self, keys: Iterable[Key]) -> Iterator[list[Key]]:
+        """Yield the keys in lists for `_send`."""
+        return self._in_parts(keys, lambda key: _cost(key.writes, key.name))
+
+    def _in_parts(self, items: Iterable[T], cost: Callable[[T], int]) -> Iterator[list[T]]:
+        """Yield the items in lists that each fit one script, or have one item."""
+        part: list[T] = []
+        total = 0
+        for item in items:
+            total += (its := cost(item))
+            if part and total > self._script_bytes:
+                yield part
+                part, total = [], its
+            part.append(item)
+        if part:
+            yield part
+
+    async def _send(self, keys: list[Key]) -> None:
+        """Write keys and count their outcomes. If they are too large together, each is sent alone."""
+        try:
+            outcomes = [await self._write_large(keys[0])] if keys[0].writes is None else await self._write(keys)
+        except Rejected as error:
+            if error.reason != "too_large":
+                raise
+            if len(keys) == 1:
+                self._note(keys[0].name, "too_large")
+                self.refusal = self.refusal or f"{_shown(keys[0].name)} ({error.detail})"
+                return
+            for key in keys:
+                await self._send([key])
+            return
+        for key, outcome in zip(keys, outcomes, strict=True):
+            self._note(key.name, outcome)
+
+    async def _write(self, keys: list[Key]) -> list[str]:
+        """Run the commands of the keys in one step, and return their outcomes."""
+        is_real, execute = not self._dry_run, self._client.execute
+        strings = [(key.name, *key.writes[0].arguments) for key in keys if key.writes and _is_plain(key)]
+        if len(strings) == len(keys):  # far cheaper than a script
+            names = (key.name for key in keys)
+            if await execute("MSETNX", *chain(*strings)) if is_real else not await execute("EXISTS", *names):
+                return ["restored"] * len(keys)
+        return await self._run_script(keys, is_real=is_real)
+
+    async def _run_script(self, keys: list[Key], *, is_real: bool) -> list[str]:
+        arguments: list[Word] = ["real" if is_real else "dry"]
+        for key in keys:
+            own: list[Word] = []
+            for write in key.writes or ():
+                own += write.name, len(write.arguments), *write.arguments
+            arguments += key.mode, key.number, key.head, 4 + len(own), *own
+        names = sorted({write.name for key in keys for write in key.writes or ()})
+        script = _WRITE.format(
+            calls="".join(_CALL.format(name=name, args=", ".join(map(repr, name.split()))) for name in names),
+            native=_NATIVE_LOCK,
+            uuid=_UUID_LOCK,
+            count=_COUNT,
+            head=_HEAD_BYTES - 1,
+            suffix=TOKEN_SUFFIX.decode(),
+            suffix_bytes=len(TOKEN_SUFFIX),
+        )
+        outcomes = await self._client.execute("EVAL", script, len(keys), *(key.name for key in keys), *arguments)
+        return [outcome.decode() for outcome in outcomes]
+
+    async def _write_large(self, key: Key) -> str:
+        """Build a key under a temporary name, rename it, and return the outcome.
+
+        The rename is no script: that would copy the value to be able to undo itself, and fail for millions of elements.
+        """
+        execute, temporary = self._client.execute, _temporary_name(key.name)
+
+        async def judge() -> str:
+            return (await self._run_script([key], is_real=False))[0]
+
+        if (outcome := await judge()) != "restored":
+            return outcome
+        self._check_large(key.name, temporary)
+        if self._dry_run:
+            return outcome
+        deleted = Refused(f"the temporary key for {_shown(key.name)} was deleted while it was written")
+        try:
+            condition: tuple[str, ...] = ()
+            async with aclosing(self._pieces(key.name)) as pieces:
+                async for writes in pieces:
+                    for part in self._in_parts(writes, lambda write: _cost([write])):
+                        await self._extend(temporary, part)
+                        if not await execute("PEXPIRE", temporary, TEMPORARY_TTL_MS, *condition):
+                            raise deleted  # a key without a TTL has only the last part
+                        condition = ("XX",)
+            if not await execute(*(("PEXPIREAT", temporary, key.number) if key.number else ("PERSIST", temporary))):
+                raise deleted
+            try:
+                # A client can take a lock only where no key is, so only a key that exists and is no lock is replaced.
+                if await execute("RENAMENX", temporary, key.name):
+                    return "restored"
+                if (outcome := await judge()) == "restored":
+                    await execute("RENAME", temporary, key.name)
+            except ResponseError as error:
+                if "no such key" not in str(error):
+                    raise
+                if (outcome := await judge()) != "expired":
+                    raise deleted from None
+            return outcome
+        finally:
+            with trio.move_on_after(CLEAN_UP_S, shield=True), suppress(EpaxosError):
+                await execute("DEL", temporary)
+
+    def _check_size(self, command: Sequence[bytes]) -> None:
+        """Raise the Rejected that the cluster would. A dry run cannot ask it without a write."""
+        if isinstance(planned := plan(command, self._limits), items.Refused):
+            raise failure(hiredis.ReplyError(planned.reply[1:].decode().rstrip()))
+
+    async def _extend(self, temporary: bytes, writes: list[Write]) -> None:
+        """Run commands on a temporary key: in one script, or singly if they are beyond the limits of scripts."""
+        if len(writes) > 1:  # a single one may leave no space for a script beside it
+            try:
+                await self._run_script([Key(temporary, "continue", writes)], is_real=True)
+                return
+            except (ResponseError, Rejected) as error:
+                if "the script was undone" not in str(error) and "too_large" not in str(error):
+                    raise
+        for write in writes:
+            await self._client.execute(*write.words(temporary))
+
+
+class KeyRestore(KeyWriter):
     """One run over the keys of `store` that begin with one of `prefixes`. Raises ConfigError."""
 
     def __init__(self, store: Store, prefixes: tuple[bytes, ...], config: Config, choices: Choices) -> None:
         if choices.token_base is not None and not 0 < choices.token_base <= TOKEN_BASE_MAX:
             raise ConfigError(f"the token base is a number from 1 to {TOKEN_BASE_MAX}, above every token ever given")
+        super().__init__(config, dry_run=choices.dry_run)
         self.names = [name for name in store.values if name.startswith(prefixes)]
         self.names.sort(key=lambda name: not isinstance(store.values[name], bytes) or name in store.expires)
         self.counts = Counter(dict.fromkeys(OUTCOMES, 0))
         """The number of keys with each outcome so far."""
         self.named: dict[str, list[str]] = {outcome: [] for outcome in OUTCOMES if outcome != "restored"}
         """The first of those keys."""
-        self.refusal = ""
-        """The name of the first key that is too large, and its error."""
         self._store = store
         self._choices = choices
-        self._client = Client(config)
-        self._limits = items.ParseLimits.of(config.limits)
 
     async def run(self, progress: Progress) -> None:
         """Write the keys, or only judge them. Raises the errors of a client, except for keys that are too large."""
@@ -159,24 +323,17 @@ class KeyRestore:
             if self.names:  # a script would not say which role it lacks
                 with suppress(Rejected):
                     await self._client.execute("DEL", _temporary_name(self.names[0]))
-            theirs = json.loads(await self._client.execute("EPAXOS", "STATUS")).get("limits", {})
-            self._limits = self._limits._replace(
-                **{name: theirs[name] for name in theirs.keys() & self._limits._fields}
-            )
-            requests = self._in_parts(self._keys(), lambda key: _cost(key.writes, key.name))
+            await self._learn_limits()
+            requests = self._requests(self._keys())
             for _ in range(IN_FLIGHT):
                 nursery.start_soon(work)
-
-    @property
-    def _script_bytes(self) -> int:
-        return min(SCRIPT_BYTES, self._limits.value_bytes // 2)
 
     def _note(self, name: bytes, outcome: str) -> None:
         self.counts[outcome] += 1
         if outcome != "restored" and self.counts[outcome] <= NAMED_MAX:
             self.named[outcome].append(name.decode(errors="backslashreplace"))
 
-    def _keys(self) -> Iterator[_Key]:
+    def _keys(self) -> Iterator[Key]:
         """Yield the keys that the cluster has to judge."""
         for name in self.names:
             value, expiry_ms, mode = self._store.values[name], self._store.expires.get(name), self._mode(name)
@@ -184,18 +341,22 @@ class KeyRestore:
             if self._is_native_lock(name):
                 self._note(name, "locks")
             elif mode.startswith("counter"):
-                yield _Key(name, mode, (), self._choices.token_base or 0, head)
+                yield Key(name, mode, (), self._choices.token_base or 0, head)
             elif mode.startswith("lock"):
-                yield _Key(name, mode, (), expiry_ms or 0, head)
+                yield Key(name, mode, (), expiry_ms or 0, head)
             else:
                 writes = writes_of(value, self._limits.value_bytes)
-                writes = chain(writes, [Write("PEXPIREAT", (b"%d" % expiry_ms,))] if expiry_ms else [])
-                first, *more = islice(self._in_parts(writes, lambda write: _cost([write])), 2)
-                is_small = not more and _cost(first) <= self._script_bytes
-                yield _Key(name, mode, first if is_small else None, expiry_ms or 0, head if expiry_ms else b"")
+                yield self._key(name, mode, writes, expiry_ms or 0, head if expiry_ms else b"")
+
+    async def _pieces(self, name: bytes) -> AsyncGenerator[Iterable[Write]]:
+        yield writes_of(self._store.values[name], self._limits.value_bytes)
+
+    def _check_large(self, name: bytes, temporary: bytes) -> None:
+        for write in writes_of(self._store.values[name], self._limits.value_bytes):
+            self._check_size(write.words(temporary))
 
     def _mode(self, name: bytes) -> str:
-        """Return the `_Key.mode` of a key, by its form in the backup."""
+        """Return the `Key.mode` of a key, by its form in the backup."""
         replace, lock = self._choices.replace, name.removesuffix(TOKEN_SUFFIX)
         if lock != name and self._is_native_lock(lock):
             return "counter"
@@ -222,126 +383,8 @@ class KeyRestore:
         value = self._store.values.get(name)
         return isinstance(value, bytes) and re.match(pattern.encode(), value[:_HEAD_BYTES]) is not None
 
-    def _in_parts(self, items: Iterable[T], cost: Callable[[T], int]) -> Iterator[list[T]]:
-        """Yield the items in lists that each fit one script, or have one item."""
-        part: list[T] = []
-        total = 0
-        for item in items:
-            total += (its := cost(item))
-            if part and total > self._script_bytes:
-                yield part
-                part, total = [], its
-            part.append(item)
-        if part:
-            yield part
 
-    async def _send(self, keys: list[_Key]) -> None:
-        """Write keys and count their outcomes. If they are too large together, each is sent alone."""
-        try:
-            outcomes = [await self._write_large(keys[0])] if keys[0].writes is None else await self._write(keys)
-        except Rejected as error:
-            if error.reason != "too_large":
-                raise
-            if len(keys) == 1:
-                self._note(keys[0].name, "too_large")
-                self.refusal = self.refusal or f"{_shown(keys[0].name)} ({error.detail})"
-                return
-            for key in keys:
-                await self._send([key])
-            return
-        for key, outcome in zip(keys, outcomes, strict=True):
-            self._note(key.name, outcome)
-
-    async def _write(self, keys: list[_Key]) -> list[str]:
-        """Run the commands of the keys in one step, and return their outcomes."""
-        is_real, execute = not self._choices.dry_run, self._client.execute
-        strings = [(key.name, *key.writes[0].arguments) for key in keys if key.writes and _is_plain(key)]
-        if len(strings) == len(keys):  # far cheaper than a script
-            names = (key.name for key in keys)
-            if await execute("MSETNX", *chain(*strings)) if is_real else not await execute("EXISTS", *names):
-                return ["restored"] * len(keys)
-        return await self._run_script(keys, is_real=is_real)
-
-    async def _run_script(self, keys: list[_Key], *, is_real: bool) -> list[str]:
-        arguments: list[Word] = ["real" if is_real else "dry"]
-        for key in keys:
-            own: list[Word] = []
-            for write in key.writes or ():
-                own += write.name, len(write.arguments), *write.arguments
-            arguments += key.mode, key.number, key.head, 4 + len(own), *own
-        names = sorted({write.name for key in keys for write in key.writes or ()})
-        script = _WRITE.format(
-            calls="".join(_CALL.format(name=name, args=", ".join(map(repr, name.split()))) for name in names),
-            native=_NATIVE_LOCK,
-            uuid=_UUID_LOCK,
-            count=_COUNT,
-            head=_HEAD_BYTES - 1,
-            suffix=TOKEN_SUFFIX.decode(),
-            suffix_bytes=len(TOKEN_SUFFIX),
-        )
-        outcomes = await self._client.execute("EVAL", script, len(keys), *(key.name for key in keys), *arguments)
-        return [outcome.decode() for outcome in outcomes]
-
-    async def _write_large(self, key: _Key) -> str:
-        """Build a key under a temporary name, rename it, and return the outcome.
-
-        The rename is no script: that would copy the value to be able to undo itself, and fail for millions of elements.
-        """
-        execute, temporary = self._client.execute, _temporary_name(key.name)
-
-        async def judge() -> str:
-            return (await self._run_script([key], is_real=False))[0]
-
-        if (outcome := await judge()) != "restored":
-            return outcome
-        for write in writes_of(self._store.values[key.name], self._limits.value_bytes):
-            self._check_size([*write.name.encode().split(), temporary, *write.arguments])
-        if self._choices.dry_run:
-            return outcome
-        writes = writes_of(self._store.values[key.name], self._limits.value_bytes)
-        deleted = Refused(f"the temporary key for {_shown(key.name)} was deleted while it was written")
-        try:
-            for number, part in enumerate(self._in_parts(writes, lambda write: _cost([write]))):
-                await self._extend(temporary, part)
-                if not await execute("PEXPIRE", temporary, TEMPORARY_TTL_MS, *(["XX"] if number else [])):
-                    raise deleted  # a key without a TTL has only the last part
-            if not await execute(*(("PEXPIREAT", temporary, key.number) if key.number else ("PERSIST", temporary))):
-                raise deleted
-            try:
-                # A client can take a lock only where no key is, so only a key that exists and is no lock is replaced.
-                if await execute("RENAMENX", temporary, key.name):
-                    return "restored"
-                if (outcome := await judge()) == "restored":
-                    await execute("RENAME", temporary, key.name)
-            except ResponseError as error:
-                if "no such key" not in str(error):
-                    raise
-                if (outcome := await judge()) != "expired":
-                    raise deleted from None
-            return outcome
-        finally:
-            with trio.move_on_after(CLEAN_UP_S, shield=True), suppress(EpaxosError):
-                await execute("DEL", temporary)
-
-    def _check_size(self, command: list[bytes]) -> None:
-        """Raise the Rejected that the cluster would. A dry run cannot ask it without a write."""
-        if isinstance(planned := plan(command, self._limits), items.Refused):
-            raise failure(hiredis.ReplyError(planned.reply[1:].decode().rstrip()))
-
-    async def _extend(self, temporary: bytes, writes: list[Write]) -> None:
-        """Run commands on a temporary key: in one script, or singly if they are beyond the limits of scripts."""
-        if len(writes) > 1:  # a single one may leave no space for a script beside it
-            try:
-                await self._run_script([_Key(temporary, "continue", writes)], is_real=True)
-                return
-            except (ResponseError, Rejected) as error:
-                if "the script was undone" not in str(error) and "too_large" not in str(error):
-                    raise
-        for write in writes:
-            await self._client.execute(*write.name.split(), temporary, *write.arguments)
-
-
-def _is_plain(key: _Key) -> bool:
+def _is_plain(key: Key) -> bool:
     """True for a string without an expiry time."""
     return [write.name for write in key.writes or ()] == ["SET"]
 

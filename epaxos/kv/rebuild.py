@@ -24,6 +24,14 @@ class Write(NamedTuple):
     name: str
     arguments: tuple[bytes, ...]
 
+    def words(self, key: bytes) -> tuple[bytes, ...]:
+        """Return the whole command."""
+        return *self.name.encode().split(), key, *self.arguments
+
+
+EMPTY_STREAM: Final = Write("XGROUP CREATE", (b"", b"0", b"MKSTREAM")), Write("XGROUP DESTROY", (b"",))
+"""The commands that create a stream without an entry."""
+
 
 def writes_of(value: Value, most_bytes: int) -> Iterator[Write]:
     """Yield the commands that build a value. Each adds at most `most_bytes` of data, or one element."""
@@ -33,14 +41,15 @@ def writes_of(value: Value, most_bytes: int) -> Iterator[Write]:
     elif isinstance(value, Stream):
         yield from _stream_writes(value)
     elif isinstance(value, Hash):
-        yield from _adding("HSET", value.items(), most_bytes)
+        yield from adding("HSET", value.items(), most_bytes)
     elif isinstance(value, SortedSet):
-        yield from _adding("ZADD", ((repr(score).encode(), member) for score, member in value), most_bytes)
+        yield from adding("ZADD", ((repr(score).encode(), member) for score, member in value), most_bytes)
     else:
-        yield from _adding("RPUSH" if isinstance(value, List) else "SADD", zip(value), most_bytes)
+        yield from adding("RPUSH" if isinstance(value, List) else "SADD", zip(value), most_bytes)
 
 
-def _adding(name: str, elements: Iterable[tuple[bytes, ...]], most_bytes: int) -> Iterator[Write]:
+def adding(name: str, elements: Iterable[tuple[bytes, ...]], most_bytes: int) -> Iterator[Write]:
+    """Yield commands of this name that add the elements. There is at least one element."""
     arguments: list[bytes] = []
     size_bytes = 0
     for element in elements:
@@ -59,14 +68,23 @@ def _stream_writes(stream: Stream) -> Iterator[Write]:
     XCLAIM takes only entries that exist. So a pending entry that was deleted or trimmed has a placeholder for a while.
     """
     if not stream.entries:
-        yield Write("XGROUP CREATE", (b"", b"0", b"MKSTREAM"))
-        yield Write("XGROUP DESTROY", (b"",))
-    pending = merge(*((id_ for id_, _ in group.pending.walk(0, MAX_ID)) for group in stream.groups.values()))
-    missing = [id_ for id_, _ in groupby(pending) if id_ not in stream.entries]
+        yield from EMPTY_STREAM
+    missing = [id_ for id_ in pending_ids(stream) if id_ not in stream.entries]
     reader = hiredis.Reader()
     for id_, fields in merge(stream.entries.walk(0, MAX_ID), ((id_, b"*2\r\n+\r\n+\r\n") for id_ in missing)):
         reader.feed(fields)
         yield Write("XADD", (show(id_), *reader.gets()))
+    yield from after_entries(stream, len(stream.entries), missing)
+
+
+def pending_ids(stream: Stream) -> Iterator[int]:
+    """Yield the ids that are pending in any group, in order and once each."""
+    pending = merge(*((id_ for id_, _ in group.pending.walk(0, MAX_ID)) for group in stream.groups.values()))
+    return (id_ for id_, _ in groupby(pending))
+
+
+def after_entries(stream: Stream, length: int, missing: list[int]) -> Iterator[Write]:
+    """Yield the commands that complete a stream which has its `length` entries, and placeholders for the `missing`."""
     for name, group in stream.groups.items():
         read = -1 if group.entries_read is None else group.entries_read
         yield Write("XGROUP CREATE", (name, show(group.last_id), b"ENTRIESREAD", b"%d" % read))
@@ -77,6 +95,6 @@ def _stream_writes(stream: Stream) -> Iterator[Write]:
     if stream.deleted_id:
         yield from (Write("XDEL", (show(id_),)) for id_ in missing)
     elif missing:  # all were trimmed, and XSETID could not take back the id that an XDEL records
-        yield Write("XTRIM", (b"MAXLEN", b"%d" % len(stream.entries)))
+        yield Write("XTRIM", (b"MAXLEN", b"%d" % length))
     deleted_id = show(min(stream.deleted_id, stream.last_id))
     yield Write("XSETID", (show(stream.last_id), b"ENTRIESADDED", b"%d" % stream.added, b"MAXDELETEDID", deleted_id))

@@ -1,0 +1,191 @@
+"""Reads the values of a Redis server as the commands that build them, and checks whether another server has them.
+
+A value is read in pages of about `PAGE_BYTES`. Only the groups of a stream are read whole, with their pending entries.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from contextlib import aclosing
+from typing import Any, Final
+
+from epaxos.cli.redis_connection import Connection, is_error
+from epaxos.client.link import Word, encode
+from epaxos.kv.keyspace import stream_ids
+from epaxos.kv.keyspace.stream import MAX_ID, Pending, Stream
+from epaxos.kv.rebuild import EMPTY_STREAM, Write, adding, after_entries, pending_ids, writes_of
+
+PAGE_BYTES: Final = 1 << 20
+_PAGE_ELEMENTS_MAX: Final = 1_024
+LENGTH: Final = {
+    b"string": "STRLEN",
+    b"list": "LLEN",
+    b"hash": "HLEN",
+    b"set": "SCARD",
+    b"zset": "ZCARD",
+    b"stream": "XLEN",
+}
+"""Each type of the store -> the command for the length of a value."""
+WHOLE: Final[dict[bytes, tuple[Word, ...]]] = {
+    b"string": ("GET",),
+    b"list": ("LRANGE", 0, -1),
+    b"hash": ("HGETALL",),
+    b"set": ("SMEMBERS",),
+    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+}
+"""The command that reads a small value, without its key."""
+_SCAN: Final = {b"hash": "HSCAN", b"set": "SSCAN", b"zset": "ZSCAN"}
+
+
+class NotCopied(Exception):
+    """A key cannot be copied. The message is its reason in the report."""
+
+
+def building(kind: bytes, reply: Any, most_bytes: int) -> list[Write]:
+    """Return the commands that add a value, or a page of one, as the server has sent it."""
+    if kind == b"string":
+        return list(writes_of(reply, most_bytes))
+    if kind in (b"list", b"set"):
+        return list(adding("RPUSH" if kind == b"list" else "SADD", zip(reply), most_bytes))
+    if kind == b"hash":
+        return list(adding("HSET", zip(reply[::2], reply[1::2], strict=True), most_bytes))
+    return list(adding("ZADD", zip(reply[1::2], reply[::2], strict=True), most_bytes))
+
+
+async def pages(server: Connection, key: bytes, kind: bytes, most_bytes: int) -> AsyncGenerator[list[Write]]:
+    """Yield the commands that build a value. Raises NotCopied if it has vanished or has another type."""
+    if kind == b"stream":
+        async with aclosing(_stream_pages(server, key)) as of_stream:
+            async for writes in of_stream:
+                yield writes
+        return
+    at, count, is_empty = 0, 1, True
+    while True:
+        if kind == b"string":
+            page = await _ask(server, "GETRANGE", key, at, at + most_bytes - 1)
+        elif kind == b"list":
+            page = await _ask(server, "LRANGE", key, at, at + count - 1)
+        else:
+            cursor, page = await _ask(server, _SCAN[kind], key, at, "COUNT", count)
+        if page:
+            yield [Write("APPEND", (page,))] if kind == b"string" else building(kind, page, most_bytes)
+            is_empty = False
+        if kind != b"string":
+            count = _next_count(count, page)
+        at = int(cursor) if kind in _SCAN else at + len(page)
+        if not (at if kind in _SCAN else page):
+            break
+    if is_empty:
+        raise NotCopied("changed")
+
+
+async def _ask(server: Connection, *words: Word) -> Any:
+    if is_error(reply := await server.ask(*words)):
+        raise NotCopied("changed")
+    return reply
+
+
+def _next_count(count: int, words: Iterable[bytes]) -> int:
+    """Return how many elements to ask for, after `count` of them had these words."""
+    return max(1, min(4 * count, _PAGE_ELEMENTS_MAX, count * PAGE_BYTES // (1 + sum(map(len, words)))))
+
+
+async def _stream_pages(server: Connection, key: bytes) -> AsyncGenerator[list[Write]]:
+    """Yield the commands for a stream, which are the same for equal streams. See `rebuild.py` for the placeholders."""
+    most = max((_fields(each)[b"pending"] for each in await _ask(server, "XINFO", "GROUPS", key)), default=0)
+    stream, length = _without_entries(await _ask(server, "XINFO", "STREAM", key, "FULL", "COUNT", max(most, 1)))
+    pending, missing = deque(pending_ids(stream)), []
+
+    def placeholders(before_id: int) -> Iterator[Write]:
+        while pending and pending[0] <= before_id:
+            if (id_ := pending.popleft()) < before_id:
+                missing.append(id_)
+                yield Write("XADD", (stream_ids.show(id_), b"+", b"+"))
+
+    if not length:
+        yield list(EMPTY_STREAM)
+    first, count = 0, 1
+    while first <= MAX_ID and (page := await _ask(server, "XRANGE", key, stream_ids.show(first), "+", "COUNT", count)):
+        writes: list[Write] = []
+        for shown, fields in page:
+            writes += *placeholders(stream_ids.parse(shown)), Write("XADD", (shown, *fields))
+        yield writes
+        first, count = stream_ids.parse(page[-1][0]) + 1, _next_count(count, (w for _, each in page for w in each))
+    last = list(placeholders(MAX_ID + 1))
+    yield [*last, *after_entries(stream, length, missing)]
+
+
+def _fields(reply: list[Any]) -> dict[bytes, Any]:
+    return dict(zip(reply[::2], reply[1::2], strict=True))
+
+
+def _without_entries(reply: list[Any]) -> tuple[Stream, int]:
+    """Return the counters and groups in a reply to XINFO STREAM FULL, and the length of the stream."""
+    stream, said = Stream(), _fields(reply)
+    stream.last_id = stream_ids.parse(said[b"last-generated-id"])
+    stream.deleted_id, stream.added = stream_ids.parse(said[b"max-deleted-entry-id"]), said[b"entries-added"]
+    for each in map(_fields, said[b"groups"]):
+        group = stream.new_group(each[b"name"], stream_ids.parse(each[b"last-delivered-id"]), each[b"entries-read"])
+        for consumer in each[b"consumers"]:
+            group.see(_fields(consumer)[b"name"], 0)
+        for id_, consumer, delivered_ms, deliveries, *_ in each[b"pending"]:
+            if consumer not in group.consumers:
+                raise NotCopied("type")  # the store has no entry that is pending for nobody
+            group.deliver(stream_ids.parse(id_), Pending(consumer, delivered_ms, deliveries))
+    return stream, said[b"length"]
+
+
+async def stream_digest(server: Connection, key: bytes) -> bytes:
+    """Return a hash of all that is copied of a stream. Raises NotCopied."""
+    digest = hashlib.blake2b()
+    async with aclosing(_stream_pages(server, key)) as of_stream:
+        async for writes in of_stream:
+            digest.update(b"".join(encode(write.words(b"")) for write in writes))
+    return digest.digest()
+
+
+class Questions:
+    """Asks a server for what the commands of a value have written, other than a stream.
+
+    It names fields and members, because the servers list them in different orders. With equal lengths, the values are
+    then equal.
+    """
+
+    def __init__(self, key: bytes) -> None:
+        self._key = key
+        self._at = 0
+        self._expected: list[Any] = []
+
+    def about(self, writes: Iterable[Write]) -> list[bytes]:
+        """Return a question for each of the next commands of the value."""
+        questions, self._expected = [], []
+        for name, given in writes:
+            asked: Sequence[Word]
+            expected: Any
+            if name == "HSET":
+                name, asked, expected = "HMGET", given[::2], list(given[1::2])
+            elif name == "SADD":
+                name, asked, expected = "SMISMEMBER", given, [1] * len(given)
+            elif name == "ZADD":
+                name, asked, expected = "ZMSCORE", given[1::2], _Scores(map(float, given[::2]))
+            else:
+                name, expected = ("LRANGE", list(given)) if name == "RPUSH" else ("GETRANGE", given[0])
+                asked = self._at, self._at + len(expected) - 1
+                self._at += len(expected)
+            questions.append(encode((name, self._key, *asked)))
+            self._expected.append(expected)
+        return questions
+
+    def are_right(self, replies: Iterable[Any]) -> bool:
+        """True if these are the expected replies to the last questions."""
+        return all(
+            not is_error(reply)
+            and expected == ([each and float(each) for each in reply] if isinstance(expected, _Scores) else reply)
+            for expected, reply in zip(self._expected, replies, strict=True)
+        )
+
+
+class _Scores(list[float]):
+    """Scores are compared as numbers, since releases of Redis write them with different digits."""

@@ -1,0 +1,272 @@
+"""`epaxos import` and `epaxos export`, between real Redis servers and a replica. The `redis-server` of PATH is used."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+import trio
+
+from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
+from epaxos.bench.harness.ports import free_ports
+from epaxos.cli import import_keys
+from epaxos.cli.redis_connection import Source
+from epaxos.config import Config
+from epaxos.errors import ConfigError, Refused
+from epaxos.terminal.console import Console, foreseen
+from tests.conftest import WITHIN_S
+from tests.e2e.redis_pair import redis_server
+from tests.support.processes import epaxos
+
+pytestmark = [pytest.mark.e2e, pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is missing")]
+
+VALUE_BYTES = 896 << 10
+DEBUG = "--enable-debug-command", "yes"
+
+
+def client(port: int, **options: Any) -> redis.Redis:
+    return redis.Redis("127.0.0.1", port, protocol=2, socket_timeout=WITHIN_S, **options)
+
+
+def url_of(server: redis.Redis, database: int = 0) -> str:
+    return f"redis://127.0.0.1:{server.get_connection_kwargs()['port']}/{database}"
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Iterator[redis.Redis]:
+    with redis_server(tmp_path, *DEBUG, "--proto-max-bulk-len", "64mb") as port, client(port) as server:
+        yield server
+
+
+@pytest.fixture
+async def store(tmp_path: Path) -> AsyncIterator[redis.Redis]:
+    async with local_cluster(ClusterSpec(names=("CA",), directory=tmp_path)) as cluster:
+        await cluster.wait_ready(within_s=WITHIN_S)
+        with client(cluster.port("CA")) as replica:
+            yield replica
+
+
+async def imported(folder: Path, url: str, *options: str) -> tuple[int, int, dict[str, list[str]]]:
+    """Return the exit code, the number of copied keys, and the keys that were named for each reason."""
+    done = await epaxos(folder, "import", url, "--json", *options)
+    assert "names" in done.out, done.err
+    report = json.loads(done.out)
+    return done.code, report["copied"], {reason: sorted(keys) for reason, keys in report["names"].items() if keys}
+
+
+def fill(server: redis.Redis, rng: random.Random, keys: int) -> None:
+    """Write random keys of every type, of which some have many elements."""
+
+    def word() -> bytes:
+        return rng.choice((b"", b"%d" % rng.randrange(99), rng.randbytes(rng.choice((1, 9, 9, 300)))))
+
+    pipe = server.pipeline(transaction=False)
+    for number in range(keys):
+        key, count = rng.randbytes(4) + b"\r\n%d" % number, keys * 2 if number < 6 else rng.choice((1, 3, 40))
+        match number % 6:
+            case 0:
+                pipe.set(key, rng.choice((word(), rng.randbytes(rng.choice((2_047, 2_048, 2_049, 70_000))))))
+            case 1:
+                pipe.rpush(key, *(word() for _ in range(count)))
+            case 2:
+                pipe.sadd(key, *(word() for _ in range(count)))
+            case 3:
+                pipe.hset(key, mapping={word(): word() for _ in range(count)})
+            case 4:
+                scores = 0, 0.1, math.inf, -math.inf, 1e300, 5e-324
+                pipe.zadd(key, {word(): rng.choice((*scores, rng.random())) for _ in range(count)})
+            case 5:
+                for id_ in range(1, count + 1):
+                    pipe.xadd(key, {word(): word(), word(): word()}, id=f"{id_}-1")
+                for group in rng.sample((b"", b"g", b"\xff"), rng.randrange(3)):
+                    pipe.xgroup_create(key, group, "0").xgroup_createconsumer(key, group, "idle")
+                    pipe.xreadgroup(group, word(), {key: ">"}, count=rng.randint(1, count)).xack(key, group, "2-1")
+                if rng.random() < 0.5:
+                    pipe.xdel(key, f"{rng.randint(1, count)}-1")
+                if rng.random() < 0.3:
+                    pipe.xtrim(key, rng.randrange(count), approximate=False)
+        if rng.random() < 0.3:
+            pipe.pexpire(key, rng.randrange(10**7, 10**10))
+    pipe.execute()
+
+
+def beyond_the_digest(server: redis.Redis) -> dict[bytes, object]:
+    """Return what DEBUG DIGEST leaves out: expiry times, and the groups of streams with their pending entries."""
+    found: dict[bytes, object] = {key: server.pexpiretime(key) for key in server.scan_iter(count=1_000)}
+    for key in server.scan_iter(_type="stream", count=1_000):
+        said = server.xinfo_stream(key)
+        groups = [
+            (
+                [group[name] for name in ("name", "last-delivered-id", "entries-read")],
+                [consumer["name"] for consumer in server.xinfo_consumers(key, group["name"])],
+                [
+                    (each["message_id"], each["consumer"], each["times_delivered"])
+                    for each in server.xpending_range(key, group["name"], "-", "+", 10**6)
+                ],
+            )
+            for group in server.xinfo_groups(key)
+        ]
+        found[key] = found[key], said["last-generated-id"], said["entries-added"], said["max-deleted-entry-id"], groups
+    return found
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("is_large", [pytest.param(False, marks=pytest.mark.thorough), True])
+async def test_keys_of_all_types_move_in_and_out(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path, is_large: bool
+) -> None:
+    rng = random.Random(is_large)
+    fill(source, rng, 1_500 if is_large else 30)
+    source.set(b"", b"")
+    if is_large:
+        source.mset({b"k" * 65_535: rng.randbytes(VALUE_BYTES), b"longest": rng.randbytes(1 << 25)})
+        source.rpush("wide", *(rng.randbytes(VALUE_BYTES - 4) for _ in range(3)))
+        members = [rng.randbytes(60) for _ in range(30_000)]
+        source.pipeline().sadd("set", *members).rpush("list", *members).expire("list", 10**6).execute()
+        source.hset("hash", mapping=dict.fromkeys(members, b"v"))
+        source.zadd("zset", {member: rng.random() for member in members})
+        assert await imported(tmp_path, url_of(source), "--dry-run") == (0, 0, {})
+        assert store.dbsize() == 0
+    assert await imported(tmp_path, url_of(source)) == (0, source.dbsize(), {})
+    if is_large:
+        assert await imported(tmp_path, url_of(source)) == (0, 0, {})
+
+    assert (await epaxos(tmp_path, "backup", str(tmp_path / "b"))).code == 0
+    export = await trio.run_process([sys.executable, "-m", "epaxos", "export", tmp_path / "b"], capture_stdout=True)
+    with redis_server(tmp_path, *DEBUG) as port, client(port) as back:
+        for _ in range(2):  # the second time, the keys exist
+            await trio.run_process(["redis-cli", "-p", str(port), "--pipe"], stdin=export.stdout, capture_stdout=True)
+            assert back.execute_command("DEBUG", "DIGEST") == source.execute_command("DEBUG", "DIGEST")
+            assert beyond_the_digest(back) == beyond_the_digest(source)
+
+
+@pytest.mark.trio
+async def test_keys_that_the_store_cannot_hold_are_named(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path
+) -> None:
+    source.mset({"fine": "v", "string": bytes((1 << 25) + 1), "k" * 65_536: "v"})
+    source.rpush("list", "fits", bytes(VALUE_BYTES + 1))
+    source.xadd("stream", {"f": bytes(2 * VALUE_BYTES)})
+    source.pfadd("visitors", "ann")
+    named = {"too_large": ["k" * 65_536, "list", "stream", "string"], "hyperloglog": ["visitors"]}
+    if b"hexpire" in source.command_list():
+        for key, count in (("large", 30_000), ("small", 2)):
+            source.hset(key, mapping={f"{field:060}": "v" for field in range(count)})
+            source.hexpire(key, 10_000, f"{1:060}")
+        named["field_ttl"] = ["large", "small"]
+    assert await imported(tmp_path, url_of(source), "--dry-run") == (1, 0, named)
+    assert await imported(tmp_path, url_of(source)) == (1, 1, named)
+    assert store.keys() == [b"fine"]
+
+
+@pytest.mark.trio
+async def test_a_key_of_the_cluster_stays_unless_it_is_to_be_replaced(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path
+) -> None:
+    for server, word in ((source, "a"), (store, "b")):
+        server.mset({"same": "v", "string": word, "long": "x" * 3_000 + word, "longer": "v" + "v" * (word == "b")})
+        server.set("ttl", "v", ex=10_000 + ord(word))
+        server.pipeline().rpush("list", "x", word).sadd("set", "x", word).hset("hash", "f", word).execute()
+        server.zadd("score", {"m": ord(word)})
+        server.sadd("more", "a", word)
+        for element in (bytes(800_000), bytes(800_000), word):
+            server.rpush("large", element)
+        server.xadd("pending", {"f": "v"}, id="1-1")
+        server.xgroup_create("pending", "g", "0")
+        server.xreadgroup("g", word, {"pending": ">"})
+    source.set("type", "")
+    store.rpush("type", "v")
+    unequal = sorted(key.decode() for key in source.scan_iter() if key != b"same")
+    for options in (["--dry-run"], []):
+        assert await imported(tmp_path, url_of(source), *options) == (1, 0, {"existing": unequal})
+    assert store.get("string") == b"b"
+    assert await imported(tmp_path, url_of(source), "--replace") == (0, len(unequal) + 1, {})
+    assert store.get("string") == b"a"
+    source.delete("same")
+    assert await imported(tmp_path, url_of(source)) == (1, 0, {"only_in_cluster": ["same"]})
+
+
+@pytest.mark.trio
+async def test_a_numbered_database_comes_through_tls_and_a_login(store: redis.Redis, tmp_path: Path) -> None:
+    crt, key, (tls_port,) = tmp_path / "c.crt", tmp_path / "c.key", free_ports(1)
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=redis -addext subjectAltName=IP:127.0.0.1"
+    await trio.run_process([*request.split(), "-out", crt, "-keyout", key], stderr=subprocess.DEVNULL)
+    options = f"--tls-port {tls_port} --tls-cert-file {crt} --tls-key-file {key} --tls-ca-cert-file {crt}"
+    with redis_server(tmp_path, *options.split()) as port, client(port, db=3) as server:
+        server.execute_command("ACL", "SETUSER", "ann", "on", ">s/cret", "~*", "+@read", "+@connection", "+info")
+        server.mset({"cart:1": "v", "page:1": "v"})
+        store.mset({"a": "of another program", "acart:2": "likewise"})
+        url = f"rediss://ann:s%2Fcret@127.0.0.1:{tls_port}/3?ssl_ca_certs={crt}&ssl_certfile={crt}&ssl_keyfile={key}"
+        assert await imported(tmp_path, url, "--match", "cart:*", "--prefix", "[a]") == (0, 1, {})
+        assert sorted(store.keys()) == [b"[a]cart:1", b"a", b"acart:2"]
+        for wrong, why in ((url.replace("%2F", "e"), "WRONGPASS"), (url.partition("?")[0], "certificate")):
+            done = await epaxos(tmp_path, "import", wrong)
+            assert (done.code, why in done.err, "cret" in done.err) == (1, True, False), done.err
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("event", ["before the comparison", "after the comparison", "death"])
+async def test_a_source_that_changes_or_dies_is_no_success(
+    source: redis.Redis,
+    store: redis.Redis,
+    tmp_path: Path,
+    event: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    source.mset({"written": "old", "deleted": "old"})
+    real = import_keys.KeyImport._pass
+
+    async def disturbed(self: import_keys.KeyImport, title: str, *arguments: Any, **more: Any) -> None:
+        if event == "death" and title == "comparing":
+            source.shutdown(nosave=True)
+        elif title.startswith("looking" if event.startswith("after") else "comparing"):
+            source.mset({"written": "new", "added": "new"})
+            source.delete("deleted" if title == "comparing" else "added")
+        await real(self, title, *arguments, **more)
+
+    monkeypatch.setattr(import_keys.KeyImport, "_pass", disturbed)
+    choices = import_keys.Choices(b"*", b"", replace=False, dry_run=False)
+    run = import_keys._run(
+        Source.parse(url_of(source)), Config.load(tmp_path / "cluster.toml"), None, choices, Console(as_json=False)
+    )
+    if event == "death":
+        with pytest.raises(ExceptionGroup) as caught:
+            await run
+        assert isinstance(error := foreseen(caught.value), Refused)
+        assert "the connection to the source" in str(error)
+        return
+    assert await run == 1
+    out, err = capsys.readouterr()
+    assert "the source was written to" in err
+    expected = ["'added': changed meanwhile", "'deleted': only in the cluster", "'written': changed meanwhile"]
+    assert sorted(out.splitlines()[:-1]) == (expected if event.startswith("before") else [])
+
+
+@pytest.mark.trio
+async def test_a_node_of_a_redis_cluster_is_refused(store: redis.Redis, tmp_path: Path) -> None:
+    with redis_server(tmp_path, "--cluster-enabled", "yes", "--cluster-port", str(*free_ports(1))) as port:
+        done = await epaxos(tmp_path, "import", f"redis://127.0.0.1:{port}")
+    assert (done.code, "Redis Cluster" in done.err) == (2, True), done.err
+
+
+@pytest.mark.quick
+def test_the_source_gets_only_its_own_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("EPAXOS_PASSWORD", "of the cluster")
+    monkeypatch.delenv("REDISCLI_AUTH", raising=False)
+    assert Source.parse("redis://127.0.0.1").login == ()
+    monkeypatch.setenv("REDISCLI_AUTH", "its own")
+    assert Source.parse("redis://ann@127.0.0.1/2")[1:3] == (2, ("ann", b"its own"))
+    for wrong in ("dump.rdb", "redis://127.0.0.1/x", "redis://:pass/word@127.0.0.1", "redis://127.0.0.1:port"):
+        with pytest.raises(ConfigError) as caught:
+            Source.parse(wrong)
+        assert "pass/word" not in str(caught.value)
