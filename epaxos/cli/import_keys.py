@@ -4,7 +4,7 @@ One pass over the source copies, and a second one compares. A dry run is the sec
 is no fault. A last pass, over the cluster, finds keys that the source does not have. No pass keeps a list of the keys.
 
 Most keys are short strings. The two commands that ask for the head and the expiry time of a key tell all about those,
-and one SET writes them. `KeyWriter` writes the others, each whole or not at all.
+and SET or MSET writes them. `KeyWriter` writes the others, each whole or not at all.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ REASONS: Final = {
     "only_in_cluster": "only in the cluster",
 }
 PAGE_KEYS: Final = 1_000
+GROUP_KEYS: Final = 256
 HEAD_BYTES: Final = 2_048
 """A string that is shorter is read with the first question about its key."""
 EXPIRING_MS: Final = 1_000
@@ -226,11 +227,25 @@ class KeyImport(KeyWriter):
                         strings.append((key, writes[0].arguments[0], expiry_ms))
                     else:
                         scripted.append(self._key(prefix + key, mode, writes, max(expiry_ms, 0)))
-                for key, _, expiry_ms in await self._set(cluster, strings):
+                for key, _, expiry_ms in await self._set(cluster, await self._set_many(cluster, strings)):
                     scripted.append(Key(prefix + key, mode, None, max(expiry_ms, 0)))
                 for request in self._requests(scripted):
                     with suppress(NotCopied):
                         await self._send(request)
+
+    async def _set_many(self, cluster: Connection, strings: list[_String]) -> list[_String]:
+        """Write strings without a TTL in groups, which costs a replica far less. Return those that are left."""
+        prefix, name = self._choices.prefix, b"MSET" if self._choices.replace else b"MSETNX"
+        plain, left = [each for each in strings if each[2] < 0], [each for each in strings if each[2] >= 0]
+        groups = [plain[at : at + GROUP_KEYS] for at in range(0, len(plain), GROUP_KEYS)]
+        words = ([word for key, value, _ in group for word in (prefix + key, value)] for group in groups)
+        replies = await cluster.pipeline([hiredis.pack_command((name, *each)) for each in words])
+        for group, reply in zip(groups, replies, strict=True):
+            if reply in (1, b"OK"):
+                self.copied += len(group)
+            else:  # one of the keys exists, or they are too large together
+                left += group
+        return left
 
     async def _set(self, cluster: Connection, strings: list[_String]) -> list[_String]:
         """Write strings, and return those that are too large for one command."""
@@ -261,7 +276,7 @@ class KeyImport(KeyWriter):
         prefix = self._choices.prefix
         async with aclosing(self._read(keys, self._report)) as parts:
             async for strings, others in parts:
-                theirs = await _heads(cluster, [prefix + key for key, _, _ in strings])
+                theirs = await _strings(cluster, [prefix + key for key, _, _ in strings])
                 for (key, value, expiry_ms), head, their_ms in zip(strings, *theirs, strict=True):
                     if value != head or expiry_ms != their_ms:
                         self._differs(key, expiry_ms, their_ms)
@@ -347,6 +362,16 @@ async def _heads(server: Connection, keys: list[bytes]) -> tuple[list[Any], list
     """Return the first bytes of each key, or an error if it is no string, and then the expiry time of each."""
     replies = await server.pipeline([form % (len(key), key) for key in keys for form in (_HEAD, _EXPIRY)])
     return replies[::2], replies[1::2]
+
+
+async def _strings(cluster: Connection, keys: list[bytes]) -> tuple[list[Any], list[Any]]:
+    """As `_heads`, for keys that should be short strings. One MGET costs a replica far less than a command for each."""
+    if keys:
+        expiries = [_EXPIRY % (len(key), key) for key in keys]
+        values, *times = await cluster.pipeline([hiredis.pack_command((b"MGET", *keys)), *expiries])
+        if not is_error(values):
+            return values, times
+    return await _heads(cluster, keys)
 
 
 def _is_expiring(expiry_ms: int) -> bool:
