@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import hiredis
 import trio
@@ -50,6 +50,8 @@ EXPIRING_MS: Final = 1_000
 _KEPT_BITS: Final = 1 << 26
 _HEAD: Final = b"*4\r\n$8\r\nGETRANGE\r\n$%%d\r\n%%b\r\n$1\r\n0\r\n$4\r\n%d\r\n" % (HEAD_BYTES - 1)
 _EXPIRY: Final = b"*2\r\n$11\r\nPEXPIRETIME\r\n$%d\r\n%b\r\n"
+_pack: Final = cast("Callable[[tuple[bytes | int, ...]], bytes]", hiredis.pack_command)
+"""As `encode`, but compiled. Its declared type admits only one word."""
 _NO_KEY: Final = -2
 _HYPERLOGLOG: Final = (b"HYLL\0\0\0\0", b"HYLL\1\0\0\0")
 
@@ -239,7 +241,7 @@ class KeyImport(KeyWriter):
         plain, left = [each for each in strings if each[2] < 0], [each for each in strings if each[2] >= 0]
         groups = [plain[at : at + GROUP_KEYS] for at in range(0, len(plain), GROUP_KEYS)]
         words = ([word for key, value, _ in group for word in (prefix + key, value)] for group in groups)
-        replies = await cluster.pipeline([hiredis.pack_command((name, *each)) for each in words])
+        replies = await cluster.pipeline([_pack((name, *each)) for each in words])
         for group, reply in zip(groups, replies, strict=True):
             if reply in (1, b"OK"):
                 self.copied += len(group)
@@ -251,7 +253,7 @@ class KeyImport(KeyWriter):
         """Write strings, and return those that are too large for one command."""
         prefix, condition = self._choices.prefix, () if self._choices.replace else (b"NX",)
         commands = [
-            hiredis.pack_command((b"SET", prefix + key, value, *condition, *((b"PXAT", ms) if ms > 0 else ())))
+            _pack((b"SET", prefix + key, value, *condition, *((b"PXAT", ms) if ms > 0 else ())))
             for key, value, ms in strings
         ]
         replies = await cluster.pipeline(commands)
@@ -284,7 +286,7 @@ class KeyImport(KeyWriter):
 
     async def _compare_others(self, cluster: Connection, others: list[_Found]) -> None:
         asking = [Questions(self._choices.prefix + each.key) for each in others]
-        commands = []
+        commands: list[bytes] = []
         for each, questions in zip(others, asking, strict=True):
             name = self._choices.prefix + each.key
             commands += encode(("PEXPIRETIME", name)), encode((LENGTH[each.kind], name))
@@ -368,7 +370,7 @@ async def _strings(cluster: Connection, keys: list[bytes]) -> tuple[list[Any], l
     """As `_heads`, for keys that should be short strings. One MGET costs a replica far less than a command for each."""
     if keys:
         expiries = [_EXPIRY % (len(key), key) for key in keys]
-        values, *times = await cluster.pipeline([hiredis.pack_command((b"MGET", *keys)), *expiries])
+        values, *times = await cluster.pipeline([_pack((b"MGET", *keys)), *expiries])
         if not is_error(values):
             return values, times
     return await _heads(cluster, keys)

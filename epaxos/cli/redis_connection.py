@@ -95,7 +95,7 @@ class Connection:
                     data = await self._stream.receive_some(_READ_BYTES)
                 if not data:
                     return "the server has closed it"
-                self._reader.feed(data)
+                self._reader.feed(bytes(data))
                 replies += iter(self._reader.gets, NOTHING)
         except trio.TooSlowError:
             return f"no answer within {SILENCE_S:.0f} s"
