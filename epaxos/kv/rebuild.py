@@ -86,8 +86,7 @@ def pending_ids(stream: Stream) -> Iterator[int]:
 def after_entries(stream: Stream, length: int, missing: list[int]) -> Iterator[Write]:
     """Yield the commands that complete a stream which has its `length` entries, and placeholders for the `missing`."""
     for name, group in stream.groups.items():
-        read = -1 if group.entries_read is None else group.entries_read
-        yield Write("XGROUP CREATE", (name, show(group.last_id), b"ENTRIESREAD", b"%d" % read))
+        yield Write("XGROUP CREATE", (name, show(group.last_id)))
         yield from (Write("XGROUP CREATECONSUMER", (name, consumer)) for consumer in group.consumers)
         for id_, (consumer, delivered_ms, deliveries) in group.pending.walk(0, MAX_ID):
             options = b"TIME", b"%d" % delivered_ms, b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID"
@@ -98,3 +97,6 @@ def after_entries(stream: Stream, length: int, missing: list[int]) -> Iterator[W
         yield Write("XTRIM", (b"MAXLEN", b"%d" % length))
     deleted_id = show(min(stream.deleted_id, stream.last_id))
     yield Write("XSETID", (show(stream.last_id), b"ENTRIESADDED", b"%d" % stream.added, b"MAXDELETEDID", deleted_id))
+    for name, group in stream.groups.items():
+        if group.entries_read is not None:  # only now, since Redis 8 lowers it to the number of entries added so far
+            yield Write("XGROUP SETID", (name, show(group.last_id), b"ENTRIESREAD", b"%d" % group.entries_read))
