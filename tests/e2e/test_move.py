@@ -141,7 +141,9 @@ async def test_keys_of_all_types_move_in_and_out(
         assert await imported(tmp_path, url_of(source)) == (0, 0, {})
 
     assert (await epaxos(tmp_path, "backup", str(tmp_path / "b"))).code == 0
-    export = await trio.run_process([sys.executable, "-m", "epaxos", "export", tmp_path / "b"], capture_stdout=True)
+    line = sys.executable, "-m", "epaxos", "export", tmp_path / "b", "--json"
+    export = await trio.run_process(line, capture_stdout=True, capture_stderr=True)
+    assert json.loads(export.stderr) == {"keys": source.dbsize()}
     with redis_server(tmp_path, *DEBUG) as port, client(port) as back:
         for _ in range(2):  # the second time, the keys exist
             await trio.run_process(["redis-cli", "-p", str(port), "--pipe"], stdin=export.stdout, capture_stdout=True)

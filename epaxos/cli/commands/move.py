@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import click
@@ -53,7 +54,8 @@ def import_(
 
 @click.command()
 @click.argument("path", type=click.Path(dir_okay=False, readable=False, path_type=Path), metavar="FILE")
-def export(path: Path) -> None:
+@click.option("--json", "as_json", is_flag=True, help="Print the report as JSON. It goes to stderr in any case.")
+def export(path: Path, as_json: bool) -> None:
     """Write the keys of a backup to standard output, as Redis commands for `redis-cli --pipe`.
 
     The commands restore types, expiry times and the groups of streams in Redis 7.0 or later, and in Valkey. They
@@ -65,7 +67,10 @@ def export(path: Path) -> None:
         raise click.UsageError("standard output is closed or a terminal: pipe it into `redis-cli --pipe`, or a file")
     from epaxos.cli import backup as module
 
-    module.export(path, Console(as_json=False))
+    console = Console(as_json)
+    keys = module.export(path, console)
+    with redirect_stdout(sys.stderr):
+        console.result({"keys": keys}, f"keys exported: {keys:,}")
 
 
 COMMANDS = (import_, export)
