@@ -13,7 +13,7 @@ import lmdb
 
 from epaxos.storage.records import commit, frame, unframe
 from epaxos.storage.stages import POSITION
-from epaxos.storage.wal import Position, Records, unapplied
+from epaxos.storage.wal import Position, Records, check_not_cut, unapplied
 
 LOG_FILE: Final = "log"
 """The name of the WAL's file, in the same directory as the files of LMDB."""
@@ -23,19 +23,21 @@ def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, in
     """Return the records that only the WAL in `path` has, and the sequence number of the newest write batch.
 
     `framed` is the record `POSITION` as the table stores it. A table without that record has no WAL, and its sequence
-    numbers begin at `counted`, the number of LMDB transactions. Raises StorageError as `unapplied` does.
+    numbers begin at `counted`, the number of LMDB transactions. Raises StorageError if the WAL is damaged.
     """
     position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
     if not position.incarnation_id:
         return {}, position.applied
     file = path / LOG_FILE
-    return unapplied(file, file.read_bytes() if file.exists() else b"", position)
+    data = file.read_bytes() if file.exists() else b""
+    check_not_cut(file, data, position)
+    return unapplied(file, data, position)
 
 
 def recover(path: Path, env: lmdb.Environment) -> int:
     """Durably commit the records that only the WAL has, and return the sequence number of the newest write batch.
 
-    Afterwards the table in `path` needs no WAL. Raises StorageError as `unapplied` does, and lmdb.Error.
+    Afterwards the table in `path` needs no WAL. Raises StorageError as `missing` does, and lmdb.Error.
     """
     with env.begin() as transaction:
         framed = transaction.get(POSITION)

@@ -20,7 +20,7 @@ from epaxos.errors import StorageError
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, spoiled
 from epaxos.storage.stages import POSITION, Stages
-from epaxos.storage.wal import Placed, Position, Records, Wal, unapplied
+from epaxos.storage.wal import COPIES, Placed, Position, Records, Wal, unapplied
 
 LOG_BYTES: Final = 1 << 14
 PAGE_BYTES: Final = 1 << 8
@@ -39,7 +39,7 @@ class MemoryDisk(Store):
         self._table: dict[bytes, bytes] = {}
         self._keys: list[bytes] = []
         """The keys of the table, in order."""
-        self._log = bytearray(LOG_BYTES)
+        self._log = bytearray(COPIES * LOG_BYTES)
         self._incarnation_id = 0
         """The WAL's id for this incarnation (`Wal.incarnation_id`). Here it is a counter rather than a random
         number."""
@@ -174,18 +174,19 @@ class MemoryDisk(Store):
         self._begin(newest)
 
     def _tear(self, placed: Placed, number: int) -> None:
-        """Write a part of a lost write batch to the WAL: nothing, its beginning, its end, or all of it.
+        """Write a part of a lost write batch to the WAL: of each copy nothing, its beginning, its end, or all.
 
         `number` is its position among the lost batches. The first is never whole, so a whole one always follows a gap.
         """
-        begin, data = placed.offset, placed.data
+        data = placed.data[: len(placed.data) // COPIES]
         kind = (placed.sequence + number) % (4 if number else 3)
-        if kind == 1:
-            self._log[begin : begin + _TORN_BYTES] = data[:_TORN_BYTES]
-        elif kind == 2:
-            self._log[begin + _TORN_BYTES : begin + len(data)] = data[_TORN_BYTES:]
-        elif kind == 3:
-            self._log[begin : begin + len(data)] = data
+        for begin in range(placed.offset, placed.offset + COPIES * len(data), len(data)):
+            if kind == 1:
+                self._log[begin : begin + _TORN_BYTES] = data[:_TORN_BYTES]
+            elif kind == 2:
+                self._log[begin + _TORN_BYTES : begin + len(data)] = data[_TORN_BYTES:]
+            elif kind == 3:
+                self._log[begin : begin + len(data)] = data
 
     def copy(self) -> MemoryDisk:
         """Return an independent disk in the same state. The two share only their immutable values."""

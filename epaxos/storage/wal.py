@@ -16,10 +16,17 @@ All integers are little-endian. The checksum covers everything after it. No key 
 incarnation, and is drawn at random at every start. `sequence` grows by one from batch to batch. An old batch has
 another `incarnation_id` or a lower `sequence`, so it is never mistaken for a new one.
 
-**Torn or damaged.** `synced` is the newest sequence number that was durable when the batch was written. A gap above
-every `synced` is treated as a write that the crash interrupted, and recovery ends there. A gap at or below one is a
-durable batch that was damaged, and recovery fails. So damage is detected if a batch survives that was written after the
-damaged one had become durable.
+**Torn or damaged.** `synced` is the newest sequence number that was durable when the batch was written. A gap at or
+below a `synced` is a durable batch that was damaged, and recovery fails. A gap above every `synced` is a write that the
+crash interrupted, and recovery ends there.
+
+**Two copies.** No later batch vouches for the newest ones. Suppose that CA and VA acknowledge a SET and are killed, and
+a bit flips in VA's last batch. If VA took that for a torn write, then VA and IR would serve the old value. So every
+batch is written twice in a row, under one sync, and recovery takes whichever copy is intact.
+
+**A cut file.** The write of a batch also extends the file well beyond that batch (`file_bytes`). So a file that ends
+soon after a durable batch was cut, and recovery fails. A cut goes unseen only if it lies more than one step of growth
+beyond the last batch that is known to be durable.
 """
 
 from __future__ import annotations
@@ -39,6 +46,12 @@ from epaxos.storage.records import write_batch_bytes
 
 PAGE_BYTES: Final = 4096
 """The unit in which a disk writes. With a smaller page, a write would need a read first."""
+
+COPIES: Final = 2
+"""How often each write batch is in the file. The sizes in `Wal` count one copy."""
+
+AHEAD_PAGES: Final = 256
+"""The file grows in steps of this many pages, filled with zeros: an overwrite syncs twice as fast as an append."""
 
 BATCHES_MIN: Final = 4
 """The ring grows to at least this multiple of the largest write batch that it holds. So the next batch fits, whichever
@@ -89,7 +102,7 @@ class Placed(NamedTuple):
     offset: int
     """The offset in the file, in bytes. It is a multiple of the page size."""
     parts: Sequence[bytes]
-    """The bytes to write, in consecutive parts. A large value is a part of its own, and is not copied."""
+    """The bytes of both copies, in consecutive parts. A large value is a part of its own, and shares its memory."""
     sequence: int
 
     @property
@@ -139,9 +152,8 @@ class Wal:
         self._kept.append(_Kept(sequence, offset, size_bytes))
         self.used_bytes += size_bytes
         self._at = offset + size_bytes
-        return Placed(
-            offset, encode_write_batch(batch, size_bytes, pages, self.incarnation_id, sequence, synced), sequence
-        )
+        parts = encode_write_batch(batch, size_bytes, pages, self.incarnation_id, sequence, synced)
+        return Placed(COPIES * offset, COPIES * parts, sequence)
 
     def free(self, upto: int) -> None:
         """Allow the write batches up to the sequence number `upto` to be overwritten, except for the newest of them.
@@ -172,6 +184,12 @@ class Wal:
         if self._at + size_bytes <= self.size_bytes:
             return self._at
         return 0 if size_bytes <= begin else None
+
+
+def file_bytes(end: int, page_bytes: int = PAGE_BYTES) -> int:
+    """Return the least size of a file in which a durable write batch ends at `end`: one to two steps more."""
+    step_bytes = AHEAD_PAGES * page_bytes
+    return (-(-end // step_bytes) + 1) * step_bytes
 
 
 def py_encode_write_batch(
@@ -205,11 +223,13 @@ encode_write_batch = choose("records", "encode_write_batch", py_encode_write_bat
 
 
 class Found(NamedTuple):
-    """A write batch that was read from the WAL with a valid checksum."""
+    """A copy of a write batch that was read from the WAL with a valid checksum."""
 
     sequence: int
     synced: int
     records: Records
+    offset: int
+    end: int
 
 
 def unapplied(
@@ -239,16 +259,34 @@ def unapplied(
     return records, newest
 
 
+def check_not_cut(path: object, data: bytes | bytearray, position: Position, page_bytes: int = PAGE_BYTES) -> None:
+    """Raise StorageError if the WAL `data` is shorter than it was when one of its write batches became durable.
+
+    A power cut may leave any size that is not below that. Up to 0.4.0 a WAL has single copies, and may end anywhere.
+    """
+    found = list(write_batches(data, position.incarnation_id, page_bytes))
+    has_copies = len({batch.sequence for batch in found}) < len(found)
+    ends_in_first_pair = any(not batch.offset and len(data) < COPIES * batch.end for batch in found)
+    if not (has_copies or ends_in_first_pair):
+        return
+    synced = max(position.applied, *(batch.synced for batch in found))
+    ends = [batch.end for batch in found if batch.sequence <= synced]
+    if not ends or len(data) < file_bytes(max(ends), page_bytes):
+        raise StorageError(
+            f"{path}: the write-ahead log was cut short, at {len(data)} bytes. Restore the whole file, if a copy was "
+            f"interrupted; otherwise {LOST}"
+        )
+
+
 def write_batches(data: bytes | bytearray, incarnation_id: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:
-    """Yield the intact write batches of the incarnation `incarnation_id`, in the order of the file, not of their
-    sequence."""
+    """Yield the intact copies of the write batches of the incarnation `incarnation_id`, in the order of the file."""
     view = memoryview(data)
     at = 0
     while at + _HEAD.size <= len(view):
         crc, pages, its_id, sequence, synced = _HEAD.unpack_from(view, at)
         end = at + pages * page_bytes
         if its_id == incarnation_id and at < end <= len(view) and crc32(view[at + _CRC_BYTES : end]) == crc:
-            yield Found(sequence, synced, _decode(view[at + _HEAD.size : end]))
+            yield Found(sequence, synced, _decode(view[at + _HEAD.size : end]), at, end)
             at = end
         else:
             at += page_bytes

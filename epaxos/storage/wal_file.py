@@ -14,22 +14,19 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
 
 from epaxos.errors import StorageError
 from epaxos.storage.lmdb import advice
 from epaxos.storage.syncer import Syncer
 from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch
-
-AHEAD_BYTES: Final = 1 << 20
-"""The file grows in steps of this size, filled with zeros: an overwrite syncs twice as fast as an append."""
+from epaxos.storage.wal import COPIES, file_bytes
 
 
 class WalFile:
     """The open WAL file, with the thread that writes and syncs it."""
 
     def __init__(self, file: Path, size_bytes: int, wake_fd: int, on_lost_writes: Callable[[], None]) -> None:
-        """Open the file, and truncate it to at most `size_bytes`. Raises OSError.
+        """Open the file, and truncate it to what a ring of `size_bytes` needs. Raises OSError.
 
         The eventfd `wake_fd` is signalled after each sync and at a failure.
         """
@@ -48,7 +45,7 @@ class WalFile:
         with contextlib.ExitStack() as held:
             self._fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             held.callback(os.close, self._fd)
-            self._size_bytes = min(os.fstat(self._fd).st_size, size_bytes)
+            self._size_bytes = min(os.fstat(self._fd).st_size, file_bytes(COPIES * size_bytes))
             os.ftruncate(self._fd, self._size_bytes)
             self._watch = SyncWatch(file)
             held.callback(self._watch.close)
@@ -58,8 +55,8 @@ class WalFile:
     def write(self, offset: int, parts: Sequence[bytes]) -> None:
         """Queue one write of these parts."""
         end = offset + sum(map(len, parts))
-        if end > self._size_bytes:
-            self._size_bytes = -(-end // AHEAD_BYTES) * AHEAD_BYTES
+        if (needed_bytes := file_bytes(end)) > self._size_bytes:
+            self._size_bytes = needed_bytes
             parts = (*parts, bytes(self._size_bytes - end))
         self._unsynced.append((offset, parts))
         self._syncer.write(offset, *parts)

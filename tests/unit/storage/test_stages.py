@@ -12,6 +12,7 @@ from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS, py_write_batch_bytes, write_batch_bytes
 from epaxos.storage.stages import FEW_KEYS, POSITION, Memtable
 from epaxos.storage.wal import (
+    COPIES,
     LARGE_BYTES,
     Placed,
     Position,
@@ -66,7 +67,8 @@ def test_both_versions_encode_a_write_batch_alike_and_copy_no_large_value(sizes:
     pages = sum(sizes) // PAGE + 2
     parts = encode_write_batch(written, pages * PAGE, pages, 7, 3, 2)
     assert b"".join(parts) == b"".join(py_encode_write_batch(written, pages * PAGE, pages, 7, 3, 2))
-    assert list(write_batches(b"".join(parts), 7, PAGE)) == [(3, 2, dict(puts) | dict.fromkeys(written.drops))]
+    (found,) = write_batches(b"".join(parts), 7, PAGE)
+    assert found == (3, 2, dict(puts) | dict.fromkeys(written.drops), 0, pages * PAGE)
     assert {id(value) for _, value in puts if len(value) >= LARGE_BYTES} <= set(map(id, parts))
 
 
@@ -91,7 +93,7 @@ def test_the_log_gives_a_write_batch_room_that_no_kept_write_batch_has_and_grows
         found = log.place(write_batch(number, [(b"k", bytes(rng.randrange(20 * PAGE)))]), number, 0)
         if found is not None:
             end = found.offset + len(found.data)
-            assert max(end, log.size_bytes) <= 16 * 21 * PAGE
+            assert max(end // COPIES, log.size_bytes) <= 16 * 21 * PAGE
             assert all(end <= each.offset or found.offset >= each.offset + len(each.data) for each in kept)
             kept.append(found)
         else:
@@ -123,7 +125,7 @@ def test_the_log_is_as_small_as_before_once_a_large_write_batch_is_in_the_table(
         ends.append(found.offset + len(found.data))
         log.free(number)
     assert log.size_bytes == 64 * PAGE
-    assert max(ends[1:]) <= 64 * PAGE
+    assert max(ends[1:]) <= COPIES * 64 * PAGE
     assert log.used_bytes == PAGE
 
 
@@ -132,14 +134,14 @@ def test_old_write_batches_behind_the_tail_are_never_taken_for_new_ones() -> Non
     written(Wal(3, len(data), page_bytes=PAGE), data, *range(1, 9))
     written(Wal(4, len(data), page_bytes=PAGE), data, *range(1, 4))
     assert unapplied("log", data, Position(4, 0), PAGE)[1] == 3
-    assert sorted(each.sequence for each in write_batches(data, 3, PAGE)) == [4, 5, 6, 7, 8]
+    assert {each.sequence for each in write_batches(data, 3, PAGE)} == {4, 5, 6, 7, 8}
 
 
 @pytest.mark.parametrize("behind", [b"\0", b"\xff"])
 def test_a_log_torn_at_any_byte_keeps_the_whole_write_batches_before_it(behind: bytes) -> None:
     log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
-    ends = [each.offset + len(each.data) for each in written(log, data, 1, 2, 3, size_bytes=PAGE)]
-    assert ends[-1] == 6 * PAGE
+    ends = [each.offset + len(each.data) // COPIES for each in written(log, data, 1, 2, 3, size_bytes=PAGE)]
+    assert ends[-1] == 10 * PAGE
     whole = bytes(data)
     for cut in range(ends[-1] + 1):
         torn = whole[:cut] + behind * (len(whole) - cut)
@@ -153,12 +155,13 @@ def test_a_log_torn_at_any_byte_keeps_the_whole_write_batches_before_it(behind: 
                 unapplied("log", torn, Position(3, 1), PAGE)
 
 
-def test_any_flipped_bit_of_a_write_batch_that_was_durable_is_missed() -> None:
+def test_a_durable_write_batch_without_an_intact_copy_is_missed() -> None:
     log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
     _, second = written(log, data, 1, 2)
     written(log, data, 3, synced=2)
     assert unapplied("log", data, Position(3, 1), PAGE)[1] == 3
-    for bit in range(8 * len(second.data)):
+    data[second.offset + PAGE] ^= 1
+    for bit in range(8 * PAGE):
         data[second.offset + bit // 8] ^= 1 << bit % 8
         with pytest.raises(
             StorageError, match=r"write batch 2 was on this disk and is damaged.* move the directory aside"

@@ -29,6 +29,7 @@ from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.storage.volume import DirectoryVolume
+from epaxos.storage.wal import COPIES, file_bytes
 from epaxos.storage.wal_store import StoredRecords, WalStore
 from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, write_batch
 
@@ -168,12 +169,36 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
     store.close()
 
 
+def test_a_flipped_bit_in_the_newest_write_batch_loses_nothing(tmp_path: Path) -> None:
+    store, _ = written(tmp_path / "a", 9)
+    copy = crashed(tmp_path / "a", store, tmp_path / "b")
+    expected = list(store.scan(b"", END_OF_KEYS))
+    store.close()
+    data = bytearray((copy / "log").read_bytes())
+    data[data.index(b"009") + 20] ^= 1
+    (copy / "log").write_bytes(data)
+    store = WalStore.open(copy)
+    assert list(store.scan(b"", END_OF_KEYS)) == expected
+    store.close()
+
+
+@pytest.mark.parametrize("size_bytes", [1 << 12, 1 << 15, 1 << 20])
+def test_a_log_that_was_cut_is_refused(tmp_path: Path, size_bytes: int) -> None:
+    store, _ = written(tmp_path / "a", 9)
+    copy = crashed(tmp_path / "a", store, tmp_path / "b")
+    store.close()
+    (copy / "log").write_bytes((copy / "log").read_bytes()[:size_bytes])
+    with pytest.raises(StorageError, match="the write-ahead log was cut short"):
+        WalStore.open(copy)
+
+
 def test_a_durable_write_batch_that_the_disk_damaged_is_missed(tmp_path: Path) -> None:
     store, _ = written(tmp_path / "a", 9)
     copy = crashed(tmp_path / "a", store, tmp_path / "b")
     store.close()
     data = bytearray((copy / "log").read_bytes())
     data[data.index(b"005") + 20] ^= 1
+    data[data.rindex(b"005") + 20] ^= 1
     (copy / "log").write_bytes(data)
     with pytest.raises(StorageError, match=r"write batch 5 was on this disk and is damaged.* move the directory aside"):
         WalStore.open(copy)
@@ -335,7 +360,7 @@ def test_the_room_of_a_large_write_batch_is_given_back_at_the_next_start(tmp_pat
         store.write(write_batch(1, [(b"i", bytes(value_bytes))]))
         store.close()
         assert store.failure is None
-    assert (tmp_path / "log").stat().st_size <= wal_store.LOG_BYTES
+    assert (tmp_path / "log").stat().st_size <= file_bytes(COPIES * wal_store.LOG_BYTES)
 
 
 WRITER = """
@@ -474,4 +499,4 @@ def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, i
     for write_seq in range(1, 21):
         store.write(write_batch(write_seq, [(b"k", bytes(500_000))]))
     store.close()
-    assert ((tmp_path / "log").stat().st_size > wal_store.LOG_BYTES) is is_large
+    assert ((tmp_path / "log").stat().st_size > file_bytes(COPIES * wal_store.LOG_BYTES)) is is_large

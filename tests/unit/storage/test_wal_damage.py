@@ -1,0 +1,122 @@
+"""A power cut never makes the WAL look damaged, and one fault of the disk never loses a durable write batch unseen."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import pytest
+
+from epaxos.errors import StorageError
+from epaxos.storage import wal
+from epaxos.storage.stages import POSITION, Stages
+from epaxos.storage.wal import Placed, Position, Records, Wal
+from epaxos.testing.conformance import write_batch
+
+PAGE = 64
+SECTOR = 16
+SEEDS = range(150)
+
+
+@dataclass
+class Crashed:
+    """The WAL and the table after a power cut, and the states that the disk went through."""
+
+    data: bytearray = field(default_factory=bytearray)
+    table: Records = field(default_factory=dict)
+    states: list[Records] = field(default_factory=lambda: [{}])
+    durable: int = 0
+
+    def write(self, placed: Placed, arrives: Callable[[], bool] = lambda: True) -> None:
+        """Write the sectors of a batch that arrive, and extend the file as `WalFile` does."""
+        data = placed.data
+        needed = wal.file_bytes(placed.offset + len(data), PAGE)
+        self.data += bytes(max(0, needed - len(self.data)))
+        for at in range(0, len(data), SECTOR):
+            if arrives():
+                self.data[placed.offset + at : placed.offset + at + SECTOR] = data[at : at + SECTOR]
+
+    def check_recovery(self, data: bytearray) -> None:
+        """Recover from `data`, which must give a whole state with all durable batches. Raises StorageError."""
+        table = dict(self.table)
+        position = Position.decode(table.pop(POSITION) or b"")
+        wal.check_not_cut("log", data, position, PAGE)
+        records, newest = wal.unapplied("log", data, position, PAGE)
+        assert newest >= self.durable
+        assert table | records == self.states[newest]
+
+
+def crashed(rng: random.Random) -> Crashed:
+    """Write batches of many sizes, several to a sync, and cut the power during the last sync."""
+    disk, stages = Crashed(), Stages(Wal(7, rng.choice((32, 512)) * PAGE, page_bytes=PAGE), 0)
+    disk.write(stages.open())
+    disk.table[POSITION] = stages.position.encode()
+    for left in reversed(range(rng.randrange(1, 40))):
+        for _ in range(rng.randrange(1, 4)):
+            put = b"%d" % rng.randrange(9), rng.randbytes(rng.choice((1, 20, 100, 100, 20 * PAGE)))
+            stages.write(write_batch(stages.newest + 1, [put]))
+            disk.states.append(disk.states[-1] | dict([put]))
+        synced_bytes, share = len(disk.data), 1 if left else rng.choice((0, 0, 0.5, 0.95, 1))
+        for placed in stages.place():
+            disk.write(placed, lambda share=share: rng.random() < share)  # type: ignore[misc]
+            if left:
+                stages.logged(placed.sequence)
+        if not left:
+            del disk.data[rng.randint(synced_bytes, len(disk.data)) :]
+        elif stages.is_taking:
+            stages.taken()
+        elif (records := stages.take()) is not None:
+            disk.table |= records
+    disk.durable = stages.durable
+    return disk
+
+
+def used_pages(disk: Crashed, rng: random.Random) -> list[int]:
+    """Return the offsets of the pages of the newest durable batch, and of some others."""
+    found = list(wal.write_batches(disk.data, 7, PAGE))
+    chosen = [each for each in found if each.sequence == disk.durable] + rng.choices(found, k=4)
+    return [0, *(rng.randrange(each.offset, each.end, PAGE) for each in chosen)]
+
+
+def test_a_power_cut_is_never_refused() -> None:
+    for seed in SEEDS:
+        disk = crashed(random.Random(seed))
+        disk.check_recovery(disk.data)
+
+
+def test_one_damaged_page_loses_nothing() -> None:
+    for seed in SEEDS:
+        disk = crashed(rng := random.Random(seed))
+        for at in used_pages(disk, rng):
+            data, other = disk.data.copy(), rng.randrange(len(disk.data) // PAGE) * PAGE
+            flipped = (int.from_bytes(data[at : at + PAGE]) ^ 1 << rng.randrange(8 * PAGE)).to_bytes(PAGE)
+            data[at : at + PAGE] = rng.choice((flipped, bytes(PAGE), data[other : other + PAGE]))
+            disk.check_recovery(data)
+
+
+def test_a_cut_among_the_write_batches_is_refused() -> None:
+    for seed in SEEDS:
+        disk = crashed(rng := random.Random(seed))
+        for at in used_pages(disk, rng):
+            with pytest.raises(StorageError, match=r"cut short|not the write-ahead log"):
+                disk.check_recovery(disk.data[: at + rng.choice((0, 1, PAGE))])
+
+
+def test_a_log_with_single_copies_may_end_at_its_last_write_batch() -> None:
+    batches = (wal.encode_write_batch(write_batch(n, [(b"k", b"v")]), PAGE, 1, 7, n, n - 1) for n in (1, 2, 3))
+    wal.check_not_cut("log", b"".join(part for parts in batches for part in parts), Position(7, 1), PAGE)
+
+
+@pytest.mark.parametrize(
+    ("name", "broken", "test"),
+    [
+        ("COPIES", 1, test_one_damaged_page_loses_nothing),
+        ("check_not_cut", lambda *_: None, test_a_cut_among_the_write_batches_is_refused),
+        ("file_bytes", lambda end, _: end, test_a_cut_among_the_write_batches_is_refused),
+    ],
+)
+def test_a_mutant_dies(name: str, broken: object, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal, name, broken)
+    with pytest.raises((AssertionError, StorageError, pytest.fail.Exception)):
+        test()
