@@ -14,6 +14,7 @@ from epaxos.errors import ConfigError, StorageError
 from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
+from epaxos.storage.file_check import check_file
 from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.wal_store import StoredRecords
 
@@ -75,6 +76,7 @@ class _Directory(NamedTuple):
     def open(cls, path: Path, stack: ExitStack) -> _Directory:
         identity = stack.enter_context(looked_at(path))
         with blaming(identity.replica):
+            check_file(path / RECORDS, only_reads=True)
             log = stack.enter_context(closing(StoredRecords(path / RECORDS)))
             configurations = [each.configuration for each in stored_epochs(log)]
         if not identity.home:

@@ -22,6 +22,7 @@ from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
+from epaxos.storage.file_check import check_file
 from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.prefixes import PREFIXES
 from epaxos.storage.records import END_OF_KEYS, unframe
@@ -109,6 +110,7 @@ def run(path: Path, *, verify: bool, console: Console) -> int:
     Raises StorageError if `path` is not a data directory, or is in use.
     """
     with looked_at(path) as identity:
+        check_file(path / RECORDS)
         store = StoredRecords(path / RECORDS)
         try:
             contents = _Contents(identity, store)

@@ -16,6 +16,7 @@ from epaxos.engine.snapshot.store import Condition, Snapshots, reset_records, un
 from epaxos.errors import ConfigError
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at
+from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.volume import DirectoryVolume
@@ -25,7 +26,7 @@ from epaxos.terminal.console import Console
 
 def run(path: Path, *, force: bool, console: Console) -> None:
     """Mark the state as discarded. Raises ConfigError if that would not help, and StorageError as a start does."""
-    with looked_at(path) as identity, closing(StoredRecords(path / RECORDS)) as stored:
+    with looked_at(path) as identity, closing(_records(path)) as stored:
         snapshots, used_bytes = Snapshots(stored, 1), stored.used_bytes
         configuration = stored_configuration(stored)
     if (identity.members if configuration is None else configuration.names) == (identity.replica,):
@@ -41,7 +42,7 @@ def run(path: Path, *, force: bool, console: Console) -> None:
 
 def undo(path: Path, console: Console) -> None:
     """Take the discarded state back. Raises ConfigError if that is not sound, and StorageError as a start does."""
-    with looked_at(path) as identity, closing(StoredRecords(path / RECORDS)) as stored:
+    with looked_at(path) as identity, closing(_records(path)) as stored:
         used_bytes = stored.used_bytes
         try:
             undo_records(stored)
@@ -50,6 +51,11 @@ def undo(path: Path, console: Console) -> None:
     _write(path, identity, used_bytes, undo_records)
     text = f"{identity.replica} has its state again. Start the replica: peers that were reset fetch its snapshot"
     console.result({"replica": identity.replica, "reset": False}, text)
+
+
+def _records(path: Path) -> StoredRecords:
+    check_file(path / RECORDS)
+    return StoredRecords(path / RECORDS)
 
 
 def _write(path: Path, identity: Identity, used_bytes: int, records: Callable[[LogView], WriteBatch]) -> None:

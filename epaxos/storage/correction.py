@@ -18,7 +18,8 @@ import lmdb
 
 from epaxos.errors import StorageError
 from epaxos.storage.crash_recovery import recover
-from epaxos.storage.datafile import DATA_FILE, check_length
+from epaxos.storage.datafile import DATA_FILE
+from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import Owner
 from epaxos.storage.incarnations import KEY
 from epaxos.storage.stages import POSITION
@@ -48,7 +49,7 @@ def drop_records(path: Path) -> None:
     file = path / DATA_FILE
     if not file.exists():
         return
-    check_length(path)
+    check_file(path)
     try:
         with lmdb.open(os.fspath(path), map_size=file.stat().st_size + _SPARE_BYTES, max_spare_txns=1) as env:
             recover(path, env)

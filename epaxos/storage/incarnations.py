@@ -18,6 +18,7 @@ from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.storage.crash_recovery import commit_all, recover
 from epaxos.storage.datafile import DATA_FILE, check_length
+from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import LOST, DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.records import unframe
 from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
@@ -84,11 +85,11 @@ def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord) -> tuple[Dis
 
 
 def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
-    """Raise StorageError when the data file is missing, empty or cut short, unless a first start may end like that."""
+    """Raise StorageError when the data file is missing, empty or damaged, unless a first start may end like that."""
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else None
     if size_bytes and identity.incarnation:
-        check_length(path)
+        check_file(path)
     elif size_bytes and not _can_be_opened(path):
         file.unlink()  # left by a power cut during the first start: this replica has never sent anything
     elif not size_bytes and not may_lack:

@@ -1,0 +1,58 @@
+"""Checks the structure of LMDB's data file, before a start or a tool lets LMDB read it.
+
+LMDB's pages have no checksums, and LMDB trusts them: it aborts the process on a zeroed page, and overwrites records if
+its free list is wrong. So the verifier of the `lmdb` package, which maps nothing, reads the file first. Values are not
+checked here, since a replica may start with a damaged value that it does not need.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from pathlib import Path
+
+import lmdb
+from lmdb.verify import VerifyError, verify
+
+from epaxos.errors import StorageError
+from epaxos.storage.datafile import DATA_FILE, check_length
+from epaxos.storage.identity import LOST
+
+
+def check_file(directory: Path, *, only_reads: bool = False) -> None:
+    """Raise StorageError if the data file in `directory` is damaged. A missing or empty file passes.
+
+    With `only_reads`, damage that harms only a writer passes too. No process may write to the file meanwhile.
+    """
+    file = directory / DATA_FILE
+    try:
+        if not file.exists() or not file.stat().st_size:
+            return
+        check_length(directory)
+        findings = [each for each in verify(os.fspath(file)) if _matters(each, only_reads=only_reads)]
+        finding = findings[0] if findings else _hidden_key(directory)
+    except (VerifyError, struct.error, RecursionError, lmdb.CorruptedError, lmdb.InvalidError) as error:
+        finding = str(error)
+    except (OSError, lmdb.Error) as error:
+        raise StorageError(
+            f"{file} cannot be read: {error}. Check the permissions, the limits on memory, and the kernel's log"
+        ) from error
+    if finding:
+        raise StorageError(f"{directory}: the records are damaged: {DATA_FILE}: {finding}. So {LOST}")
+
+
+def _matters(finding: str, *, only_reads: bool) -> bool:
+    """True unless a finding of the verifier concerns only wasted space, or with `only_reads` the free list."""
+    return "neither reachable nor in the freeDB" not in finding and not (only_reads and "freeDB" in finding)
+
+
+def _hidden_key(directory: Path) -> str:
+    """Describe the first key that a scan finds and a lookup does not. The verifier ignores the keys of branch pages."""
+    with (
+        lmdb.open(os.fspath(directory), map_size=1, readonly=True, lock=False, create=False) as env,
+        env.begin(buffers=True) as transaction,
+    ):
+        for key in transaction.cursor().iternext(values=False):
+            if transaction.get(key) is None:
+                return f"a lookup does not find the key {bytes(key)!r}"
+    return ""

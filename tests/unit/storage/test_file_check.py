@@ -1,0 +1,71 @@
+"""The check of the whole data file refuses damage with an error, and never refuses what LMDB has written."""
+
+from __future__ import annotations
+
+import random
+import struct
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from epaxos.errors import StorageError
+from epaxos.storage.datafile import DATA_FILE
+from epaxos.storage.file_check import check_file
+from epaxos.storage.records import commit, frame
+
+PAGE = 4096
+FREE_ROOT_AT, ROOT_AT = 80, 128
+"""The offsets of the two roots in a meta page of LMDB 0.9."""
+
+
+def filled(path: Path) -> bytearray:
+    """Make a table of two levels with a free list, and return its file. The newest meta page is the first."""
+    with lmdb.open(str(path), sync=False, lib_version=0) as env:
+        for _ in range(2):
+            commit(env, {b"key%04d" % n: bytes(100) for n in range(500)})
+    return bytearray((path / DATA_FILE).read_bytes())
+
+
+def root_offset(data: bytearray, at: int) -> int:
+    return int(struct.unpack_from("<Q", data, at)[0]) * PAGE
+
+
+@pytest.mark.parametrize("lib_version", [0, 1])
+def test_a_sound_file_passes_after_every_commit(tmp_path: Path, lib_version: int) -> None:
+    rng = random.Random(1)
+    for _ in range(25):
+        with lmdb.open(str(tmp_path), map_size=1 << 28, sync=False, lib_version=lib_version) as env:
+            sizes = rng.choices((None, None, 10, 300, 5_000, 200_000), k=rng.choice((1, 100)))
+            commit(env, {b"%d" % rng.randrange(200): None if size is None else bytes(size) for size in sizes})
+        check_file(tmp_path)
+
+
+@pytest.mark.parametrize("root_at", [FREE_ROOT_AT, ROOT_AT])
+def test_a_zeroed_page_is_refused_but_a_reader_needs_no_free_list(tmp_path: Path, root_at: int) -> None:
+    data = filled(tmp_path)
+    at = root_offset(data, root_at)
+    data[at : at + PAGE] = bytes(PAGE)
+    (tmp_path / DATA_FILE).write_bytes(data)
+    with pytest.raises(StorageError, match="the records are damaged"):
+        check_file(tmp_path)
+    if root_at == FREE_ROOT_AT:
+        check_file(tmp_path, only_reads=True)
+    else:
+        with pytest.raises(StorageError, match="the records are damaged"):
+            check_file(tmp_path, only_reads=True)
+
+
+def test_a_wrong_key_in_a_branch_page_is_refused(tmp_path: Path) -> None:
+    data = filled(tmp_path)
+    at = root_offset(data, ROOT_AT)
+    data[data.rindex(b"key0", at, at + PAGE) + 6] += 1
+    (tmp_path / DATA_FILE).write_bytes(data)
+    with pytest.raises(StorageError, match="a lookup does not find"):
+        check_file(tmp_path)
+
+
+def test_a_damaged_value_passes(tmp_path: Path) -> None:
+    data = filled(tmp_path)
+    (tmp_path / DATA_FILE).write_bytes(data.replace(frame(b"key0250", bytes(100)), b"x" * 104))
+    check_file(tmp_path)
