@@ -8,6 +8,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
+from epaxos.backup.combined import CombinedRecords
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import stored_epochs
 from epaxos.errors import ConfigError, StorageError
@@ -30,6 +31,11 @@ class Survivor(NamedTuple):
     log: LogView
     is_current: bool = True
     """False if it may have lost votes. It then counts for no quorum."""
+
+    @property
+    def substituted(self) -> dict[bytes, str]:
+        """As `CombinedRecords.substituted`."""
+        return self.log.substituted if isinstance(self.log, CombinedRecords) else {}
 
     def is_member(self, member: Member) -> bool:
         """True if it is the disk of that voter."""
@@ -61,7 +67,10 @@ def open_survivors(paths: Sequence[Path]) -> Iterator[tuple[Identity, list[Survi
         for path, identity, log, _ in found:
             founding = None if identity.joined else Configuration.founding(identity.protocol, identity.members)
             is_current = not unusable(path) and _is_current(path, identity, log, identities)
-            survivors.append(Survivor(identity.replica, identity.disk, identity.incarnation, founding, log, is_current))
+            combined = CombinedRecords(log, {each.identity.replica: each.log for each in found if each.log is not log})
+            survivors.append(
+                Survivor(identity.replica, identity.disk, identity.incarnation, founding, combined, is_current)
+            )
         yield max(identities, key=lambda each: (each.agreed, each.machine)), survivors
 
 

@@ -33,8 +33,9 @@ NEWEST_VERSION: Final = 5
 """The highest cluster version that this release can agree to."""
 
 LOST: Final = (
-    "this replica is lost: move the directory aside, start the replica on an empty one, and run "
-    "`epaxos members replace NAME` (without a majority of sound replicas: `epaxos recover`)"
+    "this replica is lost: move the directory aside, and keep it. If a majority of the voters is sound, start the "
+    "replica on an empty one, and run `epaxos members replace NAME`. If not, change no directory, and run "
+    "`epaxos recover` on all of them, also the damaged ones"
 )
 """The advice that ends the error message when a replica's data is gone or damaged."""
 
