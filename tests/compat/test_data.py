@@ -12,7 +12,7 @@ import trio
 
 import epaxos
 from epaxos.kv.parse.table import TABLE
-from tests.compat import mall, objects, program
+from tests.compat import mall, objects, program, till
 from tests.compat.releases import HERE, RELEASES, extract
 
 READS = {spec.op for spec in TABLE.values() if "readonly" in spec.flags}
@@ -20,6 +20,7 @@ READS = {spec.op for spec in TABLE.values() if "readonly" in spec.flags}
 ARCHIVES = sorted((HERE / "data").glob("*.tar.xz"))
 OBJECTS = sorted((HERE / "data" / "objects").glob("*.tar.xz"))
 MALLS = sorted((HERE / "data" / "mall").glob("*.tar.xz"))
+TILLS = sorted((HERE / "data" / "till").glob("*.tar.xz"))
 
 
 @pytest.mark.quick
@@ -133,6 +134,21 @@ async def test_a_migrated_object_of_a_release_gets_only_the_migrations_that_it_l
 
     with tarfile.open(path) as archive:
         extract(archive, tmp_path)
+    lots = 2 if path.name.startswith("0.3.0") else 4  # what each release gives on its own directories
     async with objects.running(Later, tmp_path) as handles:
         for handle in handles:
-            assert await handle.lots() == (["added", "also logged", "also saved", "logged", "saved"], [2])
+            assert await handle.lots() == (["added", "also logged", "also saved", "logged", "saved"], [lots])
+
+
+@pytest.mark.quick
+@pytest.mark.trio
+@pytest.mark.parametrize("path", TILLS, ids=lambda path: path.name)
+async def test_each_call_of_a_release_keeps_the_version_of_its_method(path: Path, tmp_path: Path) -> None:
+    with tarfile.open(path) as archive:
+        extract(archive, tmp_path)
+    epaxos.load_state(tmp_path / program.BACKUP, backed_up := till.TillWithFee())
+    assert backed_up.total() == till.TOTAL - (3 - 1)
+    async with objects.running(till.TillWithFee, tmp_path) as handles:
+        assert [await handle.total() for handle in handles] == [till.TOTAL] * len(handles)
+        await handles[0].add(10)
+        assert await handles[1].total() == till.TOTAL + 9

@@ -33,7 +33,7 @@ WRITERS = {
     5: list(product(("epaxos", "raft"), ("types",))),
 }
 """Schema -> the protocols, and the keys of `program.USERS`, that write its directories."""
-OBJECTS_SINCE = {"objects": 3, "mall": 4}
+OBJECTS_SINCE = {"objects": 3, "mall": 4, "till": 5}
 """The module of each replicated object -> the first schema that writes it."""
 
 
