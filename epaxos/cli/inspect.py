@@ -66,7 +66,6 @@ class _Contents:
         try:
             for key, framed in store.framed(b"", END_OF_KEYS):
                 self._take(key, framed)
-            store.check_count()
         except StorageError as error:  # the file itself is damaged: no more of it can be read
             self.damage.append(str(error))
 

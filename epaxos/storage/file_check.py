@@ -29,8 +29,9 @@ def check_file(directory: Path, *, only_reads: bool = False) -> None:
         if not file.exists() or not file.stat().st_size:
             return
         check_length(directory)
-        findings = [each for each in verify(os.fspath(file)) if _matters(each, only_reads=only_reads)]
-        finding = findings[0] if findings else _hidden_key(directory)
+        findings = verify(os.fspath(file))  # type: ignore[no-untyped-call]
+        finding = next((each for each in findings if _matters(each, only_reads=only_reads)), "")
+        finding = finding or _hidden_key(directory)
     except (VerifyError, struct.error, RecursionError, lmdb.CorruptedError, lmdb.InvalidError) as error:
         finding = str(error)
     except (OSError, lmdb.Error) as error:
@@ -50,9 +51,10 @@ def _hidden_key(directory: Path) -> str:
     """Describe the first key that a scan finds and a lookup does not. The verifier ignores the keys of branch pages."""
     with (
         lmdb.open(os.fspath(directory), map_size=1, readonly=True, lock=False, create=False) as env,
-        env.begin(buffers=True) as transaction,
+        env.begin() as transaction,
     ):
+        lookup = transaction.cursor()
         for key in transaction.cursor().iternext(values=False):
-            if transaction.get(key) is None:
-                return f"a lookup does not find the key {bytes(key)!r}"
+            if not lookup.set_key(key):
+                return f"a lookup does not find the key {key!r}"
     return ""

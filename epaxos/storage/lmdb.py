@@ -33,7 +33,6 @@ import lmdb
 
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.crash_recovery import recover
-from epaxos.storage.damage import damaged
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import LOST
 from epaxos.storage.interface import FreeSpace
@@ -119,6 +118,7 @@ class Table:
         It first recovers the records that a `WalStore` left in its WAL. With `readonly` nothing is created or changed,
         and no other process may have the table open. The committer's thread calls `on_lost_writes` when the kernel has
         lost writes, and `wake` after each commit and at a failure. Raises StorageError if the directory cannot be used.
+        The caller has run `check_file` on an existing table.
         """
         map_bytes = _whole_pages(map_bytes)
         try:
@@ -187,10 +187,6 @@ class Table:
         self._queue.put(None)
         self._committer.join()
         self._held.close()
-
-    def check_count(self) -> None:
-        """Raise StorageError if damage hides records."""
-        _check_count(self._env)
 
     def measure_free_space(self) -> None:
         """As `LiveStore.measure_free_space`."""
@@ -322,33 +318,16 @@ def _whole_pages(size_bytes: int) -> int:
 
 
 def _settle(path: Path, env: lmdb.Environment) -> None:
-    """Sync, check and recover the records that an earlier process left. Close the environment if that fails."""
+    """Sync and recover the records that an earlier process left. Close the environment if that fails."""
     try:
         # A killed process may have left writes that can be read, but are not durable before this sync.
         env.sync(True)
-        _check_count(env)
         recover(path, env)
         sync_directory(path)
         sync_directory(path.parent)
     except BaseException:
         env.close()
         raise
-
-
-def _check_count(env: lmdb.Environment) -> None:
-    """Raise StorageError unless the tree has as many keys as LMDB has counted, in order. Reads no values.
-
-    LMDB's pages have no checksums. A flipped bit there can hide records, whose own checksums are then never checked.
-    """
-    found, before = 0, b""
-    with env.begin() as transaction, transaction.cursor() as cursor:
-        for key in cursor.iternext(values=False):
-            if key <= before:
-                raise damaged(f"the key {key!r} comes after {before!r}")
-            found, before = found + 1, key
-    stored = env.stat()["entries"]
-    if found != stored:
-        raise damaged(f"{stored} were stored, and {found} are found")
 
 
 def advice(error: lmdb.Error | OSError) -> str:

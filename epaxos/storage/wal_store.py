@@ -408,10 +408,6 @@ class StoredRecords:
         """As `Table.framed`."""
         return HIDDEN.over(self._framed.over(self._table.framed(first, last), first, last), first, last)
 
-    def check_count(self) -> None:
-        """As `Table.check_count`."""
-        self._table.check_count()
-
     @property
     def used_bytes(self) -> int:
         """As `WalStore.used_bytes`."""

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from epaxos.errors import StorageError
+from epaxos.storage.file_check import check_file
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.wal import Records
@@ -103,6 +104,4 @@ def test_a_flipped_bit_that_hides_records_is_found(tmp_path: Path, damage: str) 
     data[key_at if damage == "key" else count_at] ^= 2
     (tmp_path / "data.mdb").write_bytes(data)
     with pytest.raises(StorageError, match="the records are damaged"):
-        Table.open(tmp_path)
-    with closing(Table.open(tmp_path, readonly=True)) as table, pytest.raises(StorageError, match="are damaged"):
-        table.check_count()
+        check_file(tmp_path, only_reads=True)
