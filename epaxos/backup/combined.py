@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 
-from epaxos.errors import StorageError
+from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.records import CHECKSUM_BYTES, unframe
 from epaxos.storage.wal_store import StoredRecords
 
@@ -27,10 +27,8 @@ class CombinedRecords:
         """As `LogView.get`."""
         try:
             return self._own.get(key)
-        except StorageError:
-            for _, value in self.scan(key, key + b"\0"):
-                return value
-            raise
+        except SpoiledRecord:
+            return dict(self.scan(key, key + b"\0"))[key]
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `LogView.scan`."""
@@ -39,10 +37,10 @@ class CombinedRecords:
     def _value(self, key: bytes, framed: bytes) -> bytes:
         try:
             return unframe(key, framed)
-        except StorageError:
+        except SpoiledRecord:
             for name, other in self._others.items():
                 for _, theirs in other.framed(key, key + b"\0"):
-                    with contextlib.suppress(StorageError):
+                    with contextlib.suppress(SpoiledRecord):
                         value = unframe(key, framed[:CHECKSUM_BYTES] + theirs[CHECKSUM_BYTES:])
                         self.substituted[key] = name
                         return value

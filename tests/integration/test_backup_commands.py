@@ -224,6 +224,8 @@ def test_a_recovery_promises_no_more_than_it_knows(command: Command) -> None:
         (MINORITY, {"quorum": False, "open_change": True}, "MAY BE MISSING: the cluster may have continued"),
         ({}, {"outdated": ["VA"]}, "count for no quorum: VA"),
         ({}, {"diverged": ["VA"]}, "a majority contradicts: VA"),
+        ({}, {"damaged_snapshots": ["VA"]}, "damaged, and were passed over: VA"),
+        ({}, {"substituted": [{"replica": "CA", "key": "6b", "from": "VA"}]}, "b'k' of CA is damaged, and was taken"),
         ({}, {"missing_batches": 3}, "do not have: 3"),
     ):
         with mock.patch.multiple(Recovery, backup=backup, report=lambda self, more=report: real_report(self) | more):

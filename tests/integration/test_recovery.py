@@ -145,6 +145,15 @@ def test_the_operator_chooses_between_two_states_with_an_equal_claim() -> None:
     assert fields(report, "state complete snapshot_of discarded disputed") == ["sound", True, "A", ["B"], []]
 
 
+def test_a_damaged_snapshot_is_passed_over_and_named() -> None:
+    cluster = ByHand(3, **COMPACTING)
+    checkpoint(cluster)
+    number = cluster.sites[0].engine.checkpoints.snapshots.head.number
+    stopped(cluster).sites[0].disk.damage(part_key(number, 0))
+    report = recovered(cluster, "ABC")
+    assert fields(report, "state complete snapshot_of damaged_snapshots") == ["sound", True, "B", ["A"]]
+
+
 def test_one_side_of_a_dispute_is_never_complete() -> None:
     report = recovered(damaged(2, **COMPACTING), "B")
     assert fields(report, "state complete disputed disputed_state") == ["damaged", False, ["B"], True]

@@ -108,7 +108,7 @@ MUTANTS = {
     "damage-heals": ("recovery damage_lasts", "backup.recover", "max(doubt, _without", "max(Doubt.NONE, _without"),
     "a-coin-decides": ("recovery equal_claim", "backup.recover", "return Doubt.CONTESTED", "return Doubt.DISPUTED"),
     "complete-despite-a-dispute": ("recovery one_side", "backup.recover", " and not is_disputed", ""),
-    "an-overwritten-snapshot": ("recovery overwritten", "backup.recover", " and each.is_intact()", ""),
+    "an-overwritten-snapshot": ("recovery overwritten", "backup.recover", " and self._is_intact(each)", ""),
     "a-gap-in-the-log": ("recovery before_a_gap", "backup.recover", "[0] > reached", "[0] < 0"),
     "the-log-begins-late": ("recovery gives_way", "backup.recover", "applied, after,", "applied, after + 1,"),
     "a-quorum-without-a-barrier": (
