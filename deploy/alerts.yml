@@ -47,7 +47,22 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} has a damaged record"
-          description: It may not start again. `epaxos health` names the repair, `reset-state` or `members replace`.
+          description: It may not start again. Keep it running, and do what `epaxos health` says.
+
+      - alert: EpaxosDataRepaired
+        expr: increase(epaxos_data_repaired_total[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged records"
+          description: Nothing is lost, but its disk is likely to fail. Replace it with `epaxos members replace`.
+
+      - alert: EpaxosScrubFailed
+        expr: epaxos_scrub_failed == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot check its disk"
+          description: Damage would stay unnoticed. The event scrub_failed in its log has the reason.
 
       - alert: EpaxosReloadFailed
         expr: epaxos_reload_failed == 1

@@ -1,12 +1,22 @@
 """The errors for stored records that a replica cannot use. Each says what is wrong, and then what to do.
 
-The engine, the protocols and the store raise them when they read their records.
+The engine, the protocols and the store raise them when they read their records. Garbage is read only for
+its keys, so `scan_garbage` goes past damage.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Protocol as Interface
+
 from epaxos.errors import StorageError
 from epaxos.storage.identity import LOST
+
+
+class _Records(Interface):
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 class SpoiledRecord(StorageError):
@@ -17,6 +27,35 @@ class SpoiledRecord(StorageError):
 
 class SpoiledPart(SpoiledRecord):
     """A part of a snapshot fails its checksum. It holds no vote, so a replica that does not need it can go on."""
+
+
+def is_spoiled(records: _Records, key: bytes) -> bool:
+    """True if there is a record under this key, and it fails its checksum."""
+    try:
+        records.get(key)
+    except SpoiledRecord:
+        return True
+    return False
+
+
+def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
+    """Yield the key and the size of each record in a range that is to be deleted, the damaged ones too.
+
+    The write-ahead log may have replaced or deleted a damaged record of the table, and may hold newer keys just before
+    it, which the failed scan has not reached. So both are looked up again.
+    """
+    while first < last:
+        try:
+            for key, value in records.scan(first, last):
+                yield key, len(value)
+                first = key + b"\0"
+            return
+        except SpoiledRecord as error:
+            spoiled = error.key
+        yield from ((key, len(value)) for key, value in records.scan(first, spoiled))
+        if is_spoiled(records, spoiled) or records.get(spoiled) is not None:
+            yield spoiled, 0
+        first = spoiled + b"\0"
 
 
 def damaged(what: str) -> StorageError:

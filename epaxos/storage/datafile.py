@@ -22,21 +22,23 @@ from epaxos.storage.identity import LOST
 
 DATA_FILE: Final = "data.mdb"
 
-_PAGE: Final = struct.Struct("<QHHHH")
-_BRANCH, _LEAF, _META = 0x01, 0x02, 0x08
-_META_PAGE: Final = struct.Struct("<II16xI4x32xQ8x32xQQQ")
+PAGE: Final = struct.Struct("<QHHHH")
+BRANCH, LEAF, _META = 0x01, 0x02, 0x08
+META_PAGE: Final = struct.Struct("<II16xI4x32xQ8x32xQQQ")
 """The fields of a meta page: magic, version, page size, root of the free list, root of the records, last page,
 transaction id."""
-_MAGIC: Final = 0xBEEFC0DE
-_VERSION: Final = 1
-_NODE: Final = struct.Struct("<HHHH")
-_ELSEWHERE: Final = 0x01
+MAGIC: Final = 0xBEEFC0DE
+VERSION: Final = 1
+NODE: Final = struct.Struct("<HHHH")
+ELSEWHERE: Final = 0x01
 """The flag of a node whose value is on overflow pages. The node holds the number of the first one instead."""
-_NONE: Final = (1 << 64) - 1
+NO_ROOT: Final = (1 << 64) - 1
 """The root page number of an empty tree."""
 
 
-class _Meta(NamedTuple):
+class Meta(NamedTuple):
+    """The fields of `META_PAGE`."""
+
     magic: int
     version: int
     page_bytes: int
@@ -77,11 +79,11 @@ class _DataFile:
         """True if no page in use is missing. A file that is not LMDB's is left for LMDB to complain about."""
         metas = []
         for number in range(2):
-            data = os.pread(self._fd, _PAGE.size + _META_PAGE.size, number * self._page_bytes)
-            if len(data) < _PAGE.size + _META_PAGE.size:
+            data = os.pread(self._fd, PAGE.size + META_PAGE.size, number * self._page_bytes)
+            if len(data) < PAGE.size + META_PAGE.size:
                 return False
-            meta = _Meta(*_META_PAGE.unpack_from(data, _PAGE.size))
-            if (meta.magic, meta.version) != (_MAGIC, _VERSION) or not _PAGE.unpack_from(data)[2] & _META:
+            meta = Meta(*META_PAGE.unpack_from(data, PAGE.size))
+            if (meta.magic, meta.version) != (MAGIC, VERSION) or not PAGE.unpack_from(data)[2] & _META:
                 return True
             self._page_bytes = meta.page_bytes
             metas.append(meta)
@@ -102,25 +104,25 @@ class _DataFile:
 
     def _values(self, root: int) -> Iterator[bytes]:
         """Yield every value of a tree. Raises EOFError if a page is missing, or struct.error if one is damaged."""
-        pages = [] if root == _NONE else [root]
+        pages = [] if root == NO_ROOT else [root]
         left = self.needed_bytes // self._page_bytes
         while pages:
             left -= 1
             if left < 0:
                 raise EOFError("the tree has more pages than the file: it leads in a circle")
             page = self._read(pages.pop())
-            _, _, flags, lower, _ = _PAGE.unpack_from(page)
-            if not flags & (_BRANCH | _LEAF):
+            _, _, flags, lower, _ = PAGE.unpack_from(page)
+            if not flags & (BRANCH | LEAF):
                 raise EOFError(f"no page of a tree: flags {flags}")
-            for (at,) in struct.iter_unpack("<H", page[_PAGE.size : lower]):
-                low, high, node_flags, key_bytes = _NODE.unpack_from(page, at)
-                if flags & _BRANCH:
+            for (at,) in struct.iter_unpack("<H", page[PAGE.size : lower]):
+                low, high, node_flags, key_bytes = NODE.unpack_from(page, at)
+                if flags & BRANCH:
                     pages.append(low | high << 16 | node_flags << 32)
                     continue
-                begin, size_bytes = at + _NODE.size + key_bytes, low | high << 16
-                if node_flags & _ELSEWHERE:
+                begin, size_bytes = at + NODE.size + key_bytes, low | high << 16
+                if node_flags & ELSEWHERE:
                     (first,) = struct.unpack_from("<Q", page, begin)
-                    yield self._read(first, _PAGE.size + size_bytes)[_PAGE.size :]
+                    yield self._read(first, PAGE.size + size_bytes)[PAGE.size :]
                 else:
                     yield page[begin : begin + size_bytes]
 

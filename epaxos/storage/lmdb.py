@@ -76,6 +76,8 @@ class Table:
         self._mapped_bytes = env.info()["map_size"]
         # Held during a read, and while the map is resized: LMDB allows no open transaction then.
         self._mapping = threading.Lock()
+        # The same for the scrub, whose waits for the disk must not hold up the owner's reads.
+        self._scrubbing = threading.Lock()
         # Written by the owner, read by the committer. None asks it to end.
         self._queue: queue.SimpleQueue[Mapping[bytes, bytes | None] | None] = queue.SimpleQueue()
         self._newest = 0
@@ -123,7 +125,7 @@ class Table:
         map_bytes = _whole_pages(map_bytes)
         try:
             check_length(path)
-            # At most one reader at a time, so one spare read transaction is all that is ever needed.
+            # Only the owner reads often, so one spare read transaction is enough.
             env = lmdb.open(
                 os.fspath(path),
                 map_size=min(_whole_pages(first_map_bytes), map_bytes),
@@ -187,6 +189,12 @@ class Table:
         self._queue.put(None)
         self._committer.join()
         self._held.close()
+
+    @contextlib.contextmanager
+    def pinned(self) -> Iterator[int]:
+        """Keep the pages of the newest commit unchanged while the block lasts. Yield the number of its transaction."""
+        with self._scrubbing, self._env.begin() as transaction:
+            yield transaction.id()
 
     def measure_free_space(self) -> None:
         """As `LiveStore.measure_free_space`."""
@@ -292,10 +300,10 @@ class Table:
         return isinstance(error, lmdb.MapFullError) or error.code in (errno.ENOSPC, errno.EDQUOT)
 
     def _grow(self) -> None:
-        """Double the map. No transaction of this process is open: `_mapping` keeps the owner's away."""
+        """Double the map. No transaction of this process is open: the two locks keep them away."""
         self._env.reader_check()  # a reader that died may be all that keeps pages from being reused
         grown_bytes = min(2 * self._mapped_bytes, self.max_bytes)
-        with self._mapping:
+        with self._scrubbing, self._mapping:
             self._env.set_mapsize(grown_bytes)
         self._mapped_bytes = grown_bytes
 

@@ -30,9 +30,11 @@ import trio
 from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.crash_recovery import LOG_FILE, missing
+from epaxos.storage.datafile import DATA_FILE
 from epaxos.storage.interface import FreeSpace, LiveStore, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_key, check_write_batch, frame, unframe
+from epaxos.storage.scrub import Scrub
 from epaxos.storage.stages import HIDDEN, POSITION, Memtable, Stages
 from epaxos.storage.syncs import sync_directory
 from epaxos.storage.wal import Position, Records, Wal
@@ -250,6 +252,11 @@ class WalStore(LiveStore):
         self._check_open()
         self._note()
         return self._durable
+
+    def scrub(self) -> Scrub:
+        """Return a new scrub of the table. It does not read the WAL, whose records begin to move to the table now."""
+        self._pass_on(at_once=True)
+        return Scrub(self._path / DATA_FILE, self._table.pinned)
 
     @property
     def backlog_bytes(self) -> int:

@@ -31,6 +31,7 @@ VIEWS: Final = {
     *("local_reads.counters", "local_reads.current", "local_reads.status"),
     *("meter.commands_behind", "meter.disk_lag_us", "meter.fitness"),
     *("preflight.obstacle", "preflight.own_obstacle", "preflight.present_obstacle"),
+    *("repair.pending", "repair.repaired"),
 }
 """The ways to read an engine. A new one must change nothing that a turn reads."""
 PARTS: Final = ("epaxos.engine.", "epaxos.protocols.", "epaxos.execution.", "epaxos.sessions.")

@@ -209,25 +209,23 @@ async def test_each_reason_alone_keeps_a_backup(autojump_clock, cluster, whole: 
 
 
 @in_a_world
-async def test_damage_is_a_fault_until_it_is_repaired_and_backups_avoid_it(world: World) -> None:
+async def test_damage_is_a_fault_until_a_checkpoint_has_repaired_it(world: World) -> None:
     await world.found(3)
     await world.fill_log(host := world.hosts[0])
     await trio.sleep(2)
     host.rotten.add(part_key((await result(world, "status"))[0]["checkpoints"]["kept"], 0))
-    for _ in range(2):
-        process = await world.run("backup", "b")
-        assert process.result["sources"] == ["R2"] and "R1 gave no backup" in process.last_words
+    await world.stop(world.hosts[1])
+    await world.stop(world.hosts[2])  # without a majority there is no repair
+    assert "checksum" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
+    assert "its data is damaged" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
     assert len(events(host, "data_damaged")) == 1
-    assert "reset-state DIR --force" in (await world.run("health")).result["faults"]["R1"]
+    assert "Keep the replica running" in (await world.run("health")).result["faults"]["R1"]
     assert "\nepaxos_data_damaged 1" in await result(world, "status", "--prometheus", "--at", "R1")
-    await failure(world, 1, "health", "--without", "R2")
-    await result(world, "health", "--without", "R1")
-    await world.stop(host)
-    await result(world, "reset-state", host.data, "--force")
-    await world.fill_log(world.hosts[1])  # so the fetched snapshot is a later one, and overwrites no part
-    await trio.sleep(2)
-    world.start(host)
-    await result(world, "health", "--wait", 10)
+    world.start(world.hosts[1])
+    world.start(world.hosts[2])
+    await result(world, "health", "--wait", 120)
+    assert len(events(host, "data_repaired")) == 1
+    assert "\nepaxos_data_repaired_total 1" in await result(world, "status", "--prometheus", "--at", "R1")
     assert not host.rotten
     await result(world, "backup", "b", "--at", "R1")
 

@@ -36,6 +36,11 @@ def pulled_key(scc: int, id_: InstanceId | None = None) -> bytes:
     return key if id_ is None else key + bytes([id_.lane]) + id_.slot.to_bytes(8, "big")
 
 
+def pulled_scc(key: bytes) -> int | None:
+    """Return the SCC of a pulled batch or base, or None for any other key."""
+    return int.from_bytes(key[2:10], "big") if key.startswith(b"ep") else None
+
+
 def protocol_prefix(epoch: int) -> bytes:
     """Return the prefix of the keys of an epoch's protocol."""
     return epoch_key(VOTES, epoch) if epoch else b""

@@ -12,6 +12,7 @@ from typing import Final
 from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.record_keys import STAGED, VOTES, Records, epoch_key, pulled_key
 from epaxos.protocols.registry import spec_of
+from epaxos.storage.damage import scan_garbage
 
 PACE: Final = 4
 """The number of records that are deleted for each id that executes. An id has at most two, so deletion keeps up."""
@@ -48,12 +49,12 @@ class Cleaner:
             if keys is None:
                 records.update(self._epoch_log.compact_oldest())
                 continue
-            for key, value in self._epoch_log.log.scan(*keys):
+            for key, value_bytes in scan_garbage(self._epoch_log.log, *keys):
                 if len(records) >= STEP_RECORDS + PACE * executed or size_bytes >= self._step_bytes:
                     ranges.appendleft((key, keys[1]))
                     return records
                 records[key] = None
-                size_bytes += len(value)
+                size_bytes += value_bytes
         self.done = self._gone
         return records
 

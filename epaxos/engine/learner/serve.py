@@ -36,6 +36,7 @@ from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, PeerId, zero
 from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note
+from epaxos.storage.damage import SpoiledRecord
 
 HOLD_US: Final = 200_000
 """The time that a Pull waits for a new SCC before it gets an empty answer."""
@@ -177,7 +178,11 @@ class PullServer:
 
     def _answer(self, peer: PeerId, held: _Held) -> None:
         pull, now, checkpoints = held.pull, self._out.now, self._checkpoints
-        through, sccs = self._missing(held)
+        try:
+            through, sccs = self._missing(held)
+        except SpoiledRecord:  # the repair compacts that record, and a snapshot replaces it
+            self._refuse(peer, pull)
+            return
         behind = self._out.durable - through
         checkpoints.log_pins.hold(peer, pull.checkpoint, now.mono_us, PIN_US if behind else CURRENT_PIN_US)
         # The age is that of this replica's state. A requester that gets only a part of it is older, and must not tell

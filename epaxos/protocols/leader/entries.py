@@ -25,7 +25,7 @@ from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
 from epaxos.protocols.interface import LogView
 from epaxos.protocols.leader.dedup import NOTHING_DECIDED, Decided
-from epaxos.storage.damage import damaged, newer
+from epaxos.storage.damage import damaged, newer, scan_garbage
 
 RECORD_VERSION: Final = 1
 ENTRY_HEADER: Final = struct.Struct("<BQ")
@@ -122,7 +122,7 @@ class Entries(abc.ABC):
         first = entry_key(base.behind + 1)
         self._erased = base.behind
         """The records of entries up to this index are deleted. The others up to the base will be."""
-        for key, _ in view.scan(b"l", first):
+        for key, _ in scan_garbage(view, b"l", first):
             self._erased = int.from_bytes(key[1:], "big") - 1
             break
         self.last = base.behind

@@ -20,6 +20,8 @@ from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import CONNECTIONS, FILE, Feature, World
 
 _USERS: Final = ("ann", "bob", "eve")
+_REPAIR_S: Final = 180
+"""The bound on a repair. The pin of an abandoned backup keeps the damaged snapshot for a minute."""
 
 
 async def _sound_voter(world: World) -> Host | None:
@@ -45,7 +47,7 @@ async def _must_forget(world: World, host: Host, fault: str, remedy: str) -> Non
 
 
 async def rot(world: World) -> None:
-    """Damage the snapshots on one disk, where only a backup reads them."""
+    """Damage the snapshots on one disk, and let a backup meet that. The replica must repair them, and not stop."""
     if len(world.cluster.voters) < 2 or (host := await _sound_voter(world)) is None:
         return
     await mishaps.checkpoint(world)
@@ -53,23 +55,25 @@ async def rot(world: World) -> None:
     if not host.is_running or (heads := host.replica.store.get(HEADS)) is None:
         return
     world.tell(f"damaged snapshot: {host}")
-    host.rotten, host.replica.may_fail = {part_key(head.number, 0) for head in read_heads(heads)}, True
+    host.rotten = {part_key(head.number, 0) for head in read_heads(heads)}
     if "checksum" not in (await world.run("backup", world.new_path("backup"), "--at", host.name)).last_words:
         host.rotten.clear()  # a newer snapshot has replaced them
         return
-    await _must_name(world, host, "damaged data", "reset-state")
+    fault = (await world.run("health")).result["faults"].get(host.name, "")
+    (status,) = (await world.run("status", "--at", host.name)).result
+    if "fails its checksum" not in fault and not status.get("scrub", {}).get("repaired"):
+        raise Violation(f"health does not name damaged data that is not repaired: at {host}")
     if (command := await world.run("backup", world.new_path("backup"))).code != EXIT_DONE:
         raise Violation(f"one damaged replica prevents all backups: {command.last_words}")
-    others = [each for each in world.cluster.voters if each is not host]
-    needed, *rest = world.rng.sample(others, len(others))
-    if not world.cluster.has_quorum(rest) and (await world.run("health", "--without", needed.name)).code == EXIT_DONE:
-        raise Violation(f"health counts on a damaged replica: without {needed}")
+
+    async def is_replaced() -> bool:
+        return not host.rotten
+
+    await world.must(is_replaced, f"a damaged snapshot is not replaced: at {host}", within_s=_REPAIR_S)
+    await _must_forget(world, host, "damaged data", "fails its checksum")
     await world.stop(host)
-    if (command := await world.run("reset-state", host.data, "--force")).code != EXIT_DONE:
-        raise Violation(f"a damaged snapshot cannot be reset: {command.last_words}")
     world.start(host)
-    await world.must(partial(world.writes, host), f"a replica does not come back after a reset: {host}")
-    await _must_forget(world, host, "damaged data", "reset-state")
+    await world.must(partial(world.writes, host), f"a replica does not come back after a repair: {host}")
 
 
 async def fill_port(world: World) -> None:

@@ -18,11 +18,13 @@ from epaxos.engine.submission import (
     Cancel,
     Change,
     Clock,
+    Damaged,
     GiveUpLeases,
     HurrySnapshot,
     PeerEpoch,
     PullFrom,
     SaveRecord,
+    Scrubbed,
     StaleRead,
     Submit,
     Version,
@@ -141,6 +143,8 @@ class Tape:
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
             case MemoryFull() | HurrySnapshot() | BeginStaleBackup() | MeasureAge() | Pin() | Unpin() | SaveRecord():
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
+            case Damaged() | Scrubbed():
+                raise NotImplementedError(f"seeds now damage records: give {item} an event in testing/events.py")
             case _:
                 assert_never(item)
 

@@ -1,0 +1,193 @@
+"""The scrub: reads all records of a running replica from the disk itself, and checks them. It never writes.
+
+LMDB reads through the page cache, which may hide a damaged disk until the next reboot, and it aborts the process on
+some damaged pages. So this module reads the pages with O_DIRECT, in the layout that `datafile.py` describes.
+
+`shell/scrubber.py` calls `Scrub.step` in a thread. Each step holds a read transaction, whose pages LMDB neither changes
+nor reuses. A step is short, since the file grows while it lasts.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+from epaxos.storage.damage import SpoiledRecord
+from epaxos.storage.datafile import BRANCH, ELSEWHERE, LEAF, MAGIC, META_PAGE, NO_ROOT, NODE, PAGE, VERSION, Meta
+from epaxos.storage.records import unframe
+
+STEP_BYTES: Final = 1 << 18
+"""A step ends with the record at which it has read this much."""
+MISSES_MAX: Final = 100
+"""The meta pages are damaged if they lack the transaction of this many steps in a row. Two commits during a step
+overwrite its meta page, so a single miss means nothing."""
+DEPTH_MAX: Final = 32
+_OVERFLOW: Final = 0x04
+
+
+class BadPage(Exception):
+    """A page cannot be what LMDB wrote there. It may hide any number of records."""
+
+
+class UnknownFormat(Exception):
+    """The file is not in the format of LMDB 0.9."""
+
+
+class Scrub:
+    """One pass through the data file. `pinned` holds a read transaction open, and yields its number."""
+
+    def __init__(self, file: Path, pinned: Callable[[], AbstractContextManager[int]]) -> None:
+        self.is_done = False
+        self.read_bytes = 0
+        self.bad_page = ""
+        """The first damage to the structure of the file. The pass goes on behind that page."""
+        self._file = file
+        self._pinned = pinned
+        self._next = b""
+        """The key at which the next step begins."""
+        self._misses = 0
+        self._fd = -1
+        self._page_bytes = mmap.PAGESIZE
+        self._pages = 2
+
+    def step(self) -> list[bytes]:
+        """Check the next records, and return the keys of the damaged ones. Raises OSError and UnknownFormat."""
+        with ExitStack() as held:
+            self._fd = _open_uncached(self._file)
+            held.callback(os.close, self._fd)
+            meta = self._meta(held.enter_context(self._pinned()))
+            if meta is None:
+                self._misses += 1
+                if self._misses >= MISSES_MAX:
+                    self._found(BadPage("no meta page has the newest transaction"))
+                    self.is_done = True
+                return []
+            self._misses, self._pages = 0, meta.last_page + 1
+            if not self._next:
+                self._check_free_list(meta)
+            return self._check_records(meta)
+
+    def _meta(self, transaction: int) -> Meta | None:
+        """Return the meta page of a transaction, unless a commit is replacing it."""
+        first = self._read_meta(0)
+        if first.magic != MAGIC and MAGIC.to_bytes(4, "little") in self._read(0, 32):  # behind a longer header
+            raise UnknownFormat
+        if first.magic != MAGIC or first.version != VERSION or first.page_bytes not in (1 << n for n in range(12, 17)):
+            return None
+        self._page_bytes = first.page_bytes
+        if self._read_meta(1).magic != MAGIC:  # LMDB opens no file unless both are meta pages
+            return None
+        meta, again = self._read_meta(transaction % 2), self._read_meta(transaction % 2)
+        return meta if meta == again and (meta.magic, meta.transaction) == (MAGIC, transaction) else None
+
+    def _read_meta(self, number: int) -> Meta:
+        size_bytes = PAGE.size + META_PAGE.size
+        return Meta(*META_PAGE.unpack_from(self._read(number, size_bytes).ljust(size_bytes, b"\0"), PAGE.size))
+
+    def _check_free_list(self, meta: Meta) -> None:
+        """Check that each entry is a count and that many pages, in falling order. A start refuses any other."""
+        for _, value in self._records(meta.free_root, b"", None, DEPTH_MAX, is_sorted=False):
+            count, *pages = memoryview(value).cast("Q") if value and len(value) % 8 == 0 else (1,)
+            free = pages[:count]
+            if len(free) < count or free != sorted({page for page in free if 2 <= page < self._pages}, reverse=True):
+                self._found(BadPage("the list of free pages is unreadable"))
+
+    def _check_records(self, meta: Meta) -> list[bytes]:
+        spoiled, end_bytes = [], self.read_bytes + STEP_BYTES
+        for key, value in self._records(meta.root, b"", None, DEPTH_MAX, is_sorted=True):
+            try:
+                unframe(key, value)
+            except SpoiledRecord:
+                spoiled.append(key)
+            if self.read_bytes >= end_bytes:
+                self._next = key + b"\0"
+                return spoiled
+        self.is_done = True
+        return spoiled
+
+    def _records(
+        self, number: int, low: bytes, high: bytes | None, depth: int, *, is_sorted: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records below a page, from the key `_next` on. Its keys must lie in [low, high).
+
+        The keys of the free list are numbers, whose bytes are not sorted.
+        """
+        if number == NO_ROOT:
+            return
+        try:
+            page = self._page(number, self._page_bytes, BRANCH | LEAF if depth else LEAF)
+            is_leaf, nodes = bool(PAGE.unpack_from(page)[2] & LEAF), _nodes(page, number)
+            keys = [key for key, *_ in nodes[not is_leaf :]]  # the first key of a branch is unused
+            if is_sorted and keys and (keys != sorted(set(keys)) or keys[0] < low or (high and keys[-1] >= high)):
+                raise BadPage(f"the keys of page {number} do not belong there")
+            if is_leaf:
+                yield from ((key, self._value(page, *rest)) for key, *rest in nodes if key >= self._next)
+                return
+            for (_, _, size, flags), begin, end in zip(nodes, (low, *keys), (*keys, high), strict=True):
+                if end is None or end > self._next:
+                    yield from self._records(size | flags << 32, begin, end, depth - 1, is_sorted=is_sorted)
+        except BadPage as error:
+            self._found(error)
+
+    def _value(self, page: bytes, at: int, size_bytes: int, flags: int) -> bytes:
+        if not flags & ELSEWHERE:
+            return page[at : at + size_bytes]
+        first = int.from_bytes(page[at : at + 8], "little")
+        return self._page(first, PAGE.size + size_bytes, _OVERFLOW)[PAGE.size :]
+
+    def _page(self, number: int, size_bytes: int, kinds: int) -> bytes:
+        """Return the bytes from the start of a page, which must have its own number and one of these kinds."""
+        is_inside = number >= 2 and number * self._page_bytes + size_bytes <= self._pages * self._page_bytes
+        data = self._read(number, size_bytes) if is_inside else b""
+        if len(data) < size_bytes:
+            raise BadPage(f"page {number} cannot be read")
+        its_number, _, flags, _, _ = PAGE.unpack_from(data)
+        if its_number != number or flags not in (kinds & BRANCH, kinds & LEAF, kinds & _OVERFLOW) or not flags:
+            raise BadPage(f"page {number} has a wrong header")
+        return data
+
+    def _read(self, number: int, size_bytes: int) -> bytes:
+        """Return bytes from the start of a page, or fewer if the file ends or the disk cannot read them."""
+        whole_bytes = -(-size_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
+        self.read_bytes += whole_bytes
+        with mmap.mmap(-1, whole_bytes) as buffer:  # O_DIRECT needs an aligned one
+            try:
+                return buffer[: min(size_bytes, os.preadv(self._fd, [buffer], number * self._page_bytes))]
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                return b""
+
+    def _found(self, error: BadPage) -> None:
+        self.bad_page = self.bad_page or str(error)
+
+
+def _nodes(page: bytes, number: int) -> list[tuple[bytes, int, int, int]]:
+    """Return (key, offset of the value, its size, flags) of each node. In a branch, the last two are a page number."""
+    *_, lower, upper = PAGE.unpack_from(page)
+    nodes = []
+    with suppress(struct.error):
+        for (at,) in struct.iter_unpack("<H", page[PAGE.size : lower]):
+            low, high, flags, key_bytes = NODE.unpack_from(page, at)
+            begin = at + NODE.size
+            if at >= upper and begin + key_bytes <= len(page):
+                nodes.append((page[begin : begin + key_bytes], begin + key_bytes, low | high << 16, flags))
+    if not nodes or PAGE.size + 2 * len(nodes) != lower or min(at - len(key) for key, at, *_ in nodes) != upper + 8:
+        raise BadPage(f"the records of page {number} do not fit it")
+    return nodes
+
+
+def _open_uncached(file: Path) -> int:
+    """Open a file past the page cache. A file system without O_DIRECT, such as an old tmpfs, is read through it."""
+    try:
+        return os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECT)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return os.open(file, os.O_RDONLY | os.O_CLOEXEC)

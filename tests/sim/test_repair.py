@@ -1,0 +1,181 @@
+"""Records are damaged at random under all five protocols, also while a replica is down. Engines run by hand.
+
+After a repair a restart reads no damaged record, and no acknowledged write is lost. `python -m tests.sim.test_repair N`
+runs N seeds.
+"""
+
+import random
+import sys
+
+import pytest
+
+from epaxos.engine.apply.applied_log import CUT
+from epaxos.engine.snapshot import repair
+from epaxos.engine.snapshot.backups import Pin, Unpin
+from epaxos.engine.snapshot.store import part_key, snapshot_of
+from epaxos.engine.submission import Damaged, Scrubbed
+from epaxos.errors import StorageError
+from epaxos.ids import PeerId
+from epaxos.storage.damage import is_spoiled, scan_garbage
+from epaxos.storage.interface import WriteBatch
+from epaxos.storage.memory import MemoryDisk
+from epaxos.storage.records import END_OF_KEYS
+from epaxos.testing.byhand import ByHand, get, set_
+from tests.support.fetching import SOUND, balance, begun, checkpoint, left_behind, run, status
+
+PROTOCOLS = ("epaxos", "raft", "paxos", "vr", "zab")
+RETAINING = {"log_bytes": 1 << 20, "away_bytes": 1 << 20}
+
+
+def spoil(cluster, i, key):
+    cluster.sites[i].disk.damage(key)
+    cluster.turn(i, Damaged(key))
+
+
+def pending(cluster, i):
+    return set(cluster.sites[i].engine.repair.pending)
+
+
+def replaceable(cluster, i):
+    """Return the keys of the parts of snapshots and of the log."""
+    disk = cluster.sites[i].disk
+    keys = [key for key, _ in scan_garbage(disk, b"", END_OF_KEYS) if key != CUT and not is_spoiled(disk, key)]
+    return [key for key in keys if snapshot_of(key) or (key[:1] in b"aicl" and len(key) > 1) or key[:2] in b"ev ep"]
+
+
+def run_seed(seed):
+    rng, written = random.Random(seed), {}
+    protocol = PROTOCOLS[seed % 5]
+    cluster = ByHand(3, protocol=protocol, **(RETAINING if rng.random() < 0.8 else {"log_bytes": 0, "away_bytes": 0}))
+    run(cluster, 3)
+
+    def write(sites):
+        for _ in range(rng.randrange(1, 6)):
+            key = f"k{len(written)}"
+            written[key] = cluster.submit(rng.choice(sites), set_(key, "v"))
+            cluster.settle()
+        run(cluster, 1)
+
+    for _ in range(rng.randrange(4)):
+        write([0, 1, 2])
+        checkpoint(cluster, at=rng.randrange(3))
+    if rng.random() < 0.3:
+        write([0, 1, 2])
+        cluster.change(0)
+        run(cluster, 4)
+    write([0, 1, 2])
+    up = rng.sample(range(3), rng.choice((2, 3)))
+    for i in {0, 1, 2} - set(up):
+        cluster.crash(i)
+        run(cluster, 4)
+    for i in up:
+        keys = [key for key in replaceable(cluster, i) if not key.startswith(b"ev") or len(key) > 12]
+        for key in rng.sample(keys, rng.randrange(1, 3)):
+            spoil(cluster, i, key)
+    if rng.random() < 0.5:
+        write(up)
+    for _ in range(300):
+        if not any(pending(cluster, i) for i in up):
+            break
+        cluster.heal(cluster.retry_us * (1 + 100_000 // cluster.retry_us))
+    assert not any(pending(cluster, i) for i in up), f"seed {seed}: damage is not repaired within its bound"
+    for i in up:
+        cluster.crash(i)
+    for i in range(3):
+        cluster.restart(i)
+    run(cluster, 8)
+    for i in range(3):
+        acknowledged = [key for key, waiter in written.items() if waiter.replies]
+        read = cluster.submit(i, *map(get, acknowledged))
+        run(cluster, 2)
+        assert acknowledged and b"".join(read.replies) == b"$1\r\nv\r\n" * len(acknowledged), f"seed {seed}"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_after_a_repair_all_restart_and_have_every_acknowledged_write(seed):
+    run_seed(seed)
+
+
+def test_mutant_that_reports_a_repair_before_it_is_stored(monkeypatch):
+    def on_compaction(self, now_us, step=repair.Repair.step):
+        self.pending = {key: 0 if self._is_garbage(key) else scc for key, scc in self.pending.items()}
+        return step(self, now_us) and None
+
+    monkeypatch.setattr(repair.Repair, "step", on_compaction)
+    with pytest.raises(StorageError, match="fails its checksum"):
+        for seed in range(20):
+            run_seed(seed)
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+def test_a_repair_keeps_the_log_after_the_record_and_waits_for_pins(protocol):
+    cluster = begun(protocol, **RETAINING)
+    cluster.turn(0, Pin(PeerId(99), 0))
+    checkpoint(cluster, 3)
+    spoil(cluster, 0, key := replaceable(cluster, 0)[0])
+    run(cluster, 5)
+    assert (pending(cluster, 0), status(cluster, 0)["compacted"]) == ({key}, 0)
+    cluster.turn(0, Unpin(PeerId(99)))
+    run(cluster, 5)
+    assert (pending(cluster, 0), status(cluster, 0)["compacted"], status(cluster, 0)["executed"]) == (set(), 1, 3)
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+def test_a_peer_that_asks_for_two_damaged_snapshots_gets_a_new_one(protocol):
+    cluster = left_behind(protocol)
+    for i in (0, 1):
+        cluster.sites[i].disk.damage(part_key(2, 0))
+    cluster.restart(2)
+    run(cluster, 3)
+    assert status(cluster, 2)["executed"] == 0
+    for i in (0, 1):
+        cluster.turn(i, Damaged(part_key(2, 0)))
+    run(cluster, 10)
+    assert balance(cluster, 2) == SOUND and not pending(cluster, 0) and not pending(cluster, 1)
+
+
+def test_a_query_for_a_damaged_batch_is_answered_by_another_replica():
+    cluster = ByHand(3)
+    cluster.crash(2)
+    cluster.submit(0, set_("balance", "sound"))
+    run(cluster, 3)
+    cluster.sites[0].disk.damage(next(key for key in replaceable(cluster, 0) if key[:1] == b"c"))
+    cluster.restart(2)
+    run(cluster, 3)
+    assert balance(cluster, 2) == SOUND
+
+
+def test_without_a_majority_nothing_is_compacted_and_the_damage_stays_reported():
+    cluster = begun(**RETAINING)
+    cluster.crash(1)
+    cluster.crash(2)
+    spoil(cluster, 0, key := replaceable(cluster, 0)[0])
+    run(cluster, 10)
+    assert (pending(cluster, 0), status(cluster, 0)["compacted"]) == ({key}, 0)
+
+
+def test_an_idle_cluster_compares_its_states_after_two_scrubs():
+    cluster = begun()
+    cluster.damage(1, set_("balance", "wrong"))
+    for _ in range(2):
+        assert all(site.up for site in cluster.sites)
+        cluster.turn(0, Scrubbed())
+        run(cluster, 3)
+    assert [site.up for site in cluster.sites] == [True, False, True]
+
+
+def test_garbage_around_damage_is_found_in_both_stages():
+    disk = MemoryDisk()
+    disk.write(WriteBatch(((b"a", b"1"), (b"c", b"1"), (b"e", b"1")), (), 1))
+    disk.sync()
+    disk.damage(b"c")
+    disk.damage(b"e")
+    disk.write(WriteBatch(((b"b", b"22"), (b"f", b"1")), (b"e",), 2))
+    disk.sync()
+    assert list(scan_garbage(disk, b"a", b"z")) == [(b"a", 1), (b"b", 2), (b"c", 0), (b"f", 1)]
+
+
+if __name__ == "__main__":
+    for each in range(int(sys.argv[1])):
+        run_seed(each)
+    print(f"{sys.argv[1]} seeds are clean")

@@ -1,0 +1,80 @@
+"""The scrub of a real data file: no false alarm beside commits, and no damage that it misses or dies of."""
+
+import os
+import random
+from contextlib import closing
+
+import pytest
+
+from epaxos.storage import scrub as scrubbing
+from epaxos.storage.interface import WriteBatch
+from epaxos.storage.wal_store import WalStore
+
+RECORDS = {b"key %04d" % n: b"<value %04d>" % n * (1000 if n % 100 == 0 else 3) for n in range(1000)}
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    monkeypatch.setattr(scrubbing, "STEP_BYTES", 1 << 15)
+    with closing(WalStore.open(tmp_path)) as first:
+        first.write(WriteBatch(tuple(RECORDS.items()), (), 1))
+    with closing(WalStore.open(tmp_path, log_bytes=1 << 16)) as second:
+        yield second
+
+
+def scrubbed(store, between=lambda: None):
+    scrub, found = store.scrub(), []
+    while not scrub.is_done:
+        found += scrub.step()
+        between()
+    return found, scrub.bad_page
+
+
+def overwrite(file, at, data):
+    with file.open("r+b") as opened:
+        os.pwrite(opened.fileno(), data, at)
+
+
+def test_a_scrub_beside_commits_finds_nothing(store):
+    rng, numbers = random.Random(1), iter(range(1, 1 << 20))
+
+    def write():
+        keys = rng.sample(sorted(RECORDS), 40)
+        puts = tuple((key, rng.randbytes(rng.choice((0, 10, 10, 5000)))) for key in keys[:30])
+        store.write(WriteBatch(puts, tuple(keys[30:]), next(numbers)))
+        store.acknowledge()
+
+    for _ in range(3):
+        assert scrubbed(store, write) == ([], "")
+
+
+def test_each_damaged_value_is_named_once(store, tmp_path):
+    file, keys = tmp_path / "data.mdb", [b"key 0001", b"key 0500", b"key 0999"]
+    for key in keys:
+        overwrite(file, file.read_bytes().rindex(RECORDS[key][:12]), b"!")
+    assert scrubbed(store) == (keys, "")
+
+
+def test_a_zeroed_page_is_reported_and_the_scrub_goes_on(store, tmp_path):
+    file = tmp_path / "data.mdb"
+    data = file.read_bytes()
+    page = data.index(b"<value 0301>") // 4096
+    overwrite(file, page * 4096, bytes(4096))
+    overwrite(file, data.index(b"<value 0901>"), b"!")
+    assert scrubbed(store) == ([b"key 0901"], f"page {page} has a wrong header")
+
+
+@pytest.mark.parametrize("page", [0, 1])
+def test_a_damaged_meta_page_is_reported(store, tmp_path, page):
+    overwrite(tmp_path / "data.mdb", page * 4096 + 16, b"!")
+    assert "meta page" in scrubbed(store)[1]
+
+
+def test_a_flipped_bit_in_a_page_never_raises_and_never_hides_a_wrong_record(store, tmp_path):
+    file, rng = tmp_path / "data.mdb", random.Random(2)
+    data = file.read_bytes()
+    page = data.index(b"<value 0301>") // 4096 * 4096
+    for at in [page + offset for offset in (*range(8), *range(10, 20), *rng.sample(range(3900, 4096), 12))]:
+        overwrite(file, at, bytes([data[at] ^ 1 << rng.randrange(8)]))
+        assert scrubbed(store) != ([], ""), at - page
+        overwrite(file, at, data[at : at + 1])
