@@ -161,7 +161,7 @@ async def connect_to_replica(config: Config, wanted: Identity) -> Connection:
             found = None
             try:
                 stream = await Encryption(config).secure(stream, replica.client.host, config.cluster)
-                found = await identify(stream, greeting(config), replica.name)
+                found = await identify(stream, greeting(config), replica.name, ordered=True)
             finally:
                 if not (serves := found and found.cluster_id == wanted.cluster_id and not found.not_serving_reason):
                     await trio.aclose_forcefully(stream)
