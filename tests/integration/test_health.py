@@ -17,33 +17,16 @@ from epaxos.protocols.registry import BASELINES, PROTOCOLS
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.support.cluster import SETTLE_S, Cluster, History, refuse_calls, running, until
+from tests.support.cluster import SETTLE_S, History, refuse_calls, running, until
+from tests.support.health import statuses, takes_writes
 from tests.support.members import join, named, put, wipe
 
 pytestmark = pytest.mark.trio
 
 
-def statuses(cluster: Cluster) -> list[Status]:
-    return [
-        cluster.replicas[name].status() if name in cluster.replicas else {"name": name, "error": "no answer"}
-        for name in cluster.config.names
-    ]
-
-
 def of_release_0_2(status: Status) -> Status:
     """Return the status as 0.2.0 reports it: a link is up if this end has connected."""
     return {**status, "peers": {name: {"up": link["outbound"]} for name, link in status["peers"].items()}}
-
-
-async def takes_writes(cluster: Cluster) -> list[str]:
-    found = []
-    for name in cluster.replicas:
-        try:
-            await put(cluster, name)
-        except (epaxos.Rejected, epaxos.Unknown):
-            continue
-        found.append(name)
-    return sorted(found)
 
 
 def led_by_ca(config: Config, protocol: str) -> Config:

@@ -15,8 +15,8 @@ from epaxos.observe.health import Health
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.network import _Pipe
 from tests.conftest import MakeConfig
-from tests.integration.test_health import statuses, takes_writes
 from tests.support.cluster import SETTLE_S, Cluster, running, until
+from tests.support.health import statuses, takes_writes
 
 pytestmark = pytest.mark.trio
 
