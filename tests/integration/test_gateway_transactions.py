@@ -250,8 +250,8 @@ async def test_nothing_is_done_without_the_password() -> None:
         wrong = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
         await expect(client, "auth wrong; auth other open; ping", replies=wrong * 2 + LOCKED)
         assert not replica.submitted
-        await client.send_all(request(b"AUTH", b"open sesame") + words("set a 1; reset; get a"))
-        assert await receive_rest_of(client, OK * 2 + b"+RESET\r\n" + LOCKED)
+        await client.send_all(request(b"AUTH", b"open sesame") + words("select 0; set a 1; reset; get a"))
+        assert await receive_rest_of(client, OK * 3 + b"+RESET\r\n" + LOCKED)
         await client.send_all(request(b"AUTH", b"default", b"open sesame") + words("quit"))
         assert await receive_rest(client) == OK * 2
 

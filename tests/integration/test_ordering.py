@@ -188,8 +188,18 @@ async def test_the_tasks_of_a_client_are_a_pipeline(autojump_clock: MockClock, s
 
 
 async def test_an_unordered_client_asks_again_after_a_failover(autojump_clock: MockClock, sites: Sites) -> None:
-    async with Client(sites.cluster.config, "CA", connect=sites.connect, ordered=False) as kv:
+    dead = set()
+
+    async def connect(address):
+        stream = await sites.connect(address)
+        if address in dead:  # its gateway would answer from a closed store
+            await stream.aclose()
+            raise ConnectionRefusedError
+        return stream
+
+    async with Client(sites.cluster.config, "CA", connect=connect, ordered=False) as kv:
         assert (await increments(sites, kv, "CA"))[0] == 0
+        dead.add(sites.cluster.config.replica("CA").client)
         await sites.kill("CA")
         waited, results = await increments(sites, kv, "VA")
         assert (waited, sorted(results), sites.gateways["VA"].connections) == (0, [1, 2, 3], 1)

@@ -73,7 +73,8 @@ class Repair:
             return
         if item.key in self._garbage and self._is_garbage(item.key):
             return
-        self._note("data_damaged", f"the record {item.key!r} fails its checksum: a checkpoint is to replace it")
+        detail = f"the record {item.key!r} fails its checksum: a checkpoint is to replace it"
+        self._out.note(Note(event="data_damaged", detail=detail, is_urgent=True))
         if not self.pending:
             self._ask_us, self._again_us = 0, AGAIN_US
         self.pending[item.key], self.wake_us = NEVER, 0
@@ -127,10 +128,8 @@ class Repair:
         self._garbage.add(key)
         self.repaired += 1
         self._again_us = AGAIN_US
-        self._note("data_repaired", f"the damaged record {key!r} is not needed any more. Check the disk")
-
-    def _note(self, event: str, detail: str) -> None:
-        self._out.note(Note(event=event, detail=detail, is_urgent=True))
+        detail = f"the damaged record {key!r} is not needed any more. Check the disk"
+        self._out.note(Note(event="data_repaired", detail=detail, is_urgent=True))
 
     @property
     def _can_propose(self) -> bool:
