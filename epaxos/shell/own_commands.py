@@ -41,11 +41,10 @@ class OwnCommands:
 
     def sample(self) -> None:
         """Count one second, and send a probe if nothing else can end a stall."""
-        admission = self._engine.admission
-        batches = admission.in_flight.batches.values()
-        self.undecided_s = self._count(self.undecided_s, any(not (each.read or each.decided) for each in batches))
-        self.unanswered_s = self._count(self.unanswered_s, bool(batches))
-        if self.stall_s and not batches and not admission.queue.commands:
+        outstanding = self._engine.outstanding()
+        self.undecided_s = self._count(self.undecided_s, outstanding.undecided > 0)
+        self.unanswered_s = self._count(self.unanswered_s, outstanding.unanswered > 0)
+        if self.stall_s and not any(outstanding):
             probe = pack_open(self._secret, self._engine.new_session(), fifo=False)
             self._submit(Submit(self, 0, probe, 1, now_us() + round(self._timeout_s * 1_000_000)))
 
