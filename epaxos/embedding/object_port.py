@@ -25,6 +25,8 @@ INVOKE: Final = b"INVOKE"
 """`INVOKE call signature read|stale|write`. A write comes inside `EPAXOS CALL`."""
 NO_EFFECT: Final = "NOEFFECT"
 """The code of the reply to a write whose number is used up, and has had no effect. A reason for that may follow."""
+_GRACE_S: Final = 1.0
+"""The port gives up this much later than the engine, which alone knows whether a command was proposed."""
 
 
 class ObjectPort:
@@ -47,7 +49,7 @@ class ObjectPort:
         try:
             if self.caller is None:
                 raise Rejected("closed", "the replica is starting or stopping")
-            with trio.move_on_after(self.caller.replica.config.limits.request_timeout_ms / 1e3):
+            with trio.move_on_after(self.caller.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
                 return await _answer(self.caller, args)
             raise Unknown("no result in time")
         except NoEffect as error:

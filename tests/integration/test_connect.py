@@ -111,6 +111,18 @@ def test_a_call_ends_at_its_timeout_while_the_replica_holds_it(file, monkeypatch
             desk.count()
 
 
+def test_the_replica_says_that_a_call_at_its_deadline_had_no_effect(tmp_path, monkeypatch):
+    async def never_proposed(*_, **__):
+        await trio.sleep(0.3)
+        raise epaxos.Rejected("too_large", "the word of the engine")
+
+    file = write_file(tmp_path, "[limits]\nrequest_timeout_ms = 300\n")
+    with replica(file, clients=True), epaxos.connect(Desk, file, timeout_s=10) as desk:
+        monkeypatch.setattr("epaxos.embedding.caller.Caller.write_once", never_proposed)
+        with pytest.raises(epaxos.Rejected, match="the word of the engine"):
+            desk.draw("ann")
+
+
 def test_a_client_reaches_only_what_the_class_of_the_replica_accepts(file):
     @dataclass
     class Wish:
