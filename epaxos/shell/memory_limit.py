@@ -3,12 +3,16 @@
 The driver calls `MemoryLimit.look` before each turn, and passes changes to the engine and the peers.
 `engine/batching/pressure.py` decides which commands are then refused. Since the call is on the hot path, measurements
 are rate-limited.
+
+A full replica stops the writes of all sites. So it first closes the clients that hold most: their buffers are not
+replicated state, and a subscriber that stops reading is a local fault.
 """
 
 from __future__ import annotations
 
 import time
-from typing import Final
+from contextlib import suppress
+from typing import Final, Protocol as Interface
 
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.observe.log import Log
@@ -35,6 +39,18 @@ SURVEY_EVERY_S: Final = 0.5
 """The shortest interval between two surveys: the expensive measurements of freed memory and of the system's limits."""
 SURVEY_SHARE: Final = 0.005
 """The largest share of the time that surveys may take."""
+CLIENTS_SHARE: Final = 0.05
+"""The share of the limit that clients may keep when it is reached, so that a full replica still serves reads."""
+
+
+class Clients(Interface):
+    """The connections of a replica."""
+
+    def held_bytes(self) -> int:
+        """Return the size of their buffers."""
+
+    def shed(self, keep_bytes: int) -> int:
+        """Close those that hold most, until the others hold at most `keep_bytes`. Return how many were closed."""
 
 
 class MemoryLimit:
@@ -43,6 +59,8 @@ class MemoryLimit:
     def __init__(self, setting_bytes: int, log: Log, *, has_default: bool) -> None:
         """`setting_bytes` is `limits.memory_bytes`. If that is 0, there is a limit only with `has_default`."""
         self.pressure = Pressure.NONE
+        self.clients: Clients | None = None
+        self._clients_bytes = 0
         self._has_default = has_default
         self._log = log
         self._freed = heap.FreedMemory()
@@ -66,9 +84,7 @@ class MemoryLimit:
             sizes = heap.sizes()
         except OSError:  # there is no /proc, or no descriptor is left
             return False
-        # Freed memory that went back to the kernel must not be subtracted twice.
-        self._freed_bytes = max(0, self._freed_bytes - max(0, self._resident_bytes - sizes.resident_bytes))
-        self._resident_bytes = sizes.resident_bytes
+        self._take(sizes)
         free_bytes = min(self.limit_bytes, self._allowed_bytes) * WARNING_SHARE - sizes.resident_bytes
         steps = max(0, free_bytes // STEP_BYTES) if self._is_on else SKIPPED_MAX
         self._measure_s += min(steps, SKIPPED_MAX) * MEASURE_EVERY_S
@@ -80,6 +96,9 @@ class MemoryLimit:
             self._freed.forget()
         elif now_s >= self._survey_s:
             self._survey(sizes)
+            self._make_room()
+        elif self.pressure is not Pressure.FULL and self._level() is Pressure.FULL:
+            self._make_room()
         before, self.pressure = self.pressure, self._level()
         if self.pressure is before:
             return self.limit_bytes != limit_before
@@ -88,6 +107,23 @@ class MemoryLimit:
         else:
             self._log.event("memory_ok")
         return True
+
+    def _take(self, sizes: heap.Sizes) -> None:
+        # Freed memory that went back to the kernel must not be subtracted twice.
+        self._freed_bytes = max(0, self._freed_bytes - max(0, self._resident_bytes - sizes.resident_bytes))
+        self._resident_bytes = sizes.resident_bytes
+
+    def _make_room(self) -> None:
+        """Count what clients hold. At the limit, close those that hold most, and measure again."""
+        if self.clients is None:
+            return
+        keep_bytes = int(CLIENTS_SHARE * min(self.limit_bytes, self._allowed_bytes))
+        if self._level() is Pressure.FULL and self.clients.shed(keep_bytes):
+            heap.MALLOC.trim()
+            with suppress(OSError):
+                self._take(sizes := heap.sizes())
+                self._survey(sizes)
+        self._clients_bytes = self.clients.held_bytes()
 
     def _survey(self, sizes: heap.Sizes) -> None:
         """Measure the system's limit and the reusable memory, and schedule the next survey."""
@@ -114,14 +150,17 @@ class MemoryLimit:
     @property
     def advice(self) -> str:
         """A message for the operator that says how much memory is in use, and what to do."""
+        users = (
+            "" if self.clients is None else f", {self._clients_bytes / 1e6:.0f} MB for clients and the rest for data"
+        )
         if self._is_at_ceiling:
             return (
-                f"{self._resident_bytes / 1e6:.0f} MB of memory are resident, and {self._source} allows "
+                f"{self._resident_bytes / 1e6:.0f} MB of memory are resident{users}, and {self._source} allows "
                 f"{self._allowed_bytes / 1e6:.0f} MB: add memory, or delete data and restart the replica"
             )
         limit = "limits.memory_bytes" if self._setting_bytes else f"limits.memory_bytes, derived from {self._source}"
         return (
-            f"{self._used_bytes / 1e6:.0f} of {self.limit_bytes / 1e6:.0f} MB of memory are in use ({limit}): "
+            f"{self._used_bytes / 1e6:.0f} of {self.limit_bytes / 1e6:.0f} MB of memory are in use ({limit}){users}: "
             "delete data, or raise the limit"
         )
 

@@ -78,3 +78,28 @@ async def test_client_list_shows_the_open_connections(nursery: trio.Nursery) -> 
     assert await site.ask("CLIENT LIST TYPE odd") == b"-ERR Unknown client type 'odd'\r\n"
     assert await site.ask("CLIENT LIST ID x") == b"-ERR Invalid client ID\r\n"
     assert await site.ask("CLIENT LIST ID") == b"-ERR syntax error\r\n"
+
+
+async def test_the_list_shows_what_a_client_holds(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+    stream = await site.client("MULTI", f"SET k {'x' * 5_000}")
+    await stream.send_all(b"GET unfinished")
+    await wait_all_tasks_blocked()
+    row = dict(field.split(b"=") for field in (await site.ask("CLIENT LIST ID 1")).split()[1:])
+    assert (row[b"qbuf"], row[b"omem"]) == (b"14", b"0")
+    assert int(row[b"tot-mem"]) - 14 == int(row[b"multi-mem"]) > 5_000
+
+
+async def test_kill_closes_the_connections_that_match_all_filters(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+    blocked, _subscriber = await site.client("BLPOP jobs 0"), await site.client("SUBSCRIBE news")
+    for wrong in ("ID x", "ID 0", "TYPE odd", "ID 1 TYPE", "ID 1 COLOUR red", "SKIPME maybe", "10.0.0.9:1"):
+        assert (await site.ask(f"CLIENT KILL {wrong}")).startswith(b"-ERR"), wrong
+    for nobody in ("ID 1 TYPE pubsub", "USER nobody", "ADDR 10.0.0.9:1"):
+        assert await site.ask(f"CLIENT KILL {nobody}") == b":0\r\n"
+    assert await site.ask("CLIENT KILL TYPE normal") == b":1\r\n"
+    assert await blocked.receive_some() == b""
+    assert await site.ask("RPUSH jobs a") + await site.ask("LLEN jobs") == b":1\r\n:1\r\n"
+    assert await site.ask("CLIENT KILL ID 2") + await site.ask("PUBLISH news x") == b":1\r\n:0\r\n"
+    itself = await site.client("CLIENT KILL TYPE normal SKIPME no", "PING")
+    assert b"".join([data async for data in itself]) == b":1\r\n"

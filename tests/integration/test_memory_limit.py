@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import io
+import json
+import tracemalloc
 from pathlib import Path
 
 import pytest
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, lockstep_stream_pair
 
 import epaxos
 from epaxos.config import Config
@@ -17,6 +20,8 @@ from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
 from tests.support.cluster import History, linked
+from tests.support.fake_replica import request
+from tests.support.gateway import Site, settled
 
 
 @pytest.mark.parametrize(
@@ -85,3 +90,57 @@ async def test_a_full_replica_blocks_writes_at_its_peers_for_as_long_as_it_is_up
             await cluster.stop("IR")
             await trio.sleep(2)
             assert await session.propose(b"taken", writes=[b"k"]) == b"1"
+
+
+async def stuck_subscriber(site: Site, backlog_bytes: int) -> trio.abc.Stream:
+    """Return a connection that has left so many bytes of messages unread."""
+    mine, theirs = lockstep_stream_pair()
+    site.serve(theirs)
+    await mine.send_all(request(b"SUBSCRIBE", b"%d" % backlog_bytes))
+    await settled()
+    for _ in range(backlog_bytes // 50_000):
+        assert await site.ask(f"PUBLISH {backlog_bytes} {'x' * 50_000}") == b":1\r\n"
+    site.replica.submitted.clear()
+    return mine
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("data_bytes", "pressure"), [(1_000_000, Pressure.NONE), (2_500_000, Pressure.FULL)])
+async def test_the_clients_that_hold_most_are_closed_before_a_write_is_refused(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, data_bytes: int, pressure: Pressure
+) -> None:
+    site, said = Site(nursery), io.StringIO()
+    monkeypatch.setattr(heap, "allowed", lambda _: (1 << 40, "the machine"))
+    monkeypatch.setattr(heap.FreedMemory, "measure", lambda *_: 0)
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(data_bytes + site.gateway.held_bytes(), 0, 0))
+    limit = memory_limit.MemoryLimit(2_000_000, Log("CA", out=said), has_default=True)
+    limit.clients = site.gateway
+    await stuck_subscriber(site, 50_000)
+    await stuck_subscriber(site, 800_000)
+    sender = await site.connect()
+    await sender.send_all(request(b"SET", b"k", bytes(500_000))[:-2])
+    await settled()
+    limit.look()
+    assert limit.pressure is pressure
+    assert ("0 MB for clients and the rest for data" in said.getvalue()) == bool(pressure)
+    first, second = map(json.loads, site.said.getvalue().splitlines())
+    assert first["event"] == "client_closed" and first["held_bytes"] > 800_000 > second["held_bytes"] > 500_000
+    assert await site.ask("PUBLISH 50000 x") + await site.ask("PUBLISH 800000 x") == b":1\r\n:0\r\n"
+
+
+@pytest.mark.trio
+async def test_a_closed_connection_frees_its_buffers_without_the_collector(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+    gc.disable()
+    tracemalloc.start()
+    try:
+        stream = await stuck_subscriber(site, 1_000_000)
+        await stream.send_all(request(b"PING", bytes(900_000))[:-2])
+        await settled()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+        await stream.aclose()
+        await settled()
+        assert held_bytes - tracemalloc.get_traced_memory()[0] > 900_000
+    finally:
+        tracemalloc.stop()
+        gc.enable()

@@ -63,7 +63,7 @@ ARGUMENTS: Final = {
     for name in names.split(",")
 }
 """The arguments that do not follow from the table. K is a key."""
-FOR_ADMINS: Final = {"client unblock", "config resetstat", "latency reset"}
+FOR_ADMINS: Final = {"client kill", "client unblock", "config resetstat", "latency reset"}
 OPEN: Final = {"status", "metrics", "members", "session", "call", "stale", "unordered"}
 WRITES: Final = {"publish", "spublish", "xgroup", "script flush", "client list"}
 WITHOUT_PREFIXES: Final = {"dbsize", "randomkey", "flushall", "flushdb", "script flush", "client list"}

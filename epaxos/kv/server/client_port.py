@@ -35,6 +35,7 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
         carry=replica.dispatcher.carry,
     )
     driver.findings.clients = gateway.clients
+    driver.memory.clients = gateway
     at_gateway: set[trio.CancelScope] = set()
 
     async def serve(stream: trio.abc.Stream) -> None:

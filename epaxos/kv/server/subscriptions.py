@@ -153,7 +153,7 @@ class Publications(Pending):
 class Subscriptions:
     """The subscriptions of one connection."""
 
-    __slots__ = ("_limits", "_of", "channels", "client", "output", "secret")
+    __slots__ = ("_limits", "_of", "channels", "client", "name_bytes", "output", "secret")
 
     def __init__(self, output: Output, client: Client, channels: Channels, secret: bytes, limits: ParseLimits) -> None:
         self.output = output
@@ -163,6 +163,8 @@ class Subscriptions:
         self._limits = limits
         self._of: dict[bytes, dict[bytes, Subscription]] = {}
         """For each kind, the names and what listens to them, or will when its SUBSCRIBE has executed."""
+        self.name_bytes = 0
+        """The size of these names."""
 
     def take(self, item: Local) -> Local | Refused | Ordered:
         """Return the packed buffers to submit for an item, its known reply, or the item itself."""
@@ -221,6 +223,7 @@ class Subscriptions:
         if refused := too_large(_placing(kind, fresh, bytes(_TOKEN_BYTES)), self._limits):
             return refused
         subscription = Subscription(self, kind, fresh)
+        self.name_bytes += sum(map(len, fresh))
         text = []
         for name in names:
             of.setdefault(name, subscription)
@@ -239,6 +242,7 @@ class Subscriptions:
         subscription = self._of.get(kind, {}).pop(name, None)
         if subscription is None:
             return
+        self.name_bytes -= len(name)
         if kind == _PATTERNS:
             self.channels.leave_pattern(name, subscription)
         else:

@@ -39,7 +39,7 @@ _ALONE: Final = frozenset(
     {
         *(b"auth", b"hello", b"client setinfo", b"client setname", b"config resetstat"),
         *(arg + b"subscribe" for arg in (b"", b"un", b"p", b"pun", b"s", b"sun")),
-        b"epaxos change",
+        *(b"client kill", b"epaxos change"),
         *(b"epaxos call", b"epaxos finishupgrade", b"epaxos resetstats", b"epaxos session", b"epaxos stale"),
         *(b"epaxos unordered", b"readonly", b"readwrite"),
     }
@@ -76,6 +76,11 @@ class Transactions:
     def is_open(self) -> bool:
         """True between MULTI and EXEC. Otherwise `take` returns what is to be replicated as it is."""
         return self._queue is not None
+
+    @property
+    def queued_bytes(self) -> int:
+        """The size of the commands in the open transaction."""
+        return self._bytes if self._queue else 0
 
     @property
     def watched(self) -> Collection[bytes]:
