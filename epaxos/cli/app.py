@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import platform
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import click
@@ -16,15 +16,16 @@ from epaxos.terminal.console import Commands, run_line
 
 SECTIONS: Final = {
     "Run a cluster": "demo config certs replica run",
-    "Operate it": (
-        "status health top members protocol local-reads finish-upgrade backup restore recover inspect reset-state"
-    ),
-    "Use its keys": "get set del exists incr decr incrby decrby append strlen mget mset do watch lock",
+    "Use its keys": "get set del do watch lock",
+    "Monitor it": "status health top",
+    "Change it": "members protocol local-reads finish-upgrade",
+    "Back up and repair": "backup restore recover inspect reset-state",
     "Move from and to Redis": "import export",
     "Plan and measure": "plan topology bench",
-    "Test the protocols": "sim scenario model mutants",
 }
-"""The headings of `epaxos --help`, each with the names of its commands in the order shown."""
+"""The headings of `epaxos --help`. It leaves out the tools for maintainers, and the shortcuts that `do` covers."""
+
+_MORE: Final = "docs/reference/cli.md also has the tools for maintainers, such as the simulator `epaxos sim`."
 
 
 def _print_version(context: click.Context, option: click.Parameter, wanted: bool) -> None:
@@ -44,14 +45,7 @@ def _version() -> str:
     return f"{text} (pure: {', '.join(pure)})" if summary() == "mixed" else text
 
 
-class _Sectioned(Commands):
-    """A group whose help lists its commands under the headings of `SECTIONS`."""
-
-    def sections(self) -> dict[str, list[str]]:
-        return {heading: names.split() for heading, names in SECTIONS.items()}
-
-
-@click.group(cls=_Sectioned, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=Commands, sections=SECTIONS, epilog=_MORE, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the version."
 )
@@ -64,12 +58,18 @@ def cli() -> None:
     """
 
 
-class _Package(click.Group):
+class _Package(Commands):
     """A group with the commands of a package, which is imported when they are needed."""
 
-    def _group(self) -> click.Group:
-        group: click.Group = getattr(importlib.import_module(f"epaxos.{self.name}.__main__"), str(self.name))
+    def _group(self) -> Commands:
+        group: Commands = getattr(importlib.import_module(f"epaxos.{self.name}.__main__"), str(self.name))
         return group
+
+    def sections(self) -> Mapping[str, Sequence[str]]:
+        return self._group().sections()
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self._group().format_commands(ctx, formatter)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return self._group().list_commands(ctx)
@@ -79,7 +79,7 @@ class _Package(click.Group):
 
 
 for _name, _about, _example in (
-    ("bench", "Benchmark clusters, as real processes on this machine or in virtual time.", "kill --matrix gryff5"),
+    ("bench", "Benchmark clusters, as real processes on this machine or in virtual time.", "compare --backend virtual"),
     ("topology", "Show latency matrices and their bounds, and emulate regions.", "bounds gryff5"),
 ):
     cli.add_command(_Package(_name, help=f"{_about}\n\nExample: epaxos {_name} {_example}"))

@@ -10,11 +10,12 @@ from typing import Final
 
 import click
 
-from epaxos.cli.app import cli
+from epaxos.cli.app import SECTIONS, cli
 from epaxos.cli.commands.do import STRING_COMMANDS
 from epaxos.cli.options import client_options, json_option
-from epaxos.config.keys import key_docs
+from epaxos.config.keys import KeyDoc, key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages
+from epaxos.terminal.console import Commands
 
 # ---------------------------------------------------------------------------------------------------------- the pages
 
@@ -31,15 +32,37 @@ def config_page() -> str:
         "`epaxos config check FILE` validates a file.\n",
         "An unknown key and a value out of range are errors, with the line and what is allowed.\n",
     ]
-    for doc in key_docs():
-        lines.append(f"## `{doc.key}`\n")
-        lines.append(f"{doc.about[0].upper()}{doc.about[1:]}.\n")
-        lines.append(f"- allowed: {doc.allowed}")
-        lines.append(f"- default: {doc.default or 'none; it must be given'}")
-        if doc.too_small:
-            lines += [f"- too small: {doc.too_small}", f"- too large: {doc.too_large}"]
-        lines.append("")
+    groups: dict[str, list[KeyDoc]] = {}
+    for doc in sorted(key_docs(), key=lambda doc: doc.advanced):
+        table = doc.key.rpartition(".")[0]
+        groups.setdefault(_ADVANCED if doc.advanced else _TABLES.get(table, table.capitalize()), []).append(doc)
+    for heading, docs in groups.items():
+        lines += [f"## {heading}\n", *(line for doc in docs for line in _key(doc))]
     return "\n".join(lines)
+
+
+_TABLES: Final = {
+    "": "The cluster",
+    "replica": "Replicas",
+    "tls": "TLS",
+    **dict.fromkeys(("user", "login"), "Users"),
+    **dict.fromkeys(("leader", "raft"), "The leader"),
+    "observe": "Monitoring",
+}
+"""A table of `cluster.toml` -> the heading of its keys, if that is not its name."""
+
+_ADVANCED: Final = "Advanced limits\n\nThese only tune a mechanism. Their defaults suit nearly every cluster."
+
+
+def _key(doc: KeyDoc) -> Iterator[str]:
+    """Yield the section of one key."""
+    yield f"### `{doc.key}`\n"
+    yield f"{doc.about[0].upper()}{doc.about[1:]}.\n"
+    yield f"- allowed: {doc.allowed}"
+    yield f"- default: {doc.default or 'none; it must be given'}"
+    if doc.too_small:
+        yield from (f"- too small: {doc.too_small}", f"- too large: {doc.too_large}")
+    yield ""
 
 
 def cli_page() -> str:
@@ -58,15 +81,33 @@ def cli_page() -> str:
         "`error`, `kind` and `exit`.\n",
     ]
     lines += ["Many commands share these options:\n", _OPTIONS_HEAD, *map(_option, _options(_shared)), ""]
-    for path, command in commands(cli, ("epaxos",)):
-        if command not in STRING_COMMANDS:
-            lines += [f"## {' '.join(path)}\n", *_command(path, command)]
-    return "\n".join([*lines, *_string_commands()])
+    below = [(path, each) for path, each in commands(cli, ("epaxos",)) if path[1:] and each not in STRING_COMMANDS]
+    listed = set(_listed(cli, ("epaxos",)))
+    for heading, names in SECTIONS.items():
+        lines.append(f"## {heading}\n")
+        for name in names.split():
+            lines += (
+                line for path, each in below if path[1] == name and path in listed for line in _command(path, each)
+            )
+            lines += _string_commands() if name == "do" else ()
+    lines += ["## Tools for maintainers\n", "`--help` does not list these commands. Each has its own `--help`.\n"]
+    lines += (line for path, each in below if path not in listed for line in _command(path, each))
+    return "\n".join(lines)
+
+
+def _listed(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    """Yield the words of a command, and of those below it that the help lists."""
+    yield path
+    if isinstance(command, Commands):
+        for names in command.sections().values():
+            for name in names:
+                if below := command.get_command(click.Context(command), name):
+                    yield from _listed(below, (*path, name))
 
 
 def _string_commands() -> Iterator[str]:
     """Yield one table for the commands on strings, which differ only in their arguments."""
-    yield "## Commands on strings\n"
+    yield "### Commands on strings\n"
     yield "They take the options of [`epaxos do`](#epaxos-do). Only those that read take `--from`.\n"
     yield "| command | does | example |\n|---|---|---|"
     for command in STRING_COMMANDS:
@@ -109,6 +150,7 @@ def _command(path: tuple[str, ...], command: click.Command) -> Iterator[str]:
         *(["[OPTIONS]"] if options else []),
         *(each.metavar or str(each.name).upper() for each in arguments),
     ]
+    yield f"### {' '.join(path)}\n"
     yield f"`{' '.join(usage)}{' COMMAND' if isinstance(command, click.Group) else ''}`\n"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         if about := " ".join(re.split("Examples?:", paragraph.replace("\b", ""))[0].split()):

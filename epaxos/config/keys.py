@@ -23,6 +23,8 @@ class KeyDoc(NamedTuple):
     """The effect of a value near the low end of a range."""
     too_large: str = ""
     """The effect of a value near the high end of a range."""
+    advanced: bool = False
+    """True if the key only tunes a mechanism."""
 
 
 _SECRET: Final = 'a non-empty string, { file = "PATH" } or { env = "NAME" }'
@@ -171,6 +173,7 @@ def key_docs() -> tuple[KeyDoc, ...]:
             doc.bounds + "; SIGHUP reloads it" * (doc.name in RELOADED_LIMITS),
             doc.too_small,
             doc.too_large,
+            doc.advanced,
         )
         for doc in explain_limits()
     ]
@@ -179,7 +182,12 @@ def key_docs() -> tuple[KeyDoc, ...]:
 
 def key_text(doc: KeyDoc) -> str:
     """Return the paragraph about a key for a terminal."""
-    lines = [doc.key, f"  {doc.about}", f"  allowed: {doc.allowed}", f"  default: {doc.default or '(must be given)'}"]
+    lines = [
+        f"{doc.key} (advanced: it only tunes, and the default suits nearly every cluster)" if doc.advanced else doc.key,
+        f"  {doc.about}",
+        f"  allowed: {doc.allowed}",
+        f"  default: {doc.default or '(must be given)'}",
+    ]
     if doc.too_small:
         lines += [f"  too small: {doc.too_small}", f"  too large: {doc.too_large}"]
     return "\n".join(lines)
