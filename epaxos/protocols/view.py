@@ -44,7 +44,7 @@ class Action(NamedTuple):
 
     begin: Callable[[Protocol, InstanceId], None]
     """Begin the action. Raises ValueError if no rule allows it now."""
-    hurry: Callable[[Protocol, InstanceId], None]
+    time_out: Callable[[Protocol, InstanceId], None]
     """Stop waiting for missing answers, as a timer of the protocol would do later."""
 
 

@@ -249,7 +249,7 @@ UNSAFE = [
         "agreement",
     ),
     Unsafe(
-        Guard("lose_decision", "F2: a fast decision is durable or witnessed"),
+        Guard("lose_decision", "F2: a fast decision is durable or has its required acceptors"),
         X3,
         "upgrade A;" + FAST3 + "lose_decision A x; join AC x 1;" + nop("nop_coordinator x 1 AC", "AC"),
         "agreement",
@@ -267,7 +267,7 @@ UNSAFE = [
         "agreement",
     ),
     Unsafe(
-        Guard("nop_coordinator", "F3: a witness disagrees"),
+        Guard("nop_coordinator", "F3: a required acceptor disagrees"),
         X3,
         LOST3 + "join AB x 1;" + nop("nop_coordinator x 1 AB", "AB"),
         "agreement",

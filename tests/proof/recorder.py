@@ -173,7 +173,9 @@ class _Recorder:
         for id_, saves in earlier.saves.items():
             logged = _logged(state, id_)
             kept = max(kept, next((mark for mark, record in saves if record == logged), 0))
-        kept = max([kept, *(mark for mark, limit in earlier.limits if limit == reservation.stored_limit(state.log))])
+        kept = max(
+            [kept, *(mark for mark, limit in earlier.limits if limit == reservation.stored_high_water_mark(state.log))]
+        )
         for mark, event in earlier.revocable:
             if isinstance(event, Submission) and event.reserved <= kept < mark:
                 event.action = "submit_and_lose"

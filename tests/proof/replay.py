@@ -27,7 +27,7 @@ from epaxos.protocols.epaxos.messages import (
     Waiting,
 )
 from epaxos.protocols.epaxos.recovery.validate import DECISIVE
-from epaxos.protocols.epaxos.witnesses import witnesses
+from epaxos.protocols.epaxos.required_acceptors import required_acceptors
 from tests.proof.events import Call, Collection, Event, Output, Promise, Record, Start, Step, Submission, Validation
 from tests.proof.interpreter import NOP, Interpreter, Refused, Value
 from tests.proof.sizes import violated_sizes
@@ -91,7 +91,7 @@ def _first_state(record: Record, events: list[Event]) -> Interpreter:
         "immediate": lambda x: plans[x].kind == IMMEDIATE,
         "unanimous": lambda x: plans[x].kind == UNANIMOUS,
         "names_core": lambda x: plans[x].kind == IMMEDIATE and bool(plans[x].oq),
-        "witnesses": lambda x: frozenset(witnesses(record.n, x.lane, plans[x].oq)),
+        "required_acceptors": lambda x: frozenset(required_acceptors(record.n, x.lane, plans[x].oq)),
         "outdated": lambda x, b: False,
         "order_quorum": lambda x: frozenset(members(plans[x].oq)) or core,
     }

@@ -38,8 +38,8 @@ def test_random_walks_follow_the_specification(n: int, count: int) -> None:
 
 
 def test_a_fast_decision_that_is_not_synced_is_noticed_without_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordinator, "is_witnessed", lambda *_: True)
-    with pytest.raises(Refused, match="durable or witnessed"):
+    monkeypatch.setattr(coordinator, "have_required_agreed", lambda *_: True)
+    with pytest.raises(Refused, match="durable or has its required acceptors"):
         replay_scenario("s26-reads-of-two-keys")
 
 

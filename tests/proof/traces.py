@@ -77,7 +77,7 @@ def begin(cluster: str, text: str = "", without: Guard | None = None) -> Interpr
         "Value": [NOP, *_subsets(kinds)],
         "Set": _subsets(range(int(n))),
         "coordinator": lanes.get,
-        "witnesses": lambda x: pairs.get(x, frozenset(range(int(n)))),
+        "required_acceptors": lambda x: pairs.get(x, frozenset(range(int(n)))),
         "outdated": lambda x, b: b == 2,
         "conflict": lambda x, y: x != y,
         "init": init_deps.get,

@@ -49,7 +49,7 @@ class Own(enum.Enum):
     ACK = "PreAcceptOK"
     ANSWER = "PreAcceptOK to all"
     VOTE = "AcceptOK"
-    JOIN = "RecoverOK"
+    PROMISE = "RecoverOK"
     VALIDATION = "ValidateOK"
     DECISION = "Commit"
 
@@ -69,29 +69,29 @@ class Leading:
     after: int = NEWEST
     """The `after` of an immediate PreAccept: the `write_seq` of a limit, if its own record need not be durable (E1)."""
     is_withheld: bool = False
-    """True while a fast decision waits for its record or for its witnesses (F2)."""
+    """True while a fast decision waits for its record or for its required acceptors (F2)."""
     skipped: tuple[ReplicaId, ...] = ()
     """The peers to which a thrifty PreAccept has not gone."""
     resent: int = 0
     """The number of retransmissions so far."""
     has_ballot0: bool = True
-    """True while the coordinator may act for ballot 0: until it joins a higher ballot or restarts.
+    """True while the coordinator may act for ballot 0: until it promises a higher ballot or restarts.
 
     A recoverer takes its answer as a promise to decide nothing fast, and may propose a NOP (I11). After a restart it no
     longer knows what it has proposed at ballot 0, and could propose a second value there (I6).
     """
     timed: bool = False
     """True while T_fast runs, which starts when a slow quorum has answered."""
-    hurry: bool = False
+    is_fast_overdue: bool = False
     """True once T_fast has passed. A slow quorum is enough then."""
     acks: dict[ReplicaId, Vector] = field(default_factory=dict)
     """The dependencies in each replica's answer to PreAccept, this replica's durable one included."""
-    holders: set[ReplicaId] = field(default_factory=set)
+    with_batch: set[ReplicaId] = field(default_factory=set)
     """The replicas known to hold the payload, so that their Commit can omit it."""
 
     def copy(self) -> Leading:
         """Return an independent copy."""
-        return replace(self, acks=self.acks.copy(), holders=self.holders.copy())
+        return replace(self, acks=self.acks.copy(), with_batch=self.with_batch.copy())
 
 
 class Held(NamedTuple):
@@ -131,12 +131,12 @@ class Recovery:
     replies: dict[ReplicaId, RecoverOK] = field(default_factory=dict)
     is_extended: bool = True
     """True while the recovery waits for more than a slow quorum. More answers make waiting for competitors rarer."""
-    patience_us: int | None = None
+    evidence_until_us: int | None = None
     """The monotonic time at which that wait ends. It is set once a slow quorum has answered."""
     quorum: frozenset[ReplicaId] = frozenset()
     """Q: the replicas whose answers gave the candidate. All must validate, since any one may know a competitor."""
     k: int = 0
-    """The number of members of Q that pre-accepted the candidate with exactly `initDep`."""
+    """The number of replicas in Q that pre-accepted the candidate with exactly `initDep`."""
     candidate: Validate | None = None
     """The value that may have been decided without votes, as the Validate that Q is sent."""
     is_early: bool = False
@@ -145,13 +145,13 @@ class Recovery:
     against: dict[InstanceId, bool] = field(default_factory=dict)
     """Competitors -> True if one rules the candidate out (V2, K3, K4). One that has yielded (W2) is removed."""
     is_partial: bool = False
-    """True if a member of Q named only some competitors. The others may rule the candidate out (W6)."""
+    """True if a replica in Q named only some competitors. The others may rule the candidate out (W6)."""
     scheduled: frozenset[InstanceId] = frozenset()
     """The competitors in `against` that are scheduled instances (L6)."""
 
     @property
     def needs_all_of_q(self) -> bool:
-        """True if one silent member of Q can hold up this stage for ever."""
+        """True if one silent replica in Q can hold up this stage for ever."""
         return self.stage is Stage.VALIDATION or self.stage is Stage.COMPETITORS
 
     def enter(self, stage: Stage, now_us: int) -> None:
@@ -195,9 +195,9 @@ class Instance:
         self.id = id_
         self.phase = Phase.INIT
         self.bal: Ballot = 0
-        """The highest ballot that this replica has joined."""
+        """The highest ballot that this replica has promised."""
         self.abal: Ballot = 0
-        """The ballot of this replica's last vote. Joining a ballot, PreAccept and Validate never change it.
+        """The ballot of this replica's last vote. Promising a ballot, PreAccept and Validate never change it.
 
         A recovery repeats the vote of the highest ballot. If joining raised this one, an old vote would outrank the
         value that was chosen since, and replicas would decide differently (S1).

@@ -14,9 +14,9 @@ IMMEDIATE: Final = 0
 VOTED: Final = 1
 """Scheduled: all replicas register the batch at one time, and vote for the union of the order quorum's answers."""
 UNANIMOUS: Final = 2
-"""As VOTED, with the core as order quorum. Equal answers decide without votes.
+"""As VOTED, with the fixed quorum as order quorum. Equal answers decide without votes.
 
-An epoch has one core, and no other order quorum may decide so: recoveries for two could block each other (K0).
+An epoch has one fixed quorum, and no other order quorum may decide so: recoveries for two could block each other (K0).
 """
 
 
@@ -26,7 +26,9 @@ class Plan(NamedTuple):
 
     kind: int = IMMEDIATE
     oq: int = 0
-    """A bitmap: the order quorum of a scheduled instance, or the core for an outsider's immediate one (K5)."""
+    """A bitmap: the order quorum of a scheduled instance, or the fixed quorum for an outside replica's immediate one
+    (K5).
+    """
     process_at: int = 0
     """The time at which a scheduled instance is registered, in microseconds of cluster time."""
 
@@ -42,14 +44,15 @@ def members(bits: int) -> tuple[ReplicaId, ...]:
     return tuple(replica for replica in range(bits.bit_length()) if bits >> replica & 1)
 
 
-def options_of(core: int) -> bytes:
-    """Return the `ProtocolConfig.options` of an epoch with this core, or with none: a 1, then the members' lanes.
+def options_of(fixed: int) -> bytes:
+    """Return the `ProtocolConfig.options` of an epoch with this fixed quorum, or with none: a 1, then the members'
+    lanes.
 
     Empty options mean that these voters have never chosen one.
     """
-    return bytes((1, *members(core)))
+    return bytes((1, *members(fixed)))
 
 
-def core_of(options: bytes) -> int:
-    """Return the core in the options of an epoch, or 0."""
+def fixed_quorum_of(options: bytes) -> int:
+    """Return the fixed quorum in the options of an epoch, or 0."""
     return bitmap(options[1:])

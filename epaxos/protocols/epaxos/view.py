@@ -29,11 +29,11 @@ def _recover(protocol: Protocol, id_: InstanceId, *, early: bool = False) -> Non
     epaxos.recovery.start([epaxos.state.touch(id_)], early=early)
 
 
-def _out_of_patience(protocol: Protocol, id_: InstanceId) -> None:
+def _evidence_timed_out(protocol: Protocol, id_: InstanceId) -> None:
     epaxos = _epaxos(protocol)
     instance = epaxos.state.live.get(id_)
     if instance is not None and instance.recovery is not None:
-        epaxos.recovery.out_of_patience(id_, instance.recovery.ballot)
+        epaxos.recovery.evidence_timed_out(id_, instance.recovery.ballot)
 
 
 _PHASES: Final = ("unknown", "init", "pre", "acc", "com", "executed")
@@ -73,8 +73,8 @@ class EPaxosView:
 
     lanes: Final = True
     actions: Final[Mapping[str, Action]] = {
-        "recover": Action(begin=_recover, hurry=_out_of_patience),
-        "recover-early": Action(begin=partial(_recover, early=True), hurry=_out_of_patience),
+        "recover": Action(begin=_recover, time_out=_evidence_timed_out),
+        "recover-early": Action(begin=partial(_recover, early=True), time_out=_evidence_timed_out),
     }
 
     def rows(self, protocol: Protocol, words: Words) -> list[Row]:

@@ -171,8 +171,8 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             ),
             (
                 _EPAXOS + "instance",
-                "    hurry: bool = False\n",
-                "    hurry: bool = False\n    equal: Vector = ()\n",
+                "    is_fast_overdue: bool = False\n",
+                "    is_fast_overdue: bool = False\n    equal: Vector = ()\n",
             ),
             (
                 _EPAXOS + "coordinator",
@@ -245,7 +245,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
             (
                 _EPAXOS + "coordinator",
                 "        if is_backed and agree >= quorums.fast:",
-                "        if is_backed and agree >= (quorums.slow if leading.hurry else quorums.fast):",
+                "        if is_backed and agree >= (quorums.slow if leading.is_fast_overdue else quorums.fast):",
             ),
         ),
         where="walks",

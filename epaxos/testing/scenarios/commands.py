@@ -646,4 +646,4 @@ def _act(narrator: Narrator, verb: str, words: Words) -> Iterator[str]:
             yield from _there_and_back(narrator, flight)
         elif flight.target not in late:
             cluster.flights.remove(flight)
-    yield from narrator.event(lambda: cluster.poke(site, lambda protocol: action.hurry(protocol, id_)))
+    yield from narrator.event(lambda: cluster.poke(site, lambda protocol: action.time_out(protocol, id_)))

@@ -41,7 +41,7 @@ def _plan(narrator: Narrator, words: Words) -> Iterator[str]:
 def _core(narrator: Narrator, words: Words) -> Iterator[str]:
     core = _majority(narrator, words)
     for site in words.replicas() if words else range(narrator.cluster.n):
-        _epaxos(narrator, site).state.core = core
+        _epaxos(narrator, site).state.fixed_quorum = core
     return iter(())
 
 

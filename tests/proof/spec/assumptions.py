@@ -16,7 +16,7 @@ immediate = fixed(Instance)
 unanimous = fixed(Instance)  # an instance that is neither is voted
 order_quorum = fixed(Instance, gives=Set)  # the order quorum of a scheduled instance
 names_core = fixed(Instance)  # K5: the immediate instance of an outsider
-witnesses = fixed(Instance, gives=Set)  # F1: any set is safe; the choice only makes recoveries end
+required_acceptors = fixed(Instance, gives=Set)  # F1: any set is safe; the choice only makes recoveries end
 outdated = fixed(Instance, Ballot)  # a release that does not know F3 owns this ballot
 checkpoint = fixed(Instance)
 watermark = fixed(Instance, gives=Value)  # the low watermark of a checkpoint

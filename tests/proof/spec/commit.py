@@ -23,9 +23,9 @@ def done(r, x):
     return any(knows(r, x, v) for v in Value)
 
 
-def witnessed(x):
+def required_agree(x):
     """True if all witnesses of x have answered PreAccept with exactly initDep."""
-    return all(answer(r, x, init(x)) for r in Replica if r in witnesses(x))
+    return all(answer(r, x, init(x)) for r in Replica if r in required_acceptors(x))
 
 
 def register(r, x):
@@ -213,7 +213,9 @@ def upgrade(r: Replica):
 @action
 def lose_decision(r: Replica, x: Instance):
     """A crash loses a decision that was not synced."""
-    assert implies(went_fast(x) and r == coordinator(x), witnessed(x)), "F2: a fast decision is durable or witnessed"
+    assert implies(went_fast(x) and r == coordinator(x), required_agree(x)), (
+        "F2: a fast decision is durable or has its required acceptors"
+    )
     assert implies(went_fast(x) and r == coordinator(x), upgraded(r)), "F2: only from cluster version 4 on"
     assert not (collected(x) and r in holders(x)), "D8: a snapshot is durable"
     for v in Value:

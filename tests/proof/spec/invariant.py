@@ -95,7 +95,7 @@ def remembered(x, b):
 
 def recoverable(x, b):
     """True if the witnesses hold the fast decision, and no recovery without F3 hears from the coordinator (F2)."""
-    return witnessed(x) and upgraded(coordinator(x)) and not (outdated(x, b) and reply(coordinator(x), x, b))
+    return required_agree(x) and upgraded(coordinator(x)) and not (outdated(x, b) and reply(coordinator(x), x, b))
 
 
 @invariant("replies", "answers")

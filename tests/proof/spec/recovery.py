@@ -78,8 +78,8 @@ def nop_coordinator(x: Instance, b: Ballot, Q: Set):
     assert reply(coordinator(x), x, b), "R2: the coordinator has joined"
     assert implies(
         immediate(x) and not outdated(x, b),
-        any(reply(r, x, b) and not reply_answer(r, x, b, init(x)) for r in Replica if r in witnesses(x)),
-    ), "F3: a witness disagrees"
+        any(reply(r, x, b) and not reply_answer(r, x, b, init(x)) for r in Replica if r in required_acceptors(x)),
+    ), "F3: a required acceptor disagrees"
     give_up(x, b, Q)
 
 

@@ -37,12 +37,12 @@ def test_an_id_has_one_batch(cluster, kind):
 
 def test_a_ballot_never_falls_and_a_decision_never_changes(cluster):
     state = cluster.sites[1].protocol.state
-    state.join(instance := state.live[X], 5)
-    with pytest.raises(InvariantBroken, match="joins ballot 4 as PRE at 5"):
-        state.join(instance, 4)
+    state.promise(instance := state.live[X], 5)
+    with pytest.raises(InvariantBroken, match="promises ballot 4 as PRE at 5"):
+        state.promise(instance, 4)
     state.commit(instance, NOP, NONE)
-    with pytest.raises(InvariantBroken, match="joins ballot 7 as COM"):
-        state.join(instance, 7)
+    with pytest.raises(InvariantBroken, match="promises ballot 7 as COM"):
+        state.promise(instance, 7)
     with pytest.raises(InvariantBroken, match="decided a second time"):
         state.commit(instance, instance.batch, NONE)
 

@@ -1,8 +1,8 @@
 """The recoverer, with which any replica can finish any instance. `trigger` decides when a recovery starts.
 
-Step 1 joins a new ballot at a slow quorum. Step 2 reads the answers (rules R0 … R3). A candidate goes through Validate
-(R4) and the verdicts of step 3 (V1 … V4 and W1 … W6, in `verdict`). Step 4 is an ordinary round of votes. A restarted
-replica also recovers its own undecided instances: it never acts for ballot 0 again (S18).
+Step 1 promises a new ballot at a slow quorum. Step 2 reads the answers (rules R0 … R3). A candidate goes through
+Validate (R4) and the verdicts of step 3 (V1 … V4 and W1 … W6, in `verdict`). Step 4 is an ordinary round of votes. A
+restarted replica also recovers its own undecided instances: it never acts for ballot 0 again (S18).
 
 Q is the set of replicas whose answers step 2 read. The *candidate* is the value that may have been decided without
 votes. Its *competitors* are the conflicting instances that have no dependency on it in either direction.
@@ -63,12 +63,12 @@ class Recoverer:
         self._waiters: dict[InstanceId, dict[InstanceId, None]] = {}
         """For each undecided competitor, the ids whose recoveries have waited for it."""
         self.outbid: dict[InstanceId, Ballot] = {}
-        """For each id, the highest ballot in a Nack, if it was above the joined one. The next attempt exceeds it."""
+        """For each id, the highest ballot in a Nack, if it was above the promised one. The next attempt exceeds it."""
         self.attempts: dict[InstanceId, int] = {}
         """For each undecided id, the number of recoveries that this replica has started. It sets the back-off."""
         self._congested_until_us = 0
         self._postponed: dict[InstanceId, tuple[Ballot, bool, int]] = {}
-        """The recoveries that wait for echoes, each with the joined ballot, `early`, and since when it waits (R6)."""
+        """The recoveries that wait for echoes, each with the promised ballot, `early`, and since when it waits (R6)."""
 
     def copy(self, state: State) -> Recoverer:
         """Return an independent copy that works on `state`."""
@@ -128,7 +128,7 @@ class Recoverer:
     def start(self, instances: list[Instance], *, early: bool = False) -> None:
         """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent.
 
-        With `early`, a member that has answered a unanimous instance saves a round trip (K7). The price is a Validate
+        With `early`, a member that has answered a unanimous instance saves a round trip (K7). The cost is a Validate
         to every peer, which is useless if the answers of the members differ.
         """
         if not instances:
@@ -141,12 +141,12 @@ class Recoverer:
             if instance.recovery is None:
                 self.active.pop(instance.id, None)
             above = max(instance.bal, self.outbid.pop(instance.id, 0))
-            state.join(instance, next_ballot(above, state.me, state.n))
+            state.promise(instance, next_ballot(above, state.me, state.n))
             instance.recovery = Recovery(ballot=instance.bal, sent_us=state.now.mono_us, is_extended=not state.eager)
             instance.recovery.since_us = state.now.mono_us
             self.active[instance.id] = None
             write_seq = state.save(instance)
-            state.due.append((write_seq, instance.id, Own.JOIN, instance.bal))
+            state.due.append((write_seq, instance.id, Own.PROMISE, instance.bal))
         for message in _ranges(instances, state.limits.recover_slots):
             state.send(state.others, message)
         for instance in instances:
@@ -170,8 +170,8 @@ class Recoverer:
         validate(self.state, instance, request)  # `tried` shares the ballot's sync; the own answer is taken with Q
         self.state.send(self.state.others, request)
 
-    def own_join_durable(self, instance: Instance, ballot: Ballot) -> None:
-        """Count this replica's own RecoverOK, now that the joined ballot is on disk."""
+    def own_promise_durable(self, instance: Instance, ballot: Ballot) -> None:
+        """Count this replica's own RecoverOK, now that the promised ballot is on disk."""
         if instance.recovery is not None and instance.recovery.ballot == ballot:
             self._reply(instance, self.state.me, evidence(self.state, instance))
 
@@ -225,13 +225,13 @@ class Recoverer:
         """Wait for more answers than a slow quorum, for a quarter of the time that the quorum took."""
         recovery = instance.recovery
         assert recovery is not None
-        if recovery.patience_us is None:
+        if recovery.evidence_until_us is None:
             now_us = self.state.now.mono_us
-            recovery.patience_us = now_us + max(now_us - recovery.sent_us, self.state.retry_us) // 4
+            recovery.evidence_until_us = now_us + max(now_us - recovery.sent_us, self.state.retry_us) // 4
             timer = ("evidence", instance.id, recovery.ballot)
-            self.state.effects.append(SetTimer(timer=timer, at_us=recovery.patience_us))
+            self.state.effects.append(SetTimer(timer=timer, at_us=recovery.evidence_until_us))
 
-    def out_of_patience(self, id_: InstanceId, ballot: Ballot) -> None:
+    def evidence_timed_out(self, id_: InstanceId, ballot: Ballot) -> None:
         """Stop waiting for more than a slow quorum of answers."""
         instance = self.state.live.get(id_)
         if instance is not None and instance.recovery is not None and instance.recovery.ballot == ballot:
@@ -294,7 +294,7 @@ class Recoverer:
             self._weigh(instance)
 
     def on_validate_ok(self, peer: ReplicaId, message: ValidateOK) -> None:
-        """Read an answer to Validate. Only members of Q count. An early one may come before Q is known.
+        """Read an answer to Validate. Only replicas in Q count. An early one may come before Q is known.
 
         An answer to another ballot may be about another candidate, and then names the wrong competitors.
         """
@@ -437,10 +437,12 @@ class Recoverer:
         self.nops += payload is NOP
         self.state.note("recover", instance, "nop" if payload is NOP else "value")
         is_short = self.state.echoes.is_large(payload)
-        holders = self._holders(instance, recovery) if is_short and self.state.now.version >= SHORT_ACCEPT_SINCE else ()
-        vote.propose(self.state, instance, recovery.ballot, payload, dep, holders)
+        with_batch = (
+            self._with_batch(instance, recovery) if is_short and self.state.now.version >= SHORT_ACCEPT_SINCE else ()
+        )
+        vote.propose(self.state, instance, recovery.ballot, payload, dep, with_batch)
 
-    def _holders(self, instance: Instance, recovery: Recovery) -> tuple[ReplicaId, ...]:
+    def _with_batch(self, instance: Instance, recovery: Recovery) -> tuple[ReplicaId, ...]:
         """Return the peers that have the batch, or get it from this replica's PreAccept or Validate (R5)."""
         if recovery.is_early or (instance.leading is not None and not instance.leading.skipped):
             return self.state.others
@@ -462,7 +464,7 @@ class Recoverer:
     def retransmit(self) -> None:
         """Send unanswered messages again, after a round trip and then ever more rarely.
 
-        A wait for all of Q or for competitors that lasts too long starts over with a new ballot, because a member of Q
+        A wait for all of Q or for competitors that lasts too long starts over with a new ballot, because a replica in Q
         may have crashed (W5, S7).
         """
         if self._postponed:
@@ -470,7 +472,7 @@ class Recoverer:
         if not self.active:
             return
         state, now_us = self.state, self.state.now.mono_us
-        patience_us = state.peers.round_trip_us + self.disk_wait_us()
+        timeout_us = state.peers.round_trip_us + self.disk_wait_us()
         again: dict[tuple[ReplicaId, ...], list[Instance]] = {}
         stale: list[Instance] = []
         for id_ in list(self.active):
@@ -480,7 +482,7 @@ class Recoverer:
                 del self.active[id_]
             elif recovery.stage is Stage.EVIDENCE and state.is_supplied(id_.lane):
                 continue  # a peer that has the decision answers each copy of Recover with the whole batch
-            elif recovery.needs_all_of_q and now_us - recovery.since_us >= patience_us + self.back_off_us(id_):
+            elif recovery.needs_all_of_q and now_us - recovery.since_us >= timeout_us + self.back_off_us(id_):
                 stale.append(instance)
             elif recovery.stage is Stage.COMPETITORS:
                 self._send_waiting(instance)

@@ -11,7 +11,7 @@ from functools import reduce
 from epaxos.command import NOP
 from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
 from epaxos.protocols.epaxos.instance import Instance, Phase, record_id, record_key
-from epaxos.protocols.epaxos.reservation import stored_limit
+from epaxos.protocols.epaxos.reservation import stored_high_water_mark
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import Evidence, Salvaged
 
@@ -33,7 +33,7 @@ def _is_reserved(owner: State, id_: InstanceId) -> bool:
 
     An old copy of a disk is not started, so it has no such record. Its replica may have used the slot later.
     """
-    return id_.slot <= stored_limit(owner.log) and owner.load(id_) is not None
+    return id_.slot <= stored_high_water_mark(owner.log) and owner.load(id_) is not None
 
 
 def _guesses(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:

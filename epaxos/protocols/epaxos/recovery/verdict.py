@@ -19,8 +19,8 @@ from epaxos.ids import InstanceId, ReplicaId, Vector, covers
 from epaxos.protocols.epaxos.instance import Phase, Recovery
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, members
 from epaxos.protocols.epaxos.messages import RecoverOK
+from epaxos.protocols.epaxos.required_acceptors import is_never_fast
 from epaxos.protocols.epaxos.state import State
-from epaxos.protocols.epaxos.witnesses import is_never_fast
 
 Verdict = tuple[Payload, Vector]
 
@@ -29,13 +29,13 @@ def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, Recove
     """Apply R1, R2 and L5. R0 needs no code here: a replica that knows the decision answers with it.
 
     A value that votes have decided has a vote in every slow quorum, and all later ballots have repeated it. So the
-    newest vote is the only one that may be decided. The ballot that a voter has joined since says nothing about its
+    newest vote is the only one that may be decided. The ballot that a voter has promised since says nothing about its
     vote: by that measure an old, beaten value could replace a decided one.
 
-    Without a vote in Q, no lower ballot can gather a quorum of votes any more, since all of Q have joined this one.
+    Without a vote in Q, no lower ballot can gather a quorum of votes any more, since all of Q have promised this one.
     """
     voted = [reply for reply in replies.values() if reply.phase == Phase.ACC]
-    if voted:  # R1: repeat the newest vote by `abal`, never by the ballot just joined (S1)
+    if voted:  # R1: repeat the newest vote by `abal`, never by the ballot just promised (S1)
         return _vote_of(max(voted, key=lambda reply: reply.abal))
     kind = max(reply.kind for reply in replies.values())
     if kind == VOTED:  # L5: only votes decide it
@@ -57,15 +57,15 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
     """Apply R3, K2 and K5: return the value that may have been decided fast, and how many answers agree with it.
 
     A fast quorum lacks only e replicas. So after a fast decision all but e of the answers have exactly `initDep`, and
-    with fewer a NOP is safe (R3). An outsider of the core also needs f agreeing members, and a member that has not
-    answered may be one of them (K5). To ask for more agreement than that would give up acknowledged writes.
+    with fewer a NOP is safe (R3). A replica outside the fixed quorum also needs f agreeing members, and a member that
+    has not answered may be one of them (K5). To ask for more agreement than that would give up acknowledged writes.
     """
-    core = members(max(reply.oq for reply in replies.values()))
-    answers = [replies[member] for member in core if member in replies]
+    fixed = members(max(reply.oq for reply in replies.values()))
+    answers = [replies[member] for member in fixed if member in replies]
     if any(reply.kind != IMMEDIATE for reply in replies.values()):
         return _unanimous(answers)
     against = sum(r.phase != Phase.PRE or r.dep != r.init_dep for r in answers)
-    if core and len(core) - against < state.quorums.f:  # K5
+    if fixed and len(fixed) - against < state.quorums.f:  # K5
         return None
     agree = [r for r in replies.values() if r.phase == Phase.PRE and r.dep == r.init_dep]
     if not agree or len(agree) < len(replies) - state.quorums.e:
@@ -78,7 +78,7 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
 def _unanimous(answers: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
     """Apply K2 to the members in Q. Q has at least one, since both are majorities.
 
-    A decision needs the same answer from every member. One that has joined a ballot without answering never answers.
+    A decision needs the same answer from every member. One that has promised a ballot without answering never answers.
     """
     first = answers[0]
     if any(reply.phase != Phase.PRE or reply.dep != first.dep for reply in answers):
@@ -91,14 +91,14 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
     """Apply V1 … V4, W1 … W4 and W6 to the competitors of the candidate.
 
     - Without a competitor, each conflicting command is in the candidate's dependencies, or depends on it, or will meet
-      it at a member of Q (V1). That follows only from whole lists (W6).
+      it at a replica in Q (V1). That follows only from whole lists (W6).
     - A competitor that is decided without the candidate shows that the candidate was not decided fast. Keeping it would
       leave two conflicting commands unordered (V2, W1).
     - If just enough of Q agree, a fast quorum would have to include all replicas outside Q. A competitor's coordinator
       among them would have named one of the two in the other's dependencies, so there was no such quorum (V3). The
       coordinator of a scheduled batch registers it only later, so such a competitor proves nothing (L6).
-    - V3 and W3 count on a fast quorum. The core that decides a unanimous candidate is a mere majority, so they could
-      give up an acknowledged write. Neither applies to such a candidate (K4).
+    - V3 and W3 count on a fast quorum. The fixed quorum that decides a unanimous candidate is a mere majority, so they
+      could give up an acknowledged write. Neither applies to such a candidate (K4).
     - In all other cases either verdict could be wrong, and the recovery waits.
     """
     assert recovery.candidate is not None
@@ -114,7 +114,7 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
         decided = [other for other in recovery.against if other in state.decided]
         if not all(yields(state, id_, other) for other in decided):
             return give_up
-        return keep if len(decided) == len(recovery.against) else _from_late_members(state, id_, recovery)
+        return keep if len(decided) == len(recovery.against) else _from_late_unanimous_answers(state, id_, recovery)
     immediate = recovery.against.keys() - recovery.scheduled  # L6
     minimal = recovery.k == len(recovery.quorum) - state.quorums.e
     if minimal and any(other.lane not in recovery.quorum for other in immediate):  # V3
@@ -126,10 +126,11 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
     return _from_late_answers(state, id_, recovery)
 
 
-def _from_late_members(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
+def _from_late_unanimous_answers(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
     """Judge a unanimous candidate again, with the answers that came after those of Q (K6).
 
-    Such a decision needs equal answers of the whole core, so one member that differs rules it out, however late.
+    Such a decision needs equal answers of the whole fixed quorum, so one member that differs rules it out, however
+    late.
     """
     found = from_evidence(state, id_, recovery.replies)
     if found is None and candidate(state, recovery.replies) is None:

@@ -8,7 +8,7 @@ from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import InstanceId
 from epaxos.protocols.epaxos.instance import Instance, Phase
 from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, members
-from epaxos.protocols.epaxos.witnesses import witnesses
+from epaxos.protocols.epaxos.required_acceptors import required_acceptors
 from epaxos.protocols.interface import LogView, Order
 from epaxos.quorums import quorums
 from epaxos.testing.invariants.common.disks import OnDisks
@@ -39,7 +39,7 @@ class VotesOnDisks(OnDisks):
         agree = sum(record is not None and record.ack_dep == record.init_dep == order for record in records)
         leader = records[id_.lane]
         committed = leader is not None and leader.phase is Phase.COM
-        seen = [records[witness] for witness in witnesses(len(disks), id_.lane, oq)]
+        seen = [records[witness] for witness in required_acceptors(len(disks), id_.lane, oq)]
         witnessed = all(record is not None and record.ack_dep == order for record in seen)
         if payload is not NOP and agree >= sizes.fast and (committed or witnessed):
             return None

@@ -1,11 +1,12 @@
-"""The choice of the core: the majority whose equal answers decide a contended batch.
+"""The choice of the fixed quorum: the majority whose equal answers decide a contended batch.
 
-The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another core is better.
-`protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a member in the
-quorum of every recovery, which so learns what the core may have decided.
+The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another fixed quorum is
+better. `protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a member
+in the quorum of every recovery, which so learns what the fixed quorum may have decided.
 
-Only an epoch's end changes the core (K0). With two cores in one epoch, a crashed replica may have decided an instance
-of either. Their recoveries would wait for each other until it returns, and so would all commands on their keys (H1).
+Only an epoch's end changes the fixed quorum (K0). With two fixed quorums in one epoch, a crashed replica may have
+decided an instance of either. Their recoveries would wait for each other until it returns, and so would all commands on
+their keys (H1).
 """
 
 from __future__ import annotations
@@ -28,28 +29,32 @@ SURVEY_US: Final = 10_000_000
 WATCH_US: Final = 2_000_000
 """The period over which batches are counted while there are no surveys."""
 SHARE_MIN: Final = 0.01
-"""The share of scheduled batches from which a core is worth an epoch."""
+"""The share of scheduled batches from which a fixed quorum is worth an epoch."""
 SCHEDULED_MIN: Final = 3
-"""The fewest scheduled batches in a period for which a core is worth an epoch."""
+"""The fewest scheduled batches in a period for which a fixed quorum is worth an epoch."""
 GAIN_MIN: Final = 0.1
-"""The share of the latency that another core must save to replace the present one."""
+"""The share of the latency that another fixed quorum must save to replace the present one."""
 VOTED_COST: Final = 1.75
-"""The measured time of a contended batch without a core, in round trips to a fast quorum."""
+"""The measured time of a contended batch without a fixed quorum, in round trips to a fast quorum."""
 FREE_US: Final = 1_000
-"""The most latency that a new core may add to an outsider's uncontended batches (K5)."""
+"""The most latency that a new fixed quorum may add to an outside replica's uncontended batches (K5)."""
 HARM_US: Final = 5_000
-"""The most latency that the present core may add to those batches. Beyond it the core counts as harmful."""
+"""The most latency that the present fixed quorum may add to those batches.
+
+Beyond it the fixed quorum counts as harmful.
+"""
 BROKEN_US: Final = 30_000_000
-"""The time for which a core must be harmful or incomplete before it is replaced."""
+"""The time for which a fixed quorum must be harmful or incomplete before it is replaced."""
 BETTER_US: Final = 60_000_000
-"""The time for which another core must be better before it replaces the present one."""
+"""The time for which another fixed quorum must be better before it replaces the present one."""
 STEADY_US: Final = 600_000_000
-"""The shortest time for which a sound core stays.
+"""The shortest time for which a healthy fixed quorum stays.
 
 The end of an epoch delays all commands by about three round trips.
 """
 FOUNDING_US: Final = 4_000_000
-"""The time for which a new cluster must be connected, far apart and idle before it gets a core without contention.
+"""The time for which a new cluster must be connected, far apart and idle before it gets a fixed quorum without
+contention.
 
 That is eight pings, so a busy machine does not pass for a distant one.
 """
@@ -62,55 +67,60 @@ FAR_US: Final = 10_000_000
 
 
 class Distances:
-    """Estimates the latency of each possible core, from the round trips between the replicas that are up."""
+    """Estimates the latency of each possible fixed quorum, from the round trips between the replicas that are up."""
 
     def __init__(self, n: int, rtt_us: Mapping[ReplicaId, Sequence[int]]) -> None:
         self._sizes = quorums(n)
         self._rtt_us = rtt_us
         self._fast_us = {site: sorted(row)[self._sizes.fast - 1] for site, row in rtt_us.items()}
 
-    def contended_us(self, core: int, site: ReplicaId) -> float:
+    def contended_us(self, fixed: int, site: ReplicaId) -> float:
         """Return the time of a contended batch: a round trip to the farthest member."""
-        return max(self._rtt_us[site][each] for each in members(core)) if core else VOTED_COST * self._fast_us[site]
+        return max(self._rtt_us[site][each] for each in members(fixed)) if fixed else VOTED_COST * self._fast_us[site]
 
-    def free(self, cores: Iterable[int], slack_us: int) -> list[int]:
-        """Return the cores in which each outsider reaches f members as soon as its nearest fast quorum."""
-        found, f = list(cores), self._sizes.f
+    def free(self, choices: Iterable[int], slack_us: int) -> list[int]:
+        """Return the choices in which each outside replica reaches f of them as soon as its nearest fast quorum."""
+        found, f = list(choices), self._sizes.f
         for site, row in self._rtt_us.items():
             reach = sum(1 << peer for peer, us in enumerate(row) if us <= self._fast_us[site] + slack_us)
-            found = [core for core in found if core >> site & 1 or (core & reach).bit_count() >= f]
+            found = [fixed for fixed in found if fixed >> site & 1 or (fixed & reach).bit_count() >= f]
         return found
 
     def best(self, eligible: Iterable[ReplicaId], present: int = 0) -> int:
-        """Return the cheapest free core, or `present` if that saves too little. 0 stands for no core."""
-        cores = map(sum, combinations([1 << site for site in eligible], self._sizes.slow))
-        best = min(self.free(cores, FREE_US), key=self._cost_us, default=present)
+        """Return the cheapest free choice, or `present` if that saves too little. 0 stands for no fixed quorum."""
+        choices = map(sum, combinations([1 << site for site in eligible], self._sizes.slow))
+        best = min(self.free(choices, FREE_US), key=self._cost_us, default=present)
         return best if self._cost_us(best) < (1 - GAIN_MIN) * self._cost_us(present) else present
 
-    def _cost_us(self, core: int) -> float:
-        return sum(self.contended_us(core, site) for site in self._rtt_us)
+    def _cost_us(self, fixed: int) -> float:
+        return sum(self.contended_us(fixed, site) for site in self._rtt_us)
 
 
 def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], list[float]]:
-    """Return the core that these replicas would choose, and the time of a contended batch at each. For the planner."""
+    """Return the fixed quorum that these replicas would choose, and the time of a contended batch at each.
+
+    For the planner.
+    """
     sizes, distances = quorums(len(rtt_us)), Distances(len(rtt_us), dict(enumerate(rtt_us)))
     rows = [sorted(row) for row in rtt_us]
     is_near = [row[sizes.slow - 1] < NEAR_US for row in rows]
-    core = 0 if all(is_near) else distances.best(range(sizes.n))
-    return members(core), [
-        row[sizes.fast - 1] + row[sizes.slow - 1] if is_near[site] else distances.contended_us(core, site)
+    fixed = 0 if all(is_near) else distances.best(range(sizes.n))
+    return members(fixed), [
+        row[sizes.fast - 1] + row[sizes.slow - 1] if is_near[site] else distances.contended_us(fixed, site)
         for site, row in enumerate(rows)
     ]
 
 
 class Chooser:
-    """Surveys the round trips of all replicas, asks for a better core by `Reconfigure`, and answers others' surveys."""
+    """Surveys the round trips of all replicas, asks for a better fixed quorum by `Reconfigure`, and answers others'
+    surveys.
+    """
 
     def __init__(self, state: State, contention: Contention, config: ProtocolConfig) -> None:
         self.state = state
         self._contention = contention
         self._is_first = not config.options
-        """True if these voters have never had a core. The first one does not wait."""
+        """True if these voters have never had a fixed quorum. The first one does not wait."""
         self._is_new = self._is_first and config.first is None
         """True if the cluster has never changed its epoch either."""
         self._idle: tuple[int, int] | None = None
@@ -124,7 +134,7 @@ class Chooser:
         self._is_contended = False
         self._answers: dict[ReplicaId, Vector] = {}
         self._unhappy_us: int | None = None
-        """The monotonic time since which every survey has asked for another core, or None."""
+        """The monotonic time since which every survey has asked for another fixed quorum, or None."""
 
     def tick(self) -> None:
         """Begin a survey if one is due."""
@@ -141,7 +151,7 @@ class Chooser:
         self._is_contended = is_contended
         row = self._row()
         is_lowest = any(row) and not any(row[: state.me])
-        self._has_asked = is_lowest and (is_contended or state.core != 0)
+        self._has_asked = is_lowest and (is_contended or state.fixed_quorum != 0)
         self._period_us = now_us + (SURVEY_US if self._has_asked else WATCH_US)
         if self._has_asked:
             self._answers = {state.me: row}
@@ -150,7 +160,7 @@ class Chooser:
             self._unhappy_us = None
 
     def _is_founding(self) -> bool:
-        """True if a new cluster should get its core now, while the end of the epoch delays no command."""
+        """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command."""
         state, seen = self.state, self._contention.seen
         if not self._is_new or state.now.version < FOUNDING_SINCE:
             return False
@@ -179,11 +189,11 @@ class Chooser:
                 self._conclude()
 
     def _conclude(self) -> None:
-        """End a survey. Ask for a new epoch if surveys have wanted another core for long enough."""
+        """End a survey. Ask for a new epoch if surveys have wanted another fixed quorum for long enough."""
         state, now_us = self.state, self.state.now.mono_us
         rows, self._answers = self._answers, {}
-        wanted, wait_us = self._wanted(rows) if len(rows) >= state.quorums.slow else (state.core, 0)
-        if wanted == state.core:
+        wanted, wait_us = self._wanted(rows) if len(rows) >= state.quorums.slow else (state.fixed_quorum, 0)
+        if wanted == state.fixed_quorum:
             self._unhappy_us = None
             return
         if self._unhappy_us is None:
@@ -192,7 +202,7 @@ class Chooser:
             state.effects.append(Reconfigure(options=options_of(wanted)))
 
     def _wanted(self, rows: Mapping[ReplicaId, Vector]) -> tuple[int, int]:
-        """Return the core that a survey asks for, and for how long surveys must ask for a change."""
+        """Return the fixed quorum that a survey asks for, and for how long surveys must ask for a change."""
         state = self.state
         if not state.hold_us:
             return 0, BROKEN_US
@@ -203,9 +213,13 @@ class Chooser:
         distances = Distances(state.n, {a: [between(a, b) for b in range(state.n)] for a in rows})
         # one complaint may be the fault of the replica that makes it
         eligible = [b for b in sorted(rows) if sum(not row[b] for a, row in rows.items() if a != b) < 2]
-        if state.core and not (set(members(state.core)) <= set(eligible) and distances.free([state.core], HARM_US)):
+        if state.fixed_quorum and not (
+            set(members(state.fixed_quorum)) <= set(eligible) and distances.free([state.fixed_quorum], HARM_US)
+        ):
             return distances.best(eligible), BROKEN_US
         assert self._began_us is not None
-        if not self._is_contended or (state.core and state.now.mono_us - self._began_us < STEADY_US - BETTER_US):
-            return state.core, 0
-        return distances.best(eligible, state.core), 0 if self._is_first else BETTER_US
+        if not self._is_contended or (
+            state.fixed_quorum and state.now.mono_us - self._began_us < STEADY_US - BETTER_US
+        ):
+            return state.fixed_quorum, 0
+        return distances.best(eligible, state.fixed_quorum), 0 if self._is_first else BETTER_US

@@ -1,0 +1,72 @@
+"""The required acceptors of an immediate instance: the replicas whose agreement preserves a fast decision without its
+record.
+
+`initDep` is the dependencies that the coordinator proposed, and a *fast decision* is made by answers that equal it. To
+*reveal* a decision is to execute or announce it.
+
+A coordinator reveals a fast decision once all required acceptors have answered with exactly `initDep`, or once its own
+record of the decision is durable (F2). So a crash may lose the record of a revealed decision. A recovery therefore
+concludes that there was no fast decision only if the coordinator does not know one, and a required acceptor has not
+agreed (F3).
+
+`coordinator` and `recovery/verdict` call these functions. Any set of required acceptors is safe, as long as all
+replicas use the same. The sets here are the smallest with which recoveries end. docs/decisions/0053-one-sync.md has the
+counterexamples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Final
+
+from epaxos.ids import InstanceId, ReplicaId
+from epaxos.protocols.epaxos.instance import Instance, Leading, Phase
+from epaxos.protocols.epaxos.messages import RecoverOK
+from epaxos.protocols.epaxos.state import State
+
+REQUIRED_SINCE: Final = 4
+"""The cluster version from which on required acceptors replace the sync of a fast decision.
+
+F3 and F4 hold below it too, since replicas learn of the version at different times.
+"""
+
+
+@cache
+def required_acceptors(n: int, lane: ReplicaId, oq: int) -> tuple[ReplicaId, ...]:
+    """Return the required acceptors of an immediate instance of this lane (F1). `oq` is not 0 if it names the fixed
+    quorum (K5).
+
+    Among three replicas they are the coordinator and the next lane, so that of any two coordinators one is a required
+    acceptor of the other. In other clusters, and for a replica outside the fixed quorum, they are all replicas.
+    """
+    return (lane, (lane + 1) % n) if n == 3 and not oq else tuple(range(n))
+
+
+def have_required_agreed(state: State, instance: Instance, leading: Leading) -> bool:
+    """True if the fast decision of an own instance may be revealed before its record is durable (F2).
+
+    A sole replica always syncs its decisions. Its state then has every acknowledged write as soon as it starts.
+    """
+    if state.now.version < REQUIRED_SINCE or not state.others:
+        return False
+    return all(
+        leading.acks.get(each) == instance.init_dep for each in required_acceptors(state.n, state.me, instance.oq)
+    )
+
+
+def is_never_fast(state: State, id_: InstanceId, replies: Mapping[ReplicaId, RecoverOK]) -> bool:
+    """True if answers to Recover, none of them with a vote, show that no fast decision was or will be revealed (F3).
+
+    The coordinator is a required acceptor itself. If it has lost its record, or has scheduled the instance, it has not
+    agreed.
+
+    Only the coordinator decides fast, and it does not after it has promised a ballot. But its answer alone proves
+    nothing: it may have answered a client, and then lost the record of the decision in a power cut. A NOP would erase
+    that write. In that case every required acceptor holds exactly `initDep`, so one that does not is the proof.
+    """
+    own = replies.get(id_.lane)
+    if own is None:
+        return False
+    answers = [replies[each] for each in required_acceptors(state.n, id_.lane, own.oq) if each in replies]
+    return any(reply.phase != Phase.PRE or reply.dep != reply.init_dep for reply in answers)
