@@ -1,0 +1,73 @@
+"""Reads the facts of `stages.py` from a running replica, and tells its peers theirs."""
+
+from __future__ import annotations
+
+import trio
+
+from epaxos.embedding.deploys import marks_in
+from epaxos.embedding.releases.revisions import revision_in
+from epaxos.embedding.releases.stages import Facts, Voter
+from epaxos.protocols.registry import spec_of
+from epaxos.quorums import quorums
+from epaxos.shell.driver import Driver
+
+
+def other_voters(driver: Driver) -> tuple[Voter, ...]:
+    """Return `Facts.others`."""
+    differing = driver.capabilities.differing
+    return tuple(
+        Voter(
+            peer.name,
+            {name: revision_in(mark) for name, mark in marks_in(differing.get(peer.name, b"")).items()},
+            peer.up or peer.inbound is not None,
+            peer.is_linked,
+            peer.report,
+        )
+        for peer in driver.membership.roster.others()
+    )
+
+
+def is_closing(driver: Driver) -> bool:
+    """Return `Facts.is_closing`."""
+    roster = driver.membership.roster
+    if not any(peer.report.is_stopping for peer in roster.peers.values()) or (found := roster.newest) is None:
+        return False
+    voters = (roster.me, *roster.others())
+    staying = [peer for peer in voters if not peer.report.is_stopping]
+    needed = min(quorums(found.n).majority, spec_of(found.protocol).quorums(found.n, found.options).commit)
+    return len(staying) < len(voters) and sum(peer.is_linked or peer is roster.me for peer in staying) < needed
+
+
+def facts_of(driver: Driver) -> Facts:
+    """Return what a replica knows now. Nothing in it refers to the incarnation."""
+    engine, snapshots = driver.engine, driver.engine.snapshots
+    return Facts(
+        now_s=trio.current_time(),
+        incarnation=driver.incarnation,
+        others=other_voters(driver),
+        is_voter=driver.membership.is_voter,
+        is_closing=is_closing(driver),
+        has_quorum=driver.readiness.has_quorum,
+        is_left_behind=not snapshots.has_state and bool(engine.peers.later(engine.epoch)),
+        is_fetching=bool(snapshots.fetch_progress),
+        checkpoint=snapshots.checkpoint,
+        newest=0 if (head := snapshots.newest) is None else head.number,
+        held=snapshots.held,
+        is_writing=snapshots.is_writing,
+        has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),
+        durable=driver.store.durable,
+    )
+
+
+def announce(driver: Driver, *, awaited_checkpoint: int = 0, is_stopping: bool = False, load_ms: int = 0) -> None:
+    """Change this replica's report, and send it to the voters ahead of all later messages."""
+    roster = driver.membership.roster
+    before = roster.me.report
+    roster.me.report = before._replace(
+        awaited_checkpoint=awaited_checkpoint,
+        is_stopping=is_stopping or before.is_stopping,
+        load_ms=load_ms or before.load_ms,
+    )
+    for peer in roster.others() if roster.me.report != before else ():
+        if peer.up and peer.sent_report is not None:  # otherwise it may run a release that knows no reports
+            peer.send_control(driver.membership.report())

@@ -1,0 +1,236 @@
+"""One replica's part in the deploy of a class, as a pure state machine. `handover.py` gives it facts, and acts for it.
+
+- A changed method is *paused* while running voters have different revisions of it. So a replica that has just started
+  with the new release needs only one snapshot to get past the old calls.
+- Once they agree, the next call of the method has the revisions *switched* (`Revisions.next_switch`).
+- A replica that stops cleanly has a snapshot taken first, so that its next release finds no old call to run.
+- A replica that meets such a call all the same fetches a snapshot, which its peers take for it, or refuses to run.
+
+None of this guards the state, which `revisions.py` does. A fault here makes a replica wait or refuse.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from epaxos.embedding.releases.revisions import Revisions
+from epaxos.peers.report import Report
+
+STALL_S: Final = 5.0
+"""A stop gives up after this time without progress, plus the time that it has taken so far: peers may be slower."""
+RECONNECT_S: Final = 3.0
+"""The time that a voter gets to link again, beside that of its load."""
+FETCH_S: Final = 10.0
+"""The wait for a snapshot from after a call of another release, while a majority runs and can take none."""
+
+
+class Stage(Enum):
+    OPEN = auto()  # no call waits for a switch that could be made
+    CLOSED = auto()  # the old revisions are closed, and the new ones wait until a majority holds a snapshot
+    SWITCHING = auto()  # a switch is being proposed
+    RESTING = auto()  # an attempt at a switch has failed
+    STOPPING = auto()  # a clean stop begins, or begins again since calls have come after its snapshot
+    DRAINING = auto()  # it waits for the calls that are under way
+    SAVING = auto()  # it waits until a majority holds its snapshot
+    STOPPED = auto()  # it has done what it could
+
+
+_STOPPING: Final = (Stage.STOPPING, Stage.DRAINING, Stage.SAVING)
+
+
+class Ask(Enum):
+    CHECKPOINT = auto()
+    BARRIER = auto()
+
+
+class Voter(NamedTuple):
+    """What a replica knows of another voter."""
+
+    name: str
+    revisions: Mapping[str, str]
+    """Empty if it has the same class."""
+    is_heard: bool
+    """One connection is enough. The report that ends a voter's stop may come before the other one is up."""
+    is_linked: bool
+    report: Report
+
+
+class Facts(NamedTuple):
+    """What a replica knows at one moment."""
+
+    now_s: float
+    incarnation: int
+    others: tuple[Voter, ...]
+    is_voter: bool
+    is_closing: bool
+    """True if the voters that do not stop cleanly cannot commit."""
+    has_quorum: bool
+    is_left_behind: bool
+    """True without a state, if a peer is in a later epoch. This replica cannot enter it, nor vote for a checkpoint."""
+    is_fetching: bool
+    checkpoint: int
+    """The last checkpoint that has run here. The next two are the newest snapshots here, and at a majority."""
+    newest: int
+    held: int
+    is_writing: bool
+    has_failed: bool
+    """True if the last snapshot has failed, and no other is being written."""
+    durable: int
+    """A number that grows whenever the disk has synced."""
+
+
+class Effects(NamedTuple):
+    request: Ask | bytes | None = None
+    """What to submit: bytes are a switch. `Deploy.answered` must follow."""
+    hurries: bool = False
+    """True to write snapshots at disk speed."""
+
+
+class Deploy:
+    """The stage of one replica, through all of its incarnations. `own` has the revisions of its release."""
+
+    def __init__(self, own: Mapping[str, str]) -> None:
+        self.stage = Stage.OPEN
+        self.wanted: set[str] = set()
+        """The methods whose calls wait for a switch. It is emptied when an attempt ends."""
+        self.awaited = 0
+        """The checkpoint whose snapshot a majority is to hold, or 0."""
+        self._own = own
+        self._heard_s: dict[str, float] = {}
+        self._incarnation = self._durable = 0
+        self._request: Ask | bytes | None = None
+        self._switch = b""
+        self._has_asked = self._has_drained = False
+        self._began_s = self._deadline_s = self._end_s = 0.0
+        self.began = 0
+        """The last checkpoint before the stop."""
+
+    def _runs(self, voter: Voter, now_s: float) -> bool:
+        """A voter has no links while it loads a snapshot, so it gets twice the time that its loads have taken.
+
+        Suppose that CA loads for 20 s, and VA ends the pause after 3 s. CA then finds old calls after the snapshot, and
+        fetches the next one, for ever. Since CA reports those 20 s, VA waits long enough the next time.
+        """
+        if voter.is_heard:
+            self._heard_s[voter.name] = now_s
+            return True
+        if voter.report.is_stopping or voter.name not in self._heard_s:
+            return False
+        return now_s < self._heard_s[voter.name] + RECONNECT_S + 2 * voter.report.load_ms / 1e3
+
+    def pausers(self, name: str, others: tuple[Voter, ...], now_s: float) -> list[Voter]:
+        """Return the voters with another revision of a method, if one of them runs or they are a majority.
+
+        A minority that is down holds up nothing, since it fetches a snapshot when it returns.
+        """
+        found = [each for each in others if each.revisions.get(name, self._own[name]) != self._own[name]]
+        return found if 2 * len(found) > len(others) or any(self._runs(each, now_s) for each in found) else []
+
+    def refuses(self, facts: Facts) -> bool:
+        """At a replica that cannot run a call: return True once no snapshot from after it can come."""
+        is_loading = [self._runs(each, facts.now_s) and not each.is_heard for each in facts.others]
+        may_come = _can_save(facts, sum(is_loading)) or facts.is_fetching or not facts.has_quorum
+        if may_come or not facts.is_voter or not self._deadline_s:
+            self._deadline_s = facts.now_s + FETCH_S
+        return facts.now_s >= self._deadline_s
+
+    def stop(self, facts: Facts, timeout_s: float) -> None:
+        """Begin to have a majority save all calls so far."""
+        self._enter(Stage.STOPPING)
+        self._incarnation, self.began, self._durable = facts.incarnation, facts.checkpoint, facts.durable
+        self._began_s, self._deadline_s, self._end_s = facts.now_s, facts.now_s + STALL_S, facts.now_s + timeout_s
+
+    def interrupt(self) -> None:
+        """End the switch or the stop that is under way, since the incarnation has ended."""
+        self._enter(Stage.STOPPED if self.stage in (*_STOPPING, Stage.STOPPED) else Stage.OPEN)
+
+    def answered(self, is_applied: bool) -> None:
+        """Take the outcome of the last request."""
+        request, self._request = self._request, None
+        self._has_asked = is_applied and request is Ask.CHECKPOINT and self.awaited > 0
+        if self.stage is Stage.DRAINING:
+            self._has_drained = is_applied
+        elif self.stage in (Stage.CLOSED, Stage.SWITCHING) and not is_applied:
+            self._enter(Stage.RESTING)
+        elif self.stage is Stage.SWITCHING:
+            self._enter(Stage.OPEN)
+
+    def step(self, facts: Facts, revisions: Revisions, is_saved: bool) -> Effects:
+        """Go on as far as the facts allow. `is_saved` says that no call has written since the last checkpoint."""
+        heard = [each for each in facts.others if self._runs(each, facts.now_s) and each.is_heard]
+        if self._incarnation != facts.incarnation or (self.stage in _STOPPING and self._has_stalled(facts, is_saved)):
+            self.interrupt()
+        self._incarnation, request = facts.incarnation, None
+        if self._request is None:
+            is_stopping = self.stage in _STOPPING
+            request = self._step_stop(facts, is_saved) if is_stopping else self._step_switch(facts, revisions)
+        # A learner gets only the regular snapshots, since it might never catch up.
+        helped = [each.report.awaited_checkpoint for each in heard if facts.is_voter and not facts.has_failed]
+        hurries = facts.newest < max([self.awaited, *helped])
+        if hurries and not (request or self._request or facts.is_writing):
+            request = Ask.CHECKPOINT
+        self._request = self._request or request
+        return Effects(request, hurries)
+
+    def _enter(self, stage: Stage, awaited: int = 0) -> None:
+        self.stage, self.awaited, self._has_asked = stage, awaited, False
+
+    def _step_switch(self, facts: Facts, revisions: Revisions) -> bytes | None:
+        is_wanted = any(
+            revisions.in_force.get(name) != self._own[name] and not self.pausers(name, facts.others, facts.now_s)
+            for name in self.wanted
+        )
+        match self.stage:
+            case Stage.OPEN if is_wanted:
+                self._switch, needs_snapshot = revisions.next_switch(self._own)
+                if needs_snapshot:
+                    self._enter(Stage.CLOSED, facts.checkpoint + 1)
+                else:
+                    self._enter(Stage.SWITCHING)
+            case Stage.CLOSED if facts.held >= self.awaited:
+                self._enter(Stage.SWITCHING if is_wanted else Stage.OPEN)
+            case Stage.CLOSED if self._has_asked and facts.has_failed:  # the log and `health` say why
+                self._enter(Stage.RESTING)
+                self._deadline_s = facts.now_s + STALL_S
+            case Stage.RESTING if facts.now_s >= self._deadline_s:
+                self._enter(Stage.OPEN)
+                self.wanted.clear()
+            case Stage.OPEN | Stage.STOPPED:
+                self.wanted.clear()
+        return self._switch if self.stage is Stage.SWITCHING else None
+
+    def _step_stop(self, facts: Facts, is_saved: bool) -> Ask | None:
+        """While the others go on, calls keep coming, and one snapshot is all that is of use. Else they hold them."""
+        if self.stage is Stage.STOPPING:
+            self._has_drained = False
+        if self.stage in (Stage.STOPPING, Stage.DRAINING):
+            if facts.is_closing and not self._has_drained:
+                self._enter(Stage.DRAINING)
+                return Ask.BARRIER
+            self._enter(Stage.SAVING, facts.newest if is_on_disk(facts, is_saved) else facts.checkpoint + 1)
+        if self.stage is Stage.SAVING and facts.held >= self.awaited:
+            self._enter(Stage.STOPPED if not facts.is_closing or (self._has_drained and is_saved) else Stage.STOPPING)
+        elif self._has_asked and facts.has_failed:
+            self._enter(Stage.STOPPED)
+        return None
+
+    def _has_stalled(self, facts: Facts, is_saved: bool) -> bool:
+        """A stop goes on while a majority may still save the calls, or this replica alone."""
+        if self._durable != facts.durable:
+            self._durable, self._deadline_s = facts.durable, 2 * facts.now_s - self._began_s + STALL_S
+        may_save_alone = facts.has_quorum and not is_on_disk(facts, is_saved) and facts.newest <= self.began
+        may_go_on = _can_save(facts) or facts.is_writing or may_save_alone
+        return facts.now_s >= min(self._deadline_s, self._end_s) or not may_go_on
+
+
+def is_on_disk(facts: Facts, is_saved: bool) -> bool:
+    """True if this replica's newest snapshot has all calls so far."""
+    return is_saved and not facts.is_writing and not facts.has_failed
+
+
+def _can_save(facts: Facts, loading: int = 0) -> bool:
+    """True if this replica and the running voters that have a state are a majority, which can hold a snapshot."""
+    able = sum(each.is_linked and not each.report.lacks_state for each in facts.others)
+    return 2 * (able + loading + (not facts.is_left_behind)) > len(facts.others) + 1
