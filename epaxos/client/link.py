@@ -19,7 +19,7 @@ import trio
 from epaxos.errors import EpaxosError, ProtocolError, Rejected, Unknown
 from epaxos.kv.parse.resp import MAX_BULK_BYTES
 from epaxos.net.encrypted import transport
-from epaxos.sessions.stamps import NOT_KEPT
+from epaxos.sessions.stamps import NOT_KEPT, Applied as Applied
 
 Word = str | bytes | int
 """A word of a command; text is sent as UTF-8, integers in decimal."""
@@ -39,10 +39,6 @@ class ResponseError(EpaxosError):
     def __init__(self, message: str) -> None:
         super().__init__(message)
         self.code = message.partition(" ")[0]
-
-
-class Applied(Unknown):
-    """An earlier copy was applied, and its result is not kept."""
 
 
 class Call:

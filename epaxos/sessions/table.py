@@ -18,7 +18,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.errors import Rejected, Unknown
-from epaxos.sessions.stamps import NOT_KEPT, RESULT_BYTES, Ended, Opening, SessionId, Stamp
+from epaxos.sessions.stamps import NOT_KEPT, RESULT_BYTES, Applied, Ended, Opening, SessionId, Stamp
 from epaxos.storage.damage import newer
 
 VERSION: Final = 1
@@ -138,7 +138,7 @@ class Sessions:
         session.raise_low_watermark(stamp.low_watermark)
         if stamp.number in session.executed:
             result = session.results.get(stamp.number)
-            return result if result is not None else Unknown(NOT_KEPT)
+            return result if result is not None else Applied(NOT_KEPT)
         if session.fifo and stamp.number != session.executed.last + 1:
             return Rejected("out_of_order", f"number {stamp.number} follows {session.executed.last}: resubmit in order")
         session.executed.add(stamp.number)
