@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import trio
 
 from epaxos.embedding.deploys import marks_in
@@ -14,12 +16,12 @@ from epaxos.shell.driver import Driver
 
 def other_voters(driver: Driver) -> tuple[Voter, ...]:
     """Return `Facts.others`."""
-    differing = driver.capabilities.differing
+    differing, now_s = driver.capabilities.differing, trio.current_time()
     return tuple(
         Voter(
             peer.name,
             {name: revision_in(mark) for name, mark in marks_in(differing.get(peer.name, b"")).items()},
-            peer.up or peer.inbound is not None,
+            None if peer.up or peer.inbound is not None else now_s - peer.lost_s,
             peer.is_linked,
             peer.report,
         )
@@ -59,15 +61,11 @@ def facts_of(driver: Driver) -> Facts:
     )
 
 
-def announce(driver: Driver, *, awaited_checkpoint: int = 0, is_stopping: bool = False, load_ms: int = 0) -> None:
-    """Change this replica's report, and send it to the voters ahead of all later messages."""
+def announce(driver: Driver, **fields: Any) -> None:
+    """Change fields of this replica's report, and send it to the voters ahead of all later messages."""
     roster = driver.membership.roster
     before = roster.me.report
-    roster.me.report = before._replace(
-        awaited_checkpoint=awaited_checkpoint,
-        is_stopping=is_stopping or before.is_stopping,
-        load_ms=load_ms or before.load_ms,
-    )
+    roster.me.report = before._replace(**fields)
     for peer in roster.others() if roster.me.report != before else ():
         if peer.up and peer.sent_report is not None:  # otherwise it may run a release that knows no reports
             peer.send_control(driver.membership.report())

@@ -11,6 +11,7 @@ None of this guards the state, which `revisions.py` does. A fault here makes a r
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -24,13 +25,15 @@ RECONNECT_S: Final = 3.0
 """The time that a voter gets to link again, beside that of its load."""
 FETCH_S: Final = 10.0
 """The wait for a snapshot from after a call of another release, while a majority runs and can take none."""
+AGAIN_S: Final = 1.0
+"""The time after which a snapshot that has not come is asked for again. A checkpoint need not lead to one."""
 
 
 class Stage(Enum):
     OPEN = auto()  # no call waits for a switch that could be made
     CLOSED = auto()  # the old revisions are closed, and the new ones wait until a majority holds a snapshot
     SWITCHING = auto()  # a switch is being proposed
-    RESTING = auto()  # an attempt at a switch has failed
+    RESTING = auto()  # the snapshot for a switch has failed, and the next attempt waits
     STOPPING = auto()  # a clean stop begins, or begins again since calls have come after its snapshot
     DRAINING = auto()  # it waits for the calls that are under way
     SAVING = auto()  # it waits until a majority holds its snapshot
@@ -41,6 +44,8 @@ _STOPPING: Final = (Stage.STOPPING, Stage.DRAINING, Stage.SAVING)
 
 
 class Ask(Enum):
+    """The commands that a deploy submits, beside the switch."""
+
     CHECKPOINT = auto()
     BARRIER = auto()
 
@@ -51,10 +56,24 @@ class Voter(NamedTuple):
     name: str
     revisions: Mapping[str, str]
     """Empty if it has the same class."""
-    is_heard: bool
-    """One connection is enough. The report that ends a voter's stop may come before the other one is up."""
+    away_s: float | None
+    """The time since its last connection ended, or None while it has one. It is infinite if it never had any.
+
+    One direction is enough: the report that ends a voter's stop may come before the other one is up.
+    """
     is_linked: bool
     report: Report
+
+    @property
+    def is_loading(self) -> bool:
+        """A voter has no links while it loads a snapshot, so it gets twice the time that its loads have taken.
+
+        Suppose that CA loads for 20 s, and VA ends the pause after 3 s. CA then finds old calls after the snapshot, and
+        fetches the next one, for ever. Since CA has reported those 20 s, VA waits long enough.
+        """
+        if self.away_s is None or self.report.is_stopping:
+            return False
+        return self.away_s < RECONNECT_S + 2 * self.report.load_ms / 1e3
 
 
 class Facts(NamedTuple):
@@ -82,10 +101,33 @@ class Facts(NamedTuple):
 
 
 class Effects(NamedTuple):
-    request: Ask | bytes | None = None
+    """What a replica does after a step."""
+
+    request: Ask | bytes | None
     """What to submit: bytes are a switch. `Deploy.answered` must follow."""
-    hurries: bool = False
-    """True to write snapshots at disk speed."""
+    hurries: bool
+    """True to write snapshots at disk speed, for longer than `AGAIN_S`."""
+    is_idle: bool
+    """True if only a report, a call or a stop can lead to an effect. Otherwise a step must follow each change."""
+    wake_s: float
+    """The latest time of the next step."""
+
+
+def pausers(name: str, own: str, others: tuple[Voter, ...]) -> list[Voter]:
+    """Return the voters with another revision of a method than `own`, if one of them runs or they are a majority.
+
+    A minority that is down holds up nothing, since it fetches a snapshot when it returns.
+    """
+    found = [each for each in others if each.revisions.get(name, own) != own]
+    return (
+        found if 2 * len(found) > len(others) or any(each.away_s is None or each.is_loading for each in found) else []
+    )
+
+
+def may_get_snapshot(facts: Facts) -> bool:
+    """At a replica that cannot run a call: True if a snapshot from after it may come. It refuses `FETCH_S` later."""
+    may_be_saved = _can_save(facts, sum(each.is_loading for each in facts.others))
+    return may_be_saved or facts.is_fetching or not facts.has_quorum or not facts.is_voter
 
 
 class Deploy:
@@ -97,50 +139,23 @@ class Deploy:
         """The methods whose calls wait for a switch. It is emptied when an attempt ends."""
         self.awaited = 0
         """The checkpoint whose snapshot a majority is to hold, or 0."""
-        self._own = own
-        self._heard_s: dict[str, float] = {}
-        self._incarnation = self._durable = 0
-        self._request: Ask | bytes | None = None
-        self._switch = b""
-        self._has_asked = self._has_drained = False
-        self._began_s = self._deadline_s = self._end_s = 0.0
         self.began = 0
         """The last checkpoint before the stop."""
+        self._own = own
+        self._incarnation = self._durable = 0
+        self._request: Ask | bytes | None = None
+        """The request that has no outcome yet. There is one at a time."""
+        self._switch = b""
+        self._has_asked = self._has_drained = False
+        self._began_s = self._deadline_s = self._again_s = 0.0
+        self._pressed: tuple[int, int, bool] | None = None
+        """The awaited checkpoint, `Facts.newest` and `Facts.is_writing` at the last step that hurried."""
 
-    def _runs(self, voter: Voter, now_s: float) -> bool:
-        """A voter has no links while it loads a snapshot, so it gets twice the time that its loads have taken.
-
-        Suppose that CA loads for 20 s, and VA ends the pause after 3 s. CA then finds old calls after the snapshot, and
-        fetches the next one, for ever. Since CA reports those 20 s, VA waits long enough the next time.
-        """
-        if voter.is_heard:
-            self._heard_s[voter.name] = now_s
-            return True
-        if voter.report.is_stopping or voter.name not in self._heard_s:
-            return False
-        return now_s < self._heard_s[voter.name] + RECONNECT_S + 2 * voter.report.load_ms / 1e3
-
-    def pausers(self, name: str, others: tuple[Voter, ...], now_s: float) -> list[Voter]:
-        """Return the voters with another revision of a method, if one of them runs or they are a majority.
-
-        A minority that is down holds up nothing, since it fetches a snapshot when it returns.
-        """
-        found = [each for each in others if each.revisions.get(name, self._own[name]) != self._own[name]]
-        return found if 2 * len(found) > len(others) or any(self._runs(each, now_s) for each in found) else []
-
-    def refuses(self, facts: Facts) -> bool:
-        """At a replica that cannot run a call: return True once no snapshot from after it can come."""
-        is_loading = [self._runs(each, facts.now_s) and not each.is_heard for each in facts.others]
-        may_come = _can_save(facts, sum(is_loading)) or facts.is_fetching or not facts.has_quorum
-        if may_come or not facts.is_voter or not self._deadline_s:
-            self._deadline_s = facts.now_s + FETCH_S
-        return facts.now_s >= self._deadline_s
-
-    def stop(self, facts: Facts, timeout_s: float) -> None:
+    def stop(self, facts: Facts) -> None:
         """Begin to have a majority save all calls so far."""
         self._enter(Stage.STOPPING)
         self._incarnation, self.began, self._durable = facts.incarnation, facts.checkpoint, facts.durable
-        self._began_s, self._deadline_s, self._end_s = facts.now_s, facts.now_s + STALL_S, facts.now_s + timeout_s
+        self._began_s, self._deadline_s = facts.now_s, facts.now_s + STALL_S
 
     def interrupt(self) -> None:
         """End the switch or the stop that is under way, since the incarnation has ended."""
@@ -153,33 +168,44 @@ class Deploy:
         if self.stage is Stage.DRAINING:
             self._has_drained = is_applied
         elif self.stage in (Stage.CLOSED, Stage.SWITCHING) and not is_applied:
-            self._enter(Stage.RESTING)
+            self._enter(Stage.OPEN)
+            self.wanted.clear()
         elif self.stage is Stage.SWITCHING:
             self._enter(Stage.OPEN)
 
     def step(self, facts: Facts, revisions: Revisions, is_saved: bool) -> Effects:
-        """Go on as far as the facts allow. `is_saved` says that no call has written since the last checkpoint."""
-        heard = [each for each in facts.others if self._runs(each, facts.now_s) and each.is_heard]
+        """Go on by one stage, if the facts allow. `is_saved` says that no call has written since the last checkpoint."""
         if self._incarnation != facts.incarnation or (self.stage in _STOPPING and self._has_stalled(facts, is_saved)):
             self.interrupt()
-        self._incarnation, request = facts.incarnation, None
+        self._incarnation, before, request, hurries = facts.incarnation, self.stage, None, False
         if self._request is None:
             is_stopping = self.stage in _STOPPING
-            request = self._step_stop(facts, is_saved) if is_stopping else self._step_switch(facts, revisions)
+            request = self._request = (
+                self._step_stop(facts, is_saved) if is_stopping else self._step_switch(facts, revisions)
+            )
         # A learner gets only the regular snapshots, since it might never catch up.
-        helped = [each.report.awaited_checkpoint for each in heard if facts.is_voter and not facts.has_failed]
-        hurries = facts.newest < max([self.awaited, *helped])
-        if hurries and not (request or self._request or facts.is_writing):
-            request = Ask.CHECKPOINT
-        self._request = self._request or request
-        return Effects(request, hurries)
+        asked = max((each.report.awaited_checkpoint for each in facts.others if each.away_s is None), default=0)
+        awaited = max(self.awaited, asked if facts.is_voter and not facts.has_failed else 0)
+        wake_s = (
+            self._deadline_s
+            if self.stage in (Stage.RESTING, *_STOPPING) and facts.now_s < self._deadline_s
+            else math.inf
+        )
+        if facts.newest < awaited and self._request is None:
+            progress = awaited, facts.newest, facts.is_writing
+            if hurries := progress != self._pressed or facts.now_s >= self._again_s:
+                self._pressed, self._again_s = progress, facts.now_s + AGAIN_S
+                request = self._request = None if facts.is_writing else Ask.CHECKPOINT
+            wake_s = min(wake_s, self._again_s)
+        is_idle = self.stage in (Stage.OPEN, Stage.STOPPED) and asked <= facts.newest
+        return Effects(request, hurries, is_idle, wake_s if self.stage is before else facts.now_s)
 
     def _enter(self, stage: Stage, awaited: int = 0) -> None:
         self.stage, self.awaited, self._has_asked = stage, awaited, False
 
     def _step_switch(self, facts: Facts, revisions: Revisions) -> bytes | None:
         is_wanted = any(
-            revisions.in_force.get(name) != self._own[name] and not self.pausers(name, facts.others, facts.now_s)
+            revisions.in_force.get(name) != self._own[name] and not pausers(name, self._own[name], facts.others)
             for name in self.wanted
         )
         match self.stage:
@@ -222,7 +248,7 @@ class Deploy:
             self._durable, self._deadline_s = facts.durable, 2 * facts.now_s - self._began_s + STALL_S
         may_save_alone = facts.has_quorum and not is_on_disk(facts, is_saved) and facts.newest <= self.began
         may_go_on = _can_save(facts) or facts.is_writing or may_save_alone
-        return facts.now_s >= min(self._deadline_s, self._end_s) or not may_go_on
+        return facts.now_s >= self._deadline_s or not may_go_on
 
 
 def is_on_disk(facts: Facts, is_saved: bool) -> bool:
