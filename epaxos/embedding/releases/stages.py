@@ -174,7 +174,7 @@ class Deploy:
             self._enter(Stage.OPEN)
 
     def step(self, facts: Facts, revisions: Revisions, is_saved: bool) -> Effects:
-        """Go on by one stage, if the facts allow. `is_saved` says that no call has written since the last checkpoint."""
+        """Go on, if the facts allow. `is_saved` says that no call has written since the last checkpoint."""
         if self._incarnation != facts.incarnation or (self.stage in _STOPPING and self._has_stalled(facts, is_saved)):
             self.interrupt()
         self._incarnation, before, request, hurries = facts.incarnation, self.stage, None, False
