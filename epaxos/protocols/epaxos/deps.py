@@ -7,15 +7,16 @@ commands could each lack the other, and replicas would run them in different ord
 
 A *lane* is the sequence of slots that one replica coordinates, and an instance is *registered* once it is in the index.
 
-**No command is ordered through another** (D5). The newest conflicting instance alone is not enough: it may become a
-NOP, which has no dependencies, and nothing would order the batch behind the older ones. Reads in the log are registered
-too. Otherwise a later write would not name them, and two readers could see two writes in opposite orders.
+**No command is ordered through another** (D5). Say that w, x and z write one key, in that order, and x depends on w. It
+is not enough that z names x: x may become a NOP, which has no dependencies, and replicas could then run w and z in
+either order. Reads in the log are registered too. Otherwise a later write would not name them, and two readers could
+see two writes in opposite orders.
 
 **An instance stays in the index after it executes or becomes a NOP** (D3). Another replica may not have executed it
-yet, and would run a later command first. And recovery concludes from "the coordinator of y answered without naming y"
-that y had not been submitted yet. If y had only been dropped, that could make a NOP of an acknowledged write. Only
-`garbage_collect` removes ids: those up to a low watermark, which the caller names in their place. The memory is 2n
-words for every key named since.
+yet, and would run a later command first. Recovery relies on it too. Say that B submits y, drops it once it is a NOP,
+and then agrees with A's x, which A decides. A recovery of x that finds y at E reasons: "B had y first, so B cannot have
+agreed with x", and drops a write that a client was told of (S45). Only `garbage_collect` removes ids: those up to a low
+watermark, which the caller names in their place. The memory is 2n words for every key named since.
 
 `PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
 """
@@ -74,8 +75,8 @@ class PyConflictIndex:
     def preaccept(self, id_: InstanceId, batch: Batch, init_dep: Vector) -> Vector:
         """Register an instance at another replica. Return the answer: `init_dep` joined with the conflicts here.
 
-        The entry of the id's own lane stays as its coordinator set it (D2). PreAccepts may overtake each other, and the
-        instance would depend on a later one of its lane, and so on itself.
+        The entry of the id's own lane stays as its coordinator set it (D2). PreAccepts may overtake each other. If A.6
+        arrives before A.5, the answer about A.5 would otherwise name A.6, which covers A.5 itself.
         """
         self._check(id_)
         self._check_vector(init_dep)

@@ -1,12 +1,13 @@
 """The choice of the fixed quorum: the majority whose equal answers decide a contended batch.
 
 The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another fixed quorum is
-better. `protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a member
-in the quorum of every recovery, which so learns what the fixed quorum may have decided.
+better. `protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a quorum
+member in the quorum of every recovery, which so learns what the fixed quorum may have decided.
 
-Only an epoch's end changes the fixed quorum (K0). With two fixed quorums in one epoch, a crashed replica may have
-decided an instance of either. Their recoveries would wait for each other until it returns, and so would all commands on
-their keys (H1).
+An *epoch* is a period with one configuration, and only its end changes the fixed quorum (K0). Suppose that one epoch
+had two: A and B for the batch x, and B and C for the conflicting y. A answers x first, C answers y first, and B
+crashes. B may have decided either batch without the other, and A and C cannot tell which. Both recoveries would wait
+until B returns, and so would all commands on their keys (H1).
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class Distances:
         self._fast_us = {site: sorted(row)[self._sizes.fast - 1] for site, row in rtt_us.items()}
 
     def contended_us(self, fixed: int, site: ReplicaId) -> float:
-        """Return the time of a contended batch: a round trip to the farthest member."""
+        """Return the time of a contended batch: a round trip to the farthest quorum member."""
         return max(self._rtt_us[site][each] for each in members(fixed)) if fixed else VOTED_COST * self._fast_us[site]
 
     def free(self, choices: Iterable[int], slack_us: int) -> list[int]:

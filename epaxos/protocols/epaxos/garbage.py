@@ -7,9 +7,10 @@ watermark* has one slot for each lane, and all instances up to it have executed 
 *collected* once it has left the conflict index (`deps`), and *compacted* once its records may be deleted. `initDep` is
 the dependencies that a coordinator proposes. docs/reference/rules.md lists ids such as D3.
 
-Recovery concludes from "the coordinator of y answered without naming y" that y had not been submitted yet, and may make
-a NOP of an acknowledged write on that evidence. So no id may ever leave a replica's answers to PreAccept (D3). The low
-watermark keeps an id in them after the index has dropped it:
+No id may ever leave a replica's answers to PreAccept (D3). Say that A and B have dropped the old write y from their
+indexes, and decide a conflicting x without naming y. A replies to its client and dies. C still knows y, and recovers x.
+It sees a decided y with no order between the two, concludes that x cannot have been decided, and makes it a NOP (S46).
+The low watermark keeps an id in the answers after the index has dropped it:
 
 - From its execution of a checkpoint on, a replica names the checkpoint's low watermark in every `initDep` and every
   answer to PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
@@ -86,9 +87,10 @@ class GarbageCollector:
     def garbage_collect(self, low_watermark: Vector) -> None:
         """Garbage-collect the ids up to `low_watermark`. After a restart it may be lower than the saved watermark.
 
-        Validate no longer reports these ids, so a command may be decided without them, and then stand against them in a
-        recovery. That is why a majority must hold the snapshot first: none of it votes for a NOP in their place. With
-        fewer holders, the others could erase a write that has executed (D8, S53).
+        A recovery no longer hears of these ids from here, so a majority must hold the snapshot first (D8). Say that
+        only A and B of five hold it, and forget the executed write y. A recovery with A and B now decides a conflicting
+        x without y. Later C, D and E recover y, take x as proof that y was never decided, and vote for a NOP (S53). If
+        three hold the snapshot, one of them is in every quorum, and refuses that vote.
 
         The watermark never falls, since the records below it may be gone, and Validate would look for them.
         """
@@ -178,9 +180,10 @@ class GarbageCollector:
 def without_compacted(state: State, message: Any) -> Any:
     """Return the message without the ids that are compacted here, or None if it names only such ids.
 
-    Without its record, this replica would answer as if it had never heard of the id. A recovery could then gather a
-    quorum for a NOP in place of a write that has executed. Silence is safe: every slow quorum has a holder of the
-    snapshot, which answers with the decision or not at all.
+    Without its record, this replica would answer as if it had never heard of the id. Say that A and B have executed x
+    and deleted its records, and C returns after a long time and recovers x. If B answered "never seen", B and C would
+    decide a NOP in its place. Silence is safe: every majority has a replica with the snapshot, which answers with the
+    decision or not at all.
 
     A Recover names a range of slots. It keeps those that are not compacted, since their recoveries need the answer.
     """

@@ -2,11 +2,13 @@
 
 `protocol` passes the engine's probes here, and `reads.py` has the reads of clients.
 
-An acknowledged write is on the disks of a slow quorum: pre-accepted, voted for or decided. Each member remembers the
-slot after a restart, by its record or by the slot up to which the log is compacted. Two slow quorums share a replica.
-So the highest slots that a slow quorum names, lane by lane, cover every write that was acknowledged before the probe. A
-replica that has executed all of them is as fresh as the moment of its probe. The age that a stale read reports rests on
-this, and so do read leases (LC2). With one answer less, a leaseholder could serve a value that has been replaced.
+A *lane* is the sequence of slots that one replica coordinates. An acknowledged write is on the disks of a majority, and
+each of them remembers its slot after a restart: by its record, or by the slot up to which the log is compacted. So the
+highest slots that any majority names, lane by lane, cover every write that was acknowledged before the probe.
+
+Say that A and B have decided a write as A.7, and C has heard of A.6 only. C probes, B names A.7, and once C has
+executed that, its state is as fresh as the moment of its probe. The age that a stale read reports rests on this, and so
+do read leases (LC2). If C went by its own slots alone, it would report the replaced value as current.
 
 The slots may cover too much: instances that are in flight, that become a NOP, or whose coordinator has died. That only
 delays the result, and further probes follow meanwhile. Nothing is saved or retransmitted: a lost message costs one

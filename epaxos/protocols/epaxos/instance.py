@@ -43,7 +43,8 @@ class Phase(enum.IntEnum):
 class Own(enum.Enum):
     """The answers that this replica gives to itself. Each counts like that message of a peer, once it is durable.
 
-    Earlier, it could complete a quorum and be lost in a power cut. A recovery would then miss an acknowledged write.
+    Say that A counted its own vote at once, decided x with B's, replied to its client and lost power. A recovery by A
+    and C would find no vote, and could drop the write.
     """
 
     ACK = "PreAcceptOK"
@@ -67,7 +68,7 @@ class Leading:
     ahead_us: int = 0
     """The time from the sending of a scheduled instance to its `process_at`."""
     after: int = NEWEST
-    """The `after` of an immediate PreAccept: the `write_seq` of a limit, if its own record need not be durable (E1)."""
+    """The `after` of an immediate PreAccept: the save of its reservation, if it need not wait for its own (E1)."""
     is_withheld: bool = False
     """True while a fast decision waits for its record or for its required acceptors (F2)."""
     skipped: tuple[ReplicaId, ...] = ()
@@ -77,8 +78,9 @@ class Leading:
     has_ballot0: bool = True
     """True while the coordinator may act for ballot 0: until it promises a higher ballot or restarts.
 
-    A recoverer takes its answer as a promise to decide nothing fast, and may propose a NOP (I11). After a restart it no
-    longer knows what it has proposed at ballot 0, and could propose a second value there (I6).
+    Once it has told a recoverer that it decided nothing, that one may propose a NOP, so late answers must not make it
+    decide the batch (I11). After a restart it no longer knows what it has proposed at ballot 0, and could propose a
+    second value there (I6).
     """
     timed: bool = False
     """True while T_fast runs, which starts when a slow quorum has answered."""
@@ -117,8 +119,9 @@ class Stage(enum.Enum):
 class Recovery:
     """A ballot that this replica leads.
 
-    It is lost in a restart, which goes on with a larger ballot. At the same one, other answers could lead to a second
-    proposal, and a later recovery could not tell which of the two was chosen (S30).
+    It is lost in a restart, which goes on with a larger ballot. Say that D proposes the batch at ballot 4, restarts,
+    uses ballot 4 again, and proposes a NOP on other answers. A later recovery would find both votes at one ballot, and
+    could not tell which was chosen (S30).
     """
 
     ballot: Ballot
@@ -197,10 +200,11 @@ class Instance:
         self.bal: Ballot = 0
         """The highest ballot that this replica has promised."""
         self.abal: Ballot = 0
-        """The ballot of this replica's last vote. Promising a ballot, PreAccept and Validate never change it.
+        """The ballot of this replica's last vote. A promise, PreAccept and Validate never change it.
 
-        A recovery repeats the vote of the highest ballot. If joining raised this one, an old vote would outrank the
-        value that was chosen since, and replicas would decide differently (S1).
+        A recovery repeats the vote of the highest ballot. Say that D votes for a NOP at ballot 4, alone, and others
+        decide the batch at ballot 5. D then promises ballot 9. If that raised `abal`, D's NOP would look like the
+        newest vote, and would be decided too (S1).
         """
         self.nop = False
         """True if the vote (ACC) or the decision (COM) is NOP. Otherwise it is `batch`."""
@@ -223,8 +227,9 @@ class Instance:
         self.tried: Vector = ()
         """Of a unanimous instance: the lane-wise minimum of its candidates that were validated here, or ().
 
-        Recoveries of unanimous instances do not wait for each other. This record makes the second of two validations
-        yield. Otherwise two conflicting commands could be decided, each without the other (K3).
+        A *candidate* is the dependencies that a recovery means to propose. Say that x is validated here without y, and
+        the recovery of y then asks to validate y without x. This record shows that x may be decided without y, so y
+        becomes a NOP. Otherwise both could be decided, and replicas would run them in different orders (K3).
         """
         # everything below is lost in a restart
         self.write_seq = 0

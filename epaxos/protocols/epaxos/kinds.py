@@ -1,4 +1,8 @@
-"""The three ways to commit an instance. Its coordinator chooses one, and safety does not depend on the choice."""
+"""The three ways to commit an instance. Its coordinator chooses one, and safety does not depend on the choice.
+
+To *register* a batch is to enter it into the conflict index, so that answers about later batches name it. The *order
+quorum* is the majority that answers a scheduled batch. An epoch may have one *fixed quorum*, which is the usual one.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ VOTED: Final = 1
 UNANIMOUS: Final = 2
 """As VOTED, with the fixed quorum as order quorum. Equal answers decide without votes.
 
-An epoch has one fixed quorum, and no other order quorum may decide so: recoveries for two could block each other (K0).
+No other order quorum may decide so (K0). If A and B could decide x, and B and C a conflicting y, then only B would know
+which came first. After its crash, both recoveries would have to wait for it.
 """
 
 
@@ -45,8 +50,8 @@ def members(bits: int) -> tuple[ReplicaId, ...]:
 
 
 def options_of(fixed: int) -> bytes:
-    """Return the `ProtocolConfig.options` of an epoch with this fixed quorum, or with none: a 1, then the members'
-    lanes.
+    """Return the `ProtocolConfig.options` of an epoch with this fixed quorum, or with none: a 1, then the quorum
+    members' lanes.
 
     Empty options mean that these voters have never chosen one.
     """

@@ -1,17 +1,16 @@
-"""The required acceptors of an immediate instance: the replicas whose agreement preserves a fast decision without its
-record.
+"""The required acceptors of an instance: the replicas whose agreement preserves a fast decision without its record.
 
-`initDep` is the dependencies that the coordinator proposed, and a *fast decision* is made by answers that equal it. To
-*reveal* a decision is to execute or announce it.
+A *fast decision* is made by answers that equal `initDep`, the dependencies that the coordinator proposed. To *reveal*
+it is to execute or announce it. A coordinator reveals it once its own record of the decision is durable, or at once if
+all required acceptors have agreed (F2). That saves a write one sync.
 
-A coordinator reveals a fast decision once all required acceptors have answered with exactly `initDep`, or once its own
-record of the decision is durable (F2). So a crash may lose the record of a revealed decision. A recovery therefore
-concludes that there was no fast decision only if the coordinator does not know one, and a required acceptor has not
-agreed (F3).
+Among A, B and C, those of A's command x are A and B. Say that B agrees, A replies to its client, and loses the record
+of the decision in a power cut. A recovery now hears from A that it knows no decision, and that proves nothing. It may
+drop x only if it also hears a required acceptor that has not agreed (F3). Had C agreed and not B, A would have synced
+the decision before it replied, and would still know it.
 
-`coordinator` and `recovery/verdict` call these functions. Any set of required acceptors is safe, as long as all
-replicas use the same. The sets here are the smallest with which recoveries end. docs/decisions/0053-one-sync.md has the
-counterexamples.
+`coordinator` and `recovery/verdict` call these functions. Any set is safe, as long as all replicas use the same. The
+sets here are the smallest with which recoveries end. docs/decisions/0053-one-sync.md has the counterexamples.
 """
 
 from __future__ import annotations

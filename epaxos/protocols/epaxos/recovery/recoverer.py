@@ -1,11 +1,18 @@
 """The recoverer, with which any replica can finish any instance. `trigger` decides when a recovery starts.
 
-Step 1 promises a new ballot at a slow quorum. Step 2 reads the answers (rules R0 … R3). A candidate goes through
-Validate (R4) and the verdicts of step 3 (V1 … V4 and W1 … W6, in `verdict`). Step 4 is an ordinary round of votes. A
-restarted replica also recovers its own undecided instances: it never acts for ballot 0 again (S18).
+Say that A proposes x and dies. It may have decided x and replied to its client, so D cannot simply drop x:
 
-Q is the set of replicas whose answers step 2 read. The *candidate* is the value that may have been decided without
-votes. Its *competitors* are the conflicting instances that have no dependency on it in either direction.
+1. D takes a new ballot, and a majority promises to vote at no lower one. Q is the set of replicas whose answers D
+   reads.
+2. If one of them knows the decision or has voted, D repeats that. Otherwise x may still have been decided on the fast
+   path, which has no votes. If enough of Q had agreed with A, A's proposal is the *candidate*. If not, D proposes a
+   NOP, which drops x (R0 … R3).
+3. All of Q *validate* the candidate (R4). They report its *competitors*: conflicting instances with no dependency on it
+   in either direction. `verdict` keeps x, drops it, or waits until those are decided (V1 … V4, W1 … W6).
+4. D proposes the result in an ordinary round of votes.
+
+A restarted replica also recovers its own undecided instances. It never acts for ballot 0 again, since it does not know
+what it has proposed there (S18).
 """
 
 from __future__ import annotations
@@ -128,8 +135,8 @@ class Recoverer:
     def start(self, instances: list[Instance], *, early: bool = False) -> None:
         """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent.
 
-        With `early`, a member that has answered a unanimous instance saves a round trip (K7). The cost is a Validate
-        to every peer, which is useless if the answers of the members differ.
+        With `early`, a quorum member that has answered a unanimous instance saves a round trip (K7). The cost is a
+        Validate to every peer, which is useless if the answers of the quorum members differ.
         """
         if not instances:
             return
@@ -154,7 +161,10 @@ class Recoverer:
                 self._validate_early(instance)
 
     def _validate_early(self, instance: Instance) -> None:
-        """Send Validate right behind Recover. This member is in Q, so only its own answer can be the candidate (K2)."""
+        """Send Validate right behind Recover.
+
+        This quorum member is in Q, so only its own answer can be the candidate (K2).
+        """
         recovery, batch, init_dep, answer = instance.recovery, instance.batch, instance.init_dep, instance.ack_dep
         assert recovery is not None and batch is not None and init_dep is not None and answer is not None
         recovery.is_early, recovery.is_extended = True, False
@@ -180,8 +190,8 @@ class Recoverer:
     def on_recover_ok(self, peer: ReplicaId, message: RecoverOK) -> None:
         """Read an answer to Recover at the current ballot. A late one may end a wait (W4).
 
-        The sender of an answer to an older ballot may have voted since. A recovery that counted it would miss that
-        vote, and could replace a decided write with a NOP (S29).
+        Say that B answers ballot 4 with "no vote", and then votes for x at ballot 5, where x is decided. If the
+        recovery at ballot 9 counted that old answer, it would miss the vote, and could replace x with a NOP (S29).
         """
         instance = self.state.live.get(message.id)
         if instance is not None and instance.recovery is not None and instance.recovery.ballot == message.ballot:
@@ -309,8 +319,9 @@ class Recoverer:
         """Once all of Q has validated durably, collect the competitors. Then propose, or wait for them.
 
         The verdicts count on the same replicas that gave the evidence, so no other can stand in for a silent one. Each
-        must keep its registration through a crash. Otherwise a later conflicting command could miss the candidate, and
-        the two would have no order.
+        must have the candidate in its conflict index on disk. Say that B and C report no competitor of x, and forget x
+        in a power cut. A conflicting y is then decided with their answers, without x, while this recovery decides x
+        without y. Replicas would run the two in different orders.
         """
         state = self.state
         recovery = instance.recovery
@@ -339,7 +350,7 @@ class Recoverer:
         self._send_waiting(instance)
 
     def _send_commits(self, recovery: Recovery) -> None:
-        """Send each member with a partial list the decisions that it lacks. It would name those ids again (W6)."""
+        """Send each replica with a partial list the decisions that it lacks. It would name those ids again (W6)."""
         state = self.state
         for peer, answer in recovery.validated.items():
             if peer != state.me and isinstance(answer, ValidatePart):
@@ -360,8 +371,10 @@ class Recoverer:
     def _send_waiting(self, instance: Instance) -> None:
         """Send Waiting to all, so that the recoveries of competitors can use this one's evidence (V4, W3).
 
-        A receiver gives its candidate up if k is large, and adds this instance's coordinator to k by itself. So k must
-        not count that one (F4). Too large a k could make a NOP of an acknowledged write.
+        Waiting says that k replicas have agreed with x without knowing its competitor y. So they cannot have agreed
+        with y as well, and if they are many, y was not decided fast, and its recovery drops it. The receiver adds the
+        coordinator of x to k by itself, so k must not count that one (F4). If it were counted twice, a y that was
+        decided could be dropped.
         """
         recovery = instance.recovery
         assert recovery is not None
@@ -578,7 +591,7 @@ class Recoverer:
 
 
 def may_validate_early(instance: Instance) -> bool:
-    """True if this replica has answered a unanimous instance as a member, and has not voted for it (K7)."""
+    """True if this replica has answered a unanimous instance as a quorum member, and has not voted for it (K7)."""
     return instance.kind == UNANIMOUS and instance.phase is Phase.PRE
 
 

@@ -9,7 +9,10 @@ in either direction: replicas then run the two in different orders, and two incr
 NOP needs a proof that nothing was decided, and each kept candidate a proof that every competitor depends on it. Only
 for a garbage-collected write can a NOP be proposed in error, and then a majority refuses to vote (`garbage`).
 
-Q is the set of replicas whose answers the recovery has read. A slow quorum lacks f replicas, and a fast quorum e.
+Q is the set of replicas whose answers the recovery has read. A slow quorum lacks f replicas, and a fast quorum e; among
+five, both are 2. A *fast* decision is made by a fast quorum that agrees with `initDep`, the coordinator's proposal. The
+*candidate* is the value that may have been decided so. A *competitor* is a conflicting instance with no dependency on
+it in either direction. `kinds` explains voted and unanimous instances, and the fixed quorum.
 """
 
 from __future__ import annotations
@@ -29,8 +32,9 @@ def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, Recove
     """Apply R1, R2 and L5. R0 needs no code here: a replica that knows the decision answers with it.
 
     A value that votes have decided has a vote in every slow quorum, and all later ballots have repeated it. So the
-    newest vote is the only one that may be decided. The ballot that a voter has promised since says nothing about its
-    vote: by that measure an old, beaten value could replace a decided one.
+    newest vote is the only one that may be decided. The ballot that a voter has promised since does not count. Say that
+    D voted for a NOP at ballot 4, alone, that x was decided at ballot 5, and that D has promised ballot 9. By its
+    promise, D's NOP would win.
 
     Without a vote in Q, no lower ballot can gather a quorum of votes any more, since all of Q have promised this one.
     """
@@ -57,8 +61,11 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
     """Apply R3, K2 and K5: return the value that may have been decided fast, and how many answers agree with it.
 
     A fast quorum lacks only e replicas. So after a fast decision all but e of the answers have exactly `initDep`, and
-    with fewer a NOP is safe (R3). A replica outside the fixed quorum also needs f agreeing members, and a member that
-    has not answered may be one of them (K5). To ask for more agreement than that would give up acknowledged writes.
+    with fewer a NOP is safe (R3). Say that A of five decides x with B and C, and dies. A recovery that hears C, D and E
+    finds one agreeing answer among three, and must take x for decided. Only if none agrees is a NOP safe.
+
+    A coordinator outside the fixed quorum also needs f agreeing replicas of that quorum (K5). If it is A, B and C, and
+    both A and B disagree, nothing was decided. A replica that has not answered may have agreed, so it counts in favour.
     """
     fixed = members(max(reply.oq for reply in replies.values()))
     answers = [replies[member] for member in fixed if member in replies]
@@ -76,9 +83,10 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
 
 
 def _unanimous(answers: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
-    """Apply K2 to the members in Q. Q has at least one, since both are majorities.
+    """Apply K2 to the replicas of the fixed quorum in Q. Q has at least one, since both are majorities.
 
-    A decision needs the same answer from every member. One that has promised a ballot without answering never answers.
+    A decision needs the same answer from every quorum member. One that has promised a ballot without answering never
+    answers.
     """
     first = answers[0]
     if any(reply.phase != Phase.PRE or reply.dep != first.dep for reply in answers):
@@ -90,16 +98,19 @@ def _unanimous(answers: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
 def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
     """Apply V1 … V4, W1 … W4 and W6 to the competitors of the candidate.
 
-    - Without a competitor, each conflicting command is in the candidate's dependencies, or depends on it, or will meet
-      it at a replica in Q (V1). That follows only from whole lists (W6).
-    - A competitor that is decided without the candidate shows that the candidate was not decided fast. Keeping it would
-      leave two conflicting commands unordered (V2, W1).
-    - If just enough of Q agree, a fast quorum would have to include all replicas outside Q. A competitor's coordinator
-      among them would have named one of the two in the other's dependencies, so there was no such quorum (V3). The
-      coordinator of a scheduled batch registers it only later, so such a competitor proves nothing (L6).
+    In the examples, five replicas recover A's command x, Q is C, D and E, and the competitor is B's command y.
+
+    - Without a competitor, x is kept (V1). Each conflicting command is in its dependencies, or depends on it, or will
+      meet it at a replica in Q. That follows only if all lists of competitors are whole (W6).
+    - If y is decided without x, x is dropped (V2, W1). Had x been decided fast without y, some replica would have seen
+      both, and ordered them. Keeping x would leave the two unordered.
+    - If only C agrees with x, its fast quorum can only have been A, B and C. But B cannot have agreed: had it seen x
+      first, y would depend on x, and otherwise it would have named y. So x is dropped (V3). This does not hold if y is
+      scheduled, since B then registers its own y only at the appointed time, and may agree with x before (L6).
     - V3 and W3 count on a fast quorum. The fixed quorum that decides a unanimous candidate is a mere majority, so they
-      could give up an acknowledged write. Neither applies to such a candidate (K4).
-    - In all other cases either verdict could be wrong, and the recovery waits.
+      could drop an acknowledged write. Neither applies to such a candidate (K4).
+    - If C and D agree with x, its fast quorum may have been A, C and D. Either verdict could be wrong, so the recovery
+      waits for y. It keeps x once y is a NOP or depends on x (W2).
     """
     assert recovery.candidate is not None
     keep: Verdict | None
@@ -129,8 +140,8 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
 def _from_late_unanimous_answers(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
     """Judge a unanimous candidate again, with the answers that came after those of Q (K6).
 
-    Such a decision needs equal answers of the whole fixed quorum, so one member that differs rules it out, however
-    late.
+    Such a decision needs equal answers of the whole fixed quorum, so one quorum member that differs rules it out,
+    however late.
     """
     found = from_evidence(state, id_, recovery.replies)
     if found is None and candidate(state, recovery.replies) is None:
@@ -141,10 +152,12 @@ def _from_late_unanimous_answers(state: State, id_: InstanceId, recovery: Recove
 def beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
     """True if a competitor rules the candidate out, by its decision (W1) or by its evidence (W3).
 
-    The k replicas that answered the competitor without `id_` had not seen `id_`, and neither had its coordinator. None
-    of them can have agreed with the candidate later. The quorum sizes make the bound at least e − 1, so above it more
-    than e replicas are missing from a fast quorum. Without this rule, two recoveries could wait for each other for
-    ever.
+    Say that the recoveries of x (`id_`) and y wait for each other, among five replicas. That of y announces that k = 2
+    replicas, C and D, agreed with y without x. Its coordinator B had not seen x either. Each of the three would have
+    named y in an answer about x, so only two can have agreed with x, and x was not decided fast (S5).
+
+    In general the quorum sizes make the bound at least e − 1, so above it more than e replicas are missing from a fast
+    quorum. Without this rule, the two recoveries could wait for ever.
     """
     instance = state.get(other)
     if instance is not None and instance.phase is Phase.COM:
