@@ -1,9 +1,10 @@
 """The cluster time, as one replica estimates it. Batches carry this time, and keys expire by it.
 
 Replicas' wall clocks differ, and one of them may be a day off. Each replica learns how far every peer's wall clock is
-ahead of its own monotonic clock. The time is the monotonic clock plus the median of these offsets, its own included.
-So a single clock that is wrong, or that is set, changes the time of no batch. Otherwise one clock that is ahead would
-expire keys early, and hand a lock to a second client while the first still counts on it.
+ahead of its own monotonic clock. The time is the monotonic clock plus the median of these offsets, its own included. So
+a single clock that is wrong, or that is set, changes the time of no batch. Say that a client takes a lock for 30 s at
+A, and C's clock is a minute ahead. If C's batches carried C's own time, the next of them would expire the lock, and a
+second client would get it while the first still counts on it.
 
 A monotonic clock stands still while its machine sleeps, and then all these offsets are wrong. The own wall clock shows
 that by a jump. The peers' readings are discarded then, and their next pings bring new ones.
@@ -64,8 +65,9 @@ class ClusterClock:
     def on_peer_clock(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> int:
         """Take a reading of the peer's wall clock, as in `submission.Clock`. Return how far it has jumped ahead.
 
-        A reading that has waited on a stalled link looks like a slow clock, and would shorten TTLs. So the known
-        offset, at first the own one, changes only as far as no possible age of the reading explains it.
+        A reading that has waited on a stalled link looks like a slow clock. Say that B's clock is right, and its
+        reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten TTLs by as much. So the
+        known offset, at first the own one, changes only as far as no possible age of the reading explains it.
         """
         is_first = peer not in self._received_offsets_us
         known_us = self._received_offsets_us.get(peer, offset_us if self._own_us is None else self._own_us)
@@ -110,8 +112,9 @@ class ClusterClock:
         """Return the time in milliseconds since 1970, or 0 while the clocks of a majority are unknown.
 
         `newest_ms` is the latest time of a batch that has executed. It decides between the two clocks in the middle of
-        an even number: the closer one counts, unless it is far behind `newest_ms`. Clocks always differ a little, so
-        being slightly behind must not hand the time to a clock that is far ahead.
+        an even number. Say that they show 12:00 and 13:00. If the last batch carried 12:00:01, the first counts: clocks
+        always differ a little, and that must not hand the time to one that is an hour ahead. If it carried 12:59, the
+        first clock is wrong, and the second counts.
         """
         middle = self._middle(now)
         if middle is None:

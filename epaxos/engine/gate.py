@@ -2,9 +2,9 @@
 
 The protocol numbers its `Save` effects with rising write sequence numbers, called `write_seq`. A `Send` or `Decide`
 depends on one of them: by default that of the newest urgent save before it. It never leaves before that save is
-durable, so a crash cannot take back a vote that a peer has seen. Every quorum relies on that: a replica that forgot
-its vote could help to decide another value, and a write that a client was told of would be lost. Held effects leave in
-the order in which they were held.
+durable, so a crash cannot take back a vote that a peer has seen. Say that B votes for A's write, and A counts that vote
+and replies to its client. If B lost the vote in a power cut and A died, B and C could decide another value, and the
+write would be lost. Held effects leave in the order in which they were held.
 
 `ProtocolRunner` passes the effects in, and `Engine._write` flushes the records as one write batch. The gate numbers the
 write batches itself (`batch_seq`), since they also carry the engine's records and outlast an epoch. It maps each
@@ -60,7 +60,8 @@ class Gate:
     def enter(self, prefix: bytes) -> None:
         """Begin to serve a new protocol, whose keys get this prefix, and drop the effects of the last one.
 
-        Sequence numbers start over. Those of the last protocol would release votes that are not synced. Instance ids
+        Sequence numbers start over. Say that the last protocol's save 900 becomes durable just after the new one has
+        made its save 1. If that counted, the vote that waits for save 1 would leave before it is on disk. Instance ids
         start over too, so without the prefix the new protocol would overwrite decisions that a restart still replays.
         """
         self._prefix = prefix

@@ -23,10 +23,12 @@ class Answers:
     """Passes this replica's batches to the applier, and hands the replies to their waiters.
 
     A read may find a key that has just expired, and then gets no reply: it is queued again as a write that removes it.
-    Were it answered, a replica whose batch has an earlier time could show the key again after a client saw it gone.
+    Say that k expires at 12:00:00, and A's clock is a little ahead of B's. If A just replied that k is gone, the
+    client's next read, at B, could show k again.
 
-    Later reads of its connection in the same batch must not overtake it, or the client would get the newer value
-    first. Those that share a key with it are queued again behind it.
+    The client may have pipelined `GET k` and `MGET k j`. The second must not be answered while the first waits, or the
+    first would get the newer value. So later reads of the connection that share a key with it are queued again behind
+    it.
     """
 
     def __init__(self, queue: Queue, applier: Applier) -> None:

@@ -1,10 +1,11 @@
 """The fitness of replicas to vote: their own reports, and how far their execution lags.
 
-An epoch serves only once a quorum of its voters has executed the Stop and written it to disk. A voter without a state
-can still vote in the present epoch, so a cluster that serves proves nothing about the next one.
+An epoch serves only once a quorum of its voters has executed the Stop, the command that ends the epoch before, and
+written it to disk. Say that B is down, and C has discarded its state. A and C still commit writes, since C votes. But C
+cannot execute a Stop, so after one A would be alone. A cluster that serves proves nothing about its next epoch.
 
-`FitnessMeter` makes this replica's report, and keeps those of its peers, which arrive as `PeerFitness`.
-Between replicas, the fields travel in a `Report` (`peers/report.py`), which `membership/role.py` builds and reads.
+`FitnessMeter` makes this replica's report, and keeps those of its peers, which arrive as `PeerFitness`. Between
+replicas, the fields travel in a `Report` (`peers/report.py`), which `membership/role.py` builds and reads.
 """
 
 from __future__ import annotations

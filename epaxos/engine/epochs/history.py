@@ -82,7 +82,7 @@ UNKNOWN: Final = Epoch(Configuration(0, "", (), 0), None)
 
 
 def stored_epochs(log: LogView) -> list[Epoch]:
-    """Return the recorded epochs, oldest first. A founder records epoch 0 when it leaves it."""
+    """Return the recorded epochs, oldest first. An initial member records epoch 0 when it leaves it."""
     found = []
     for _, value in log.scan(EPOCHS, EPOCHS_END):
         version, configuration, *rest = cbor2.loads(value)
@@ -93,7 +93,7 @@ def stored_epochs(log: LogView) -> list[Epoch]:
 
 
 def stored_configuration(log: LogView) -> Configuration | None:
-    """Return the configuration in which a start continues, or None for a founder in epoch 0 and for a new learner."""
+    """Return the configuration in which a start continues, or None in epoch 0 of a voter and for a new learner."""
     epochs = stored_epochs(log)
     return epochs[-1].configuration if epochs else None
 

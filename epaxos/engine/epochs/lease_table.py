@@ -1,9 +1,9 @@
 """The lease table of an epoch: the key prefixes that are read locally, their leaseholders, and the length of a lease.
 
 The table is an immutable field of `Configuration`, so only a Stop changes it, and all voters of an epoch have the same.
-A voter with another table would acknowledge writes without waiting for a holder that reads their keys (LC1).
+A voter with another table would acknowledge writes without waiting for a leaseholder that reads their keys (LC1).
 
-`engine/leases/` carries out its rules. Holders stand in it by name, because `members replace` keeps the name and
+`engine/leases/` carries out its rules. Leaseholders stand in it by name, because `members replace` keeps the name and
 changes the member id.
 """
 
@@ -24,13 +24,13 @@ LEASE_US: Final = 1_000_000
 """The default of `LeaseTable.lease_us` among near replicas."""
 
 SILENT: Final = "silent"
-"""The cause of a revocation: a write has waited for the holder for three quarters of a lease."""
+"""The cause of a revocation: a write has waited for the leaseholder for three quarters of a lease."""
 UNLINKED: Final = "unlinked"
-"""The cause of a revocation: a voter had no link to the holder."""
+"""The cause of a revocation: a voter had no link to the leaseholder."""
 SHUTDOWN: Final = "shutdown"
-"""The cause of a revocation: the holder has shut down cleanly."""
+"""The cause of a revocation: the leaseholder has shut down cleanly."""
 CAUSES: Final = ("", SILENT, UNLINKED, SHUTDOWN)
-"""The causes by their codes in commands and messages. The code 0 stands for a holder that is not revoked."""
+"""The causes by their codes in commands and messages. The code 0 stands for a leaseholder that is not revoked."""
 
 
 def default_lease_us(rtt_us: int) -> int:
@@ -41,8 +41,8 @@ def default_lease_us(rtt_us: int) -> int:
 def shortest_lease_us(rtt_us: int) -> int:
     """Return the shortest lease that is useful with this longest round trip, in whole milliseconds.
 
-    A holder renews every quarter of a lease, and the answer must arrive within two more quarters. Under a leader it
-    takes two round trips. A shorter lease is safe, but it lapses between two renewals.
+    A leaseholder renews every quarter of a lease, and the answer must arrive within two more quarters. Under a leader
+    it takes two round trips. A shorter lease is safe, but it lapses between two renewals.
     """
     return max(LEASE_MIN_US, -(-rtt_us * 4 // 1_000) * 1_000)
 
@@ -64,16 +64,22 @@ class LeasedPrefix(NamedTuple):
 
 
 class LeaseTable(NamedTuple):
-    """The prefixes that are read locally. Prefixes may overlap: a key is held by the holders of all its prefixes."""
+    """The prefixes that are read locally.
+
+    Prefixes may overlap: a key is held by the leaseholders of all its prefixes.
+    """
 
     prefixes: tuple[LeasedPrefix, ...]
     """The rows, at least one. A configuration without any has no table."""
     lease_us: int = LEASE_US
-    """The longest time for which a decided write waits for a holder. A holder trusts its lease for 3/4 of it."""
+    """The longest time for which a decided write waits for a leaseholder.
+
+    A leaseholder trusts its lease for 3/4 of it.
+    """
     revoked: tuple[tuple[str, str], ...] = ()
-    """(name, cause) of the holders that begin the epoch revoked. The engine sets it when it proposes the Stop."""
+    """(name, cause) of the leaseholders that begin the epoch revoked. The engine sets it when it proposes the Stop."""
     is_automatic: bool = False
-    """True if the Stop before this epoch changed nothing, and only let a holder return (rule LS3)."""
+    """True if the Stop before this epoch changed nothing, and only let a leaseholder return (rule LS3)."""
 
     @classmethod
     def of(cls, prefixes: Iterable[LeasedPrefix], lease_us: int = LEASE_US) -> LeaseTable | None:

@@ -45,8 +45,9 @@ def low_watermark_of(order: Order, before: Order | None) -> Order:
     """Return the low watermark of a checkpoint at `order`, behind one with the low watermark `before`.
 
     It never falls, although the dependencies of a checkpoint may lack an id that those of the last one had. Replicas
-    name garbage-collected instances only by this watermark. If it fell, a later command could be committed without a
-    dependency on one of them. Its recovery would take that one for a competitor, and have to wait for it (D7).
+    name garbage-collected instances only by this watermark. Say that it covered the write y, which is
+    garbage-collected, and then fell below y. A conflicting x could be decided without a dependency on y. A replica that
+    still knows y would find the two unordered when it recovers x (D7).
     """
     if isinstance(order, int):
         return order - 1

@@ -173,8 +173,8 @@ class PullClient:
         request = self._request
         if request is None or (peer, message.request) != (request.source, request.pull.request):
             return None
-        # An answer omits what the requester had, and a crash may have lost that. This incarnation would apply the later
-        # SCCs without the earlier ones, and its state would lack their writes.
+        # Say that this replica asked for all after SCC 100, and lost 91 to 100 in a power cut. If it took that answer
+        # after the restart, it would go on with 101, and its state would lack the writes of ten SCCs.
         if message.incarnation != self._incarnation:
             return None
         if isinstance(message, Compacted):

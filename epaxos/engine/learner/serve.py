@@ -1,8 +1,10 @@
 """Answers `Pull` with the executed SCCs that the requester lacks, in the order of this replica.
 
-Decisions would not do: a dependency vector may cover an id that is never decided, and only voters can learn that it
-does not conflict. Only durable SCCs are sent, so their numbers mean the same after a crash. A requester continues after
-such a number, and would otherwise skip commands that have got a lower one since.
+An SCC is a group of instances that execute together. The requester gets them in order, and not as decisions to order
+itself. A decision may depend on an id that is never decided, and only voters can learn that it does not conflict.
+
+Only durable SCCs are sent. Say that this replica sent x as its SCC 7, lost that in a power cut, and then executed y as
+7 and x as 8. The requester would ask for all after 7, and never get y.
 
 `Engine` passes in each request, and calls `step` in every turn while one is held. A requester that needs compacted SCCs
 gets `Compacted`, and fetches a snapshot instead.

@@ -1,8 +1,9 @@
 """Stages on disk the segments of the log that a voter has pulled and not applied yet.
 
-A protocol cannot continue after ids that it never decided. If the source dies before the Stop has arrived, the other
-voters need this one's votes to decide it again. So the segments wait on the disk until the last one is there.
-They form one series, which later incarnations continue.
+Say that A has ended the epoch with a Stop, and the voter C, which lags, pulls the log from A. Once C applies ids that
+its protocol never decided, that protocol cannot go on, and C cannot vote. If A died before C has the Stop, B would need
+C's vote to decide it again. So the segments wait on the disk, and C votes on, until the last one is there. They form
+one series, which later incarnations continue.
 
 `Reconfiguration` adds the segments. Once the series is complete, it retires the voter and takes them back in order.
 """

@@ -1,9 +1,11 @@
 """The keys that a leaseholder may not read locally, because it has seen a write of them that has not executed here.
 
-The voters take the holder's `Seen` as a promise, and may acknowledge the write upon it. A local read of its keys would
-return the old value after that. So a key stays dirty until the id of that write has executed here, with whatever
-payload (LW2). Under a leader, an index may get another batch and later the first one again, and the voters remember the
-`Seen` all that time.
+Say that this replica gets `SET k new`, and sends `Seen`. The other voters may now execute the write and reply to its
+client. A local read here would still return the old value. So k stays *dirty* until the id of that write has executed
+here, with whatever payload (LW2).
+
+It is not enough that the batch seems gone. A new leader may put another batch at that index, and a third leader the
+first one again. The voters remember the `Seen` all that time.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from epaxos.ids import BatchNumber, InstanceId
 
 
 class DirtyKeys:
-    """The unexecuted writes that this holder has seen, and their keys."""
+    """The unexecuted writes that this leaseholder has seen, and their keys."""
 
     def __init__(self) -> None:
         self.keys: Counter[int] = Counter()
@@ -40,7 +42,7 @@ class DirtyKeys:
     def add_unknown(self, id_: InstanceId, name: BatchNumber) -> None:
         """Make everything dirty for a write whose batch is not here, until it arrives or its id executes.
 
-        The holder is about to confirm the write without knowing its keys, so any local read could miss it (LW3).
+        The leaseholder is about to confirm the write without knowing its keys, so any local read could miss it (LW3).
         """
         batches = self.writes.setdefault(id_, {})
         if name not in batches:

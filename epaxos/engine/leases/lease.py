@@ -1,11 +1,15 @@
-"""The read lease of one holder in one epoch.
+"""The read lease of one leaseholder in one epoch.
 
-A holder renews its lease with the freshness probe that every protocol answers. The answer covers all that was decided
-before the probe began (LC2). Once the holder knows every id up to there, only later decisions can be unknown to it, and
-they wait for the length of a lease. The holder trusts three quarters of that, counted from the probe, which leaves room
-for clocks that run 14 % fast or slow (LH2). If it trusted more, or counted from a late answer, a write could end its
-wait and be acknowledged while the holder still returns the old value. The voters that answer promise nothing, and store
-nothing.
+A leaseholder renews its lease with a *probe*, which every protocol answers with a point in the order. That point covers
+all that was decided before the probe began (LC2). Once the leaseholder knows every id up to there, only later decisions
+can be unknown to it, and each of them waits for the length of a lease before it executes anywhere.
+
+Say that a lease lasts 1 s, and C sends a probe at time 0 and is cut off after the answer. A write that C misses was
+decided after time 0, so no client hears of it before 1 s. C reads locally until 0.75 s, which leaves room for clocks
+that run 14 % fast or slow (LH2). If C counted from an answer that arrived at 0.5 s, it would return the old value until
+1.25 s, after the write was acknowledged.
+
+The voters that answer promise nothing, and store nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ _NO_KEY: Final = Batch.of(UNNAMED, PACKED_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0
 
 
 class Lease:
-    """The open probes of a holder, and the start time of the newest one whose answer is known here."""
+    """The open probes of a leaseholder, and the start time of the newest one whose answer is known here."""
 
     def __init__(self, lease_us: int) -> None:
         self._lease_us = lease_us

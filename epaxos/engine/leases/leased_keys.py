@@ -60,7 +60,9 @@ class Prefixes:
     def written_by(self, batch: Batch) -> LeasedWrite:
         """Return the leased keys that a batch writes. A Stop writes everything, and other engine entries nothing.
 
-        So every holder stops reading before the next epoch can acknowledge a write, of which it would hear nothing.
+        A Stop ends the epoch. Say that the leaseholder C is cut off meanwhile, and the next epoch has no lease table.
+        Its writes would not wait for C, which would read old values. Since the Stop itself waits for C, C has stopped
+        reading by then.
         """
         if not self.may_match(batch.data, HEADER.size):
             return _UNLEASED
@@ -75,7 +77,7 @@ class Prefixes:
         return LeasedWrite(holders, keys)
 
     def awaited_by(self, packed: bytes) -> int:
-        """Return the holders of the keys that these packed commands write (LW4)."""
+        """Return the leaseholders of the keys that these packed commands write (LW4)."""
         holders = 0
         for _, key, op, flags in keyed_entries(packed) if self.may_match(packed) else ():
             if _writes(op, flags):

@@ -8,9 +8,12 @@ that a client has seen overwritten.
 path, so no read depends on a lease for its progress. An unlogged one is still answered here if the lease allows that
 before its quorum has answered, under the same conditions (LH4).
 
-A local read waits for nothing, so it would overtake the earlier commands of its connection, and a client would miss its
-own write. It is therefore local only if those are answered. That costs little, since a connection sends its replies in
-order.
+A key is *clean* unless this replica has seen a write of it that has not executed here. A *slice* is the commands of one
+submission that share a batch.
+
+A local read waits for nothing, so it would overtake the earlier commands of its connection. A client that pipelines
+`SET k new` and `GET k` would get the old value, since its write is still in the queue. A read is therefore local only
+if the earlier commands are answered. That costs little, since a connection sends its replies in order.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class _Asking:
 
 
 class LeasedReads:
-    """The reads of clients at one holder in one epoch."""
+    """The reads of clients at one leaseholder in one epoch."""
 
     def __init__(
         self,

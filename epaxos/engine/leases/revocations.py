@@ -1,7 +1,7 @@
 """Revokes the leaseholders that writes would wait for in vain, and finds out when one may return.
 
-Safety needs no revocation: without one, every leased write waits for the length of a lease while a holder is down. A
-revocation is a logged command that conflicts with no client's and changes no state. It lasts until its epoch ends.
+Safety needs no revocation: without one, every leased write waits for the length of a lease while a leaseholder is down.
+A revocation is a logged command that conflicts with no client's and changes no state. It lasts until its epoch ends.
 Sets of voters are bitmaps of lanes.
 """
 
@@ -19,21 +19,21 @@ from epaxos.ids import Lane, PeerId
 from epaxos.quorums import MAX_REPLICAS
 
 UNLINKED_LEASES: Final = 2
-"""A holder is revoked once its link has been down for this many lengths of a lease. A mere reset takes less."""
+"""A leaseholder is revoked once its link has been down for this many lengths of a lease. A mere reset takes less."""
 REPEAT_LEASES: Final = 2
 """A revocation that has not taken effect is proposed again after this many lengths of a lease."""
 _KEY: Final = b"\x00revoke"
 
 
 class Revocation(NamedTuple):
-    """The content of the command that revokes a holder. Its lane means nothing in another epoch."""
+    """The content of the command that revokes a leaseholder. Its lane means nothing in another epoch."""
 
     lane: Lane
     cause: str
     """One of `lease_table.CAUSES`."""
 
     def packed(self, proposer: Lane) -> bytes:
-        """Return the command. Its key differs for each proposer and holder, so that revocations do not contend."""
+        """Return the command. Its key differs for each proposer and leaseholder, so that revocations do not contend."""
         key, hash_ = _KEY + bytes((proposer, self.lane)), 1 + proposer * MAX_REPLICAS + self.lane
         body = key + bytes((CAUSES.index(self.cause),))
         return PACKED_HEADER.pack(1, len(body)) + ENTRY.pack(hash_, 0, len(key), REVOKE_OP, 0) + body
@@ -48,18 +48,18 @@ class Revocation(NamedTuple):
 
 
 class Revocations:
-    """The revoked and the accused holders as one voter knows them, and the health of the links between voters."""
+    """The revoked and the accused leaseholders as one voter knows them, and the health of the links between voters."""
 
     def __init__(self, peers: Peers, lane: Lane, lease_us: int, revoked: dict[Lane, str]) -> None:
         self.revoked = revoked
-        """The cause for each holder whose revocation has taken effect here."""
+        """The cause for each leaseholder whose revocation has taken effect here."""
         self.accused = dict(revoked)
-        """The cause for each holder whose revocation has been proposed, or has taken effect."""
+        """The cause for each leaseholder whose revocation has been proposed, or has taken effect."""
         self._peers = peers
         self._me = 1 << lane
         self._lease_us = lease_us
         self._repeat_us: dict[Lane, int] = {}
-        """The time before which no further revocation of each accused holder is proposed here."""
+        """The time before which no further revocation of each accused leaseholder is proposed here."""
         self._received_us: dict[Lane, int] = {}
         """The time of the last `Seen` or `UnseenOK` of each voter."""
         self._down_us: dict[Lane, int] = {}
@@ -76,8 +76,9 @@ class Revocations:
     def reached(self) -> int:
         """As `linked`, but without the voters whose disk hangs.
 
-        Such a voter accepts no link from a holder that has restarted. The holder need not wait for one: the voter
-        cannot enter the epoch in which the holder returns, so it neither waits for that holder nor accuses it.
+        Such a voter accepts no link from a leaseholder that has restarted. The leaseholder need not wait for one: the
+        voter cannot enter the epoch in which the leaseholder returns, so it neither waits for that leaseholder nor
+        accuses it.
         """
         return self._me | self._lanes_of(self._peers.linked - self._peers.stalled)
 
@@ -96,7 +97,7 @@ class Revocations:
         self._repeat_us[revocation.lane] = now_us + REPEAT_LEASES * self._lease_us
 
     def is_pending(self, now_us: int, lane: Lane) -> bool:
-        """True if a revocation of that holder has taken effect, or was proposed recently."""
+        """True if a revocation of that leaseholder has taken effect, or was proposed recently."""
         return lane in self.revoked or self._repeat_us.get(lane, now_us) > now_us
 
     def has_contact(self, now_us: int, quorum: int) -> bool:
@@ -114,7 +115,8 @@ class Revocations:
     def well(self, now_us: int) -> int:
         """Return the voters that have just answered, and have links both ways with every voter that any reaches.
 
-        The two ends of a broken link are not well. If they returned, they would revoke each other in turn.
+        Say that the link between A and C is broken, while both reach B. A misses C's `Seen` and revokes it, and C does
+        the same to A. Neither counts as well. If they returned, they would revoke each other again and again.
         """
         links, alive = self._reports(now_us)
         mutual = -1

@@ -1,12 +1,13 @@
 """Keeps decided writes from the executor until their leaseholders have seen them, or the length of a lease has passed.
 
-By then each holder has made the keys dirty, or has lost its lease. Without the wait, a client could be told that its
-write is done, and then read the old value at a holder.
+By then each leaseholder has stopped reading those keys locally, or has lost its lease. Say that A executed `SET k new`
+at once and replied. Its client could then read k at the leaseholder C, which has not heard of the write, and get the
+old value.
 
 Every voter does this for every leased write, whichever replica decided it (LW1). All that reveals a write reveals only
 what has executed somewhere: replies, quorum reads, watches, the log, learners and snapshots. So one wait covers them.
 
-A revocation waits in the same way for its holder (LS2). Only its effect waits: it executes at once.
+A revocation waits in the same way for its leaseholder (LS2). Only its effect waits: it executes at once.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _NAME: Final = struct.Struct("<HQHQQ")
 NAMES_MAX: Final = MAX_PART_BYTES // 2 // _NAME.size
 """The most writes that one message names. `UnseenOK` may name each of them twice."""
 SILENT_REMINDERS: Final = 2
-"""A holder is silent once it has answered none of this many reminders, which takes three quarters of a lease."""
+"""A leaseholder is silent once it has answered none of this many reminders, which takes three quarters of a lease."""
 
 
 def pack_names(writes: Iterable[WriteName]) -> bytes:
@@ -44,10 +45,10 @@ def unpack_names(data: bytes, n: int) -> list[WriteName]:
 
 @dataclass(slots=True)
 class _Waiting:
-    """A decided write or revocation that some holder has not seen."""
+    """A decided write or revocation that some leaseholder has not seen."""
 
     unseen: int
-    """The holders that have sent no `Seen` for it."""
+    """The leaseholders that have sent no `Seen` for it."""
     proceed: Callable[[], None]
     is_revocation: bool
     until_us: int
@@ -61,7 +62,7 @@ class WaitingWrites:
     def __init__(self, lease_us: int, exempt: int, ids_max: int) -> None:
         """`ids_max` bounds the ids for which an early `Seen` is kept. A reminder asks again for the others."""
         self.exempt = exempt
-        """The voters that no write waits for: this one, and the revoked holders."""
+        """The voters that no write waits for: this one, and the revoked leaseholders."""
         self.remind_us = NEVER
         """The time at which to call `remind` next, or NEVER."""
         self._lease_us = lease_us
@@ -69,7 +70,7 @@ class WaitingWrites:
         self._waiting = OrderedDict[WriteName, _Waiting]()
         """The waiting writes, in the order in which their decisions arrived. A plain dict is slow to empty so."""
         self._early: dict[InstanceId, dict[BatchNumber, int]] = {}
-        """The holders that have seen each batch at an unexecuted id, if it does not wait here."""
+        """The leaseholders that have seen each batch at an unexecuted id, if it does not wait here."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -82,7 +83,7 @@ class WaitingWrites:
         return min(self.remind_us, next(iter(self._waiting.values())).until_us)
 
     def add(self, now_us: int, write: WriteName, holders: int, proceed: Callable[[], None], *, revokes: bool) -> None:
-        """Take a decided write, or one that `revokes` its holder. `proceed` is called when its wait ends."""
+        """Take a decided write, or one that `revokes` its leaseholder. `proceed` is called when its wait ends."""
         id_, name = write
         unseen = holders & ~self._early.get(id_, {}).get(name, 0)
         if not unseen & ~self.exempt:
@@ -93,7 +94,7 @@ class WaitingWrites:
             self._waiting[write] = _Waiting(unseen, proceed, revokes, now_us + self._lease_us)
 
     def on_seen(self, holder: int, write: WriteName) -> None:
-        """Record that a holder, given as its bit, has seen a write whose id has not executed here."""
+        """Record that a leaseholder, given as its bit, has seen a write whose id has not executed here."""
         waiting = self._waiting.get(write)
         if waiting is not None:
             waiting.unseen &= ~holder
@@ -116,7 +117,7 @@ class WaitingWrites:
         self._early.pop(id_, None)
 
     def revoke(self, holder: int) -> None:
-        """Let no write wait for a holder, given as its bit, any more."""
+        """Let no write wait for a leaseholder, given as its bit, any more."""
         self.exempt |= holder
         for write in list(self._waiting):
             self._end_if_seen(write)
@@ -131,7 +132,7 @@ class WaitingWrites:
             self._waiting.pop(oldest).proceed()
 
     def remind(self, now_us: int) -> tuple[list[WriteName], int]:
-        """Return the writes for the next `Unseen` (LW3), and the holders that have been silent about one (LS1)."""
+        """Return the writes for the next `Unseen` (LW3), and the leaseholders that have been silent about one (LS1)."""
         quarter_us, silent = self._lease_us // 4, 0
         late: list[WriteName] = []
         for write, waiting in self._waiting.items():
