@@ -6,10 +6,13 @@ A pin is taken from the syntax tree, so that it is the same under every version 
 from __future__ import annotations
 
 import ast
+import functools
 import hashlib
 import inspect
+import linecache
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
+from types import FunctionType
 from typing import Any, Final
 
 from epaxos.embedding.replicated import Replicated
@@ -24,24 +27,29 @@ _CONSTANTS: Final = (int, float, str, bytes, Decimal)
 def check_versions(cls: Callable[[], Replicated], pins: Mapping[str, str]) -> None:
     """Raise MachineFault if a method that writes is not as `pins` has it. The error shows the present pins.
 
-    Begin with `{}`. A pin, such as `"buy": "2 5d41402a"`, is the `version` of a method and a hash of its code. That
-    includes the methods that it calls on `self`, and the functions and constants of its module that it names. It leaves
-    out comments, docstrings and annotations, and all code of other modules.
+    Begin with `{}`. A pin, such as `"buy": "2 5d41402a 7e240de7"`, is the `version` of a method and two hashes. The
+    first is of its code, the methods that it calls on `self`, and the functions and constants of its module that it
+    names. The second adds the program's other modules, and the methods, validators and defaults of its classes. A pin
+    without it checks only the first. Both leave out comments, docstrings, annotations and installed libraries.
     """
     schema, present = schema_of(cls), {}
     for name, method in schema.methods.items():
         if method.writes and not method.function.__module__.startswith("epaxos."):
             owner = schema.parts.get(name.rpartition(".")[0], schema.cls)
-            code = ascii(list(_code(method.function, owner, set()))).encode()
-            present[name] = f"{method.revision.partition('(')[0]} {hashlib.blake2b(code, digest_size=4).hexdigest()}"
-    if present != dict(pins):
-        causes = [_cause(name, pins.get(name), present.get(name)) for name in sorted({*pins, *present})]
+            code, found = _hash(list(_code(method.function, owner, set()))), schema.reach(method).found
+            reach = {(label, each if isinstance(each, str) else _hash(_definition(each))) for label, each in found}
+            present[name] = f"{method.revision.partition('(')[0]} {code} {_hash(sorted(reach))}"
+    if any(causes := [_cause(name, pins.get(name), present.get(name)) for name in sorted({*pins, *present})]):
         lines = "".join(f'    "{name}": "{pin}",\n' for name, pin in present.items())
         raise MachineFault("versions", "\n".join([*filter(None, causes), f"The pins are now:\n{{\n{lines}}}"]))
 
 
+def _hash(code: object) -> str:
+    return hashlib.blake2b(ascii(code).encode(), digest_size=4).hexdigest()
+
+
 def _cause(name: str, pinned: str | None, present: str | None) -> str:
-    if pinned == present:
+    if present is not None and pinned in (present, present.rpartition(" ")[0]):  # 0.4.0 has one hash
         return ""
     if pinned is None or present is None:
         return f"`{name}` has no pin." if present else f"`{name}` is gone."
@@ -83,6 +91,24 @@ def _code(function: Any, owner: type, seen: set[object]) -> Iterator[object]:
                 yield from _code(called, owner, seen)
             elif _is_constant(value):
                 yield value
+
+
+def _definition(function: FunctionType) -> list[Any]:
+    """Return the tree of a function, even of a wrapper or a lambda. Those that begin in one line count together."""
+    code = function.__code__
+    source = "".join(linecache.getlines(code.co_filename, function.__globals__))
+    return _definitions(source).get(code.co_firstlineno, [])
+
+
+@functools.lru_cache(maxsize=64)
+def _definitions(source: str) -> dict[int, list[Any]]:
+    """Return the trees of the functions in a file, by their first lines."""
+    found: dict[int, list[Any]] = {}
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.FunctionDef | ast.Lambda):
+            first = min(each.lineno for each in (node, *getattr(node, "decorator_list", ())))
+            found.setdefault(first, []).append(_plain(node))
+    return found
 
 
 def _is_constant(value: object) -> bool:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import dis
-import inspect
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from itertools import takewhile
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 _FILLERS: Final = frozenset({"NOP", "EXTENDED_ARG"})
@@ -53,12 +52,25 @@ def paths_on_self(code: CodeType) -> Iterator[list[str]]:
                 yield [each.argval for each in attributes]
 
 
+def names_in(code: CodeType) -> tuple[set[str], set[str]]:
+    """Return the global names that a function loads, and the attributes that it uses."""
+    steps = [step for each in _nested(code) for step in _steps(each)]
+    attributes = {step.argval for step in steps if step.opname.endswith(("_ATTR", "_METHOD"))}
+    return {step.argval for step in steps if step.opname == "LOAD_GLOBAL"}, attributes
+
+
+def reach_hash(found: Iterable[tuple[str, FunctionType | str]]) -> str:
+    """Return a hash of `Reach.found`. It ignores and differs as `body_hash`."""
+    rows = {(name, each if isinstance(each, str) else body_hash(each, object)) for name, each in found}
+    return f"{zlib.crc32(ascii(sorted(rows)).encode()):08x}"
+
+
 def body_hash(function: Callable[..., Any], cls: type) -> str:
     """Return a hash of a method's own body, and of the numbers that it names in capitals, such as `PRICE`.
 
     It ignores comments, docstrings and the place in the file. It differs between minor versions of Python.
     """
-    function, found = inspect.unwrap(function), list[object]()
+    found = list[object]()
     for code in _nested(function.__code__):
         steps = _steps(code)
         for step in steps:
