@@ -22,6 +22,8 @@ class LiveConfig:
 
     def __init__(self, config: Config) -> None:
         self.config = config
+        self.has_failed = False
+        """True from a reload that was refused until one succeeds."""
         self._followers: list[Callable[[Config], None]] = []
 
     @contextmanager

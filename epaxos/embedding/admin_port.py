@@ -18,6 +18,7 @@ from typing import Final, Protocol as Interface
 import trio
 
 from epaxos.config import Config
+from epaxos.config.reload import LiveConfig
 from epaxos.config.security import UserConfig
 from epaxos.machines.interface import DescribedMachine
 from epaxos.net.endpoint import remote_address
@@ -53,10 +54,18 @@ class _Calls(Interface):
     async def answer(self, args: list[bytes], user: UserConfig) -> bytes: ...
 
 
-async def serve_admin(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
+async def serve_admin(live: LiveConfig, driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
     """Answer on the client port of an embedded replica until cancelled."""
     port = AdminPort(driver, is_embedded=True)
-    await trio.serve_listeners(port.serve, [Eager(each, port.room) for each in listeners])
+    driver.findings.has_reload_failed = lambda: live.has_failed
+
+    def reload(config: Config) -> None:
+        if config is not driver.config:
+            driver.reload(config)
+            port.reload(config)
+
+    with live.following(reload):
+        await trio.serve_listeners(port.serve, [Eager(each, port.room) for each in listeners])
 
 
 class AdminPort:
@@ -64,21 +73,19 @@ class AdminPort:
 
     def __init__(self, driver: Driver, *, is_embedded: bool) -> None:
         self._log = driver.log
-        self.reload(driver.config)
         self._replica = Replica(driver)
         self._membership = driver.membership
         self._is_embedded = is_embedded
         self._clients = {"connected": 0, "max": CONNECTIONS_MAX, "refused": 0}
         self._is_object = isinstance(driver.machine, DescribedMachine)
         self._object: _Calls | None = getattr(driver.machine, "port", None) if self._is_object else None
-        self._bytes_max = REQUEST_BYTES_MAX
-        if self._object is not None:
-            limits = driver.config.limits
-            self._clients["max"], self._bytes_max = limits.connections, limits.batch_bytes + REQUEST_BYTES_MAX
+        self._bytes_max = REQUEST_BYTES_MAX + (0 if self._object is None else driver.config.limits.batch_bytes)
+        self.reload(driver.config)
 
     def reload(self, config: Config) -> None:
         """Take the users of a configuration. A connection whose user has lost a right ends at its next command."""
         self._users = Users(config.password, config.users, self._log, config.next_password)
+        self._clients["max"] = CONNECTIONS_MAX if self._object is None else config.limits.connections
 
     def room(self) -> int:
         """Return how many more clients may connect."""

@@ -15,6 +15,7 @@ from epaxos.errors import Rejected
 from epaxos.monitor.subject import Reporter, Subject
 from epaxos.observe import exposition
 from epaxos.observe.metrics import readiness_family
+from epaxos.runtime.long_calls import IN_A_CALL, long_call
 
 ANSWER_S: Final = 2.0
 """A replica whose thread is busy for longer is not ready."""
@@ -49,6 +50,8 @@ class _Question(Generic[_T]):
 
     async def ask(self) -> _T:
         """Return the result of the call. Raises _Absent, and what the call raises."""
+        if call := long_call(self._subject.thread_id):
+            raise _Absent(f"{IN_A_CALL}{call}")
         if self._subject.replica is None:
             raise _Absent(self._subject.why_absent)
         await trio.sleep_until(self._next_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, Protocol
@@ -30,6 +31,7 @@ class Subject:
         self.replica: Reporter | None = None
         self.why_absent = "it is starting: it reads its log, and calls its peers"
         self.thread = trio.lowlevel.current_trio_token()
+        self.thread_id = threading.get_ident()
 
     @contextmanager
     def showing(self, replica: Reporter) -> Iterator[None]:

@@ -9,6 +9,7 @@ A call that is refused fails with `Rejected`. A call that was in flight when the
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import select
 import sys
@@ -21,7 +22,8 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from epaxos.errors import ConfigError, Rejected, Unknown
+from epaxos.errors import ConfigError, MachineError, Rejected, Unknown
+from epaxos.runtime.long_calls import LOOK_S, RUNAWAY_ADVICE, long_call
 
 Work = Callable[[], Awaitable[Any]]
 T = TypeVar("T")
@@ -72,10 +74,15 @@ class Bridge(Generic[R]):
         self._is_ending = True
         self.soon(lambda: self._scope.cancel())
 
-    def join(self) -> None:
-        """Return when the thread has ended. A forked child has none."""
-        if not self.is_forked and self._thread.ident is not None:
-            self._thread.join()
+    def join(self, patience_s: float = math.inf) -> None:
+        """Return when the thread has ended. A forked child has none.
+
+        After `end`, raise MachineError if a call of the program has kept the thread for `patience_s`.
+        """
+        while not self.is_forked and self._thread.is_alive():
+            if self._is_ending and (call := long_call(self._thread.ident, patience_s)):
+                raise MachineError(f"the {self._noun} cannot stop, since {call}. {RUNAWAY_ADVICE}")
+            self._thread.join(LOOK_S)
 
     def soon(self, what: Callable[..., object], *args: Any) -> bool:
         """Schedule `what(*args)` in the trio thread. Return False if that thread does not run in this process."""

@@ -1,6 +1,7 @@
 """From a class to a tested service: `epaxos run`, the fixture, the typed handle, and the example with FastAPI."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -33,6 +34,30 @@ async def main() -> None:
     async with epaxos.replicate(Desk, "cluster.toml", "CA", data="CA") as local:
         assert_type(await local(Desk.all), list[str])
 """
+LOOP = """
+import epaxos
+
+def forever():
+    while True:
+        pass
+
+class Loop(epaxos.Replicated):
+    @epaxos.writes
+    def spin(self):
+        forever()
+"""
+EMBEDDED = """
+import signal, sys, epaxos, loop
+{}
+with epaxos.replicate(loop.Loop, "cluster.toml", "CA", data="CA", clients=True, stop_timeout_s=4) as handle:
+    epaxos.replica_of(handle).serve_forever()
+"""
+PROGRAMS = {
+    "by_run": "import sys, epaxos.cli.run; epaxos.cli.run.PATIENCE_S = 2\n"
+    "sys.argv[1:] = 'run loop:Loop CA --data CA'.split(); epaxos.cli.main()",
+    "by_signal": EMBEDDED.format(""),
+    "by_handler": EMBEDDED.format("signal.signal(signal.SIGTERM, lambda *_: sys.exit())"),
+}
 
 
 @pytest.fixture
@@ -74,7 +99,7 @@ def test_a_double_submit_draws_one_ticket_and_dev_leaves_nothing(service, start)
     assert [draw(each) for each in "aab"] == [1, 1, 2]
     assert list(service.glob("epaxos-dev-*"))
     replica.send_signal(signal.SIGTERM)
-    replica.wait(120)
+    assert replica.wait(120) == 0
     assert not list(service.glob("epaxos-dev-*"))
 
 
@@ -99,6 +124,67 @@ def test_an_error_of_the_replica_is_printed(service, start, cluster_text):
     (service / "cluster.toml").write_text(cluster_text(1))
     replica, _ = start("no replica 'XX'", "epaxos", "run", "desk:Desk", "XX", "--data", "data")
     assert replica.wait(120) == 2
+
+
+def next_line(process, text):
+    return next(line for line in process.stderr if text in line)
+
+
+@pytest.fixture
+def alone(service):
+    """Write the file of a cluster with only CA, and return its path."""
+    addresses = zip(("peer", "client", "http"), free_ports(3), strict=True)
+    lines = ['cluster = "shop"', "[[replica]]", 'name = "CA"', *(f'{key} = "127.0.0.1:{at}"' for key, at in addresses)]
+    (service / "cluster.toml").write_text("\n".join([*lines, ""]))
+    return service / "cluster.toml"
+
+
+def test_sighup_reloads_the_users_and_a_failed_one_shows_in_health(service, start, alone, capsys):
+    replica, _ = start("http_listening", "epaxos", "run", "desk:Desk", "CA", "--data", "CA", OPS="secret")
+    assert run(["health", "--wait", "120", "--config", str(alone)]) == 0
+    before = alone.read_text()
+    (service / "before.toml").write_text(before)
+    alone.write_text("[")
+    replica.send_signal(signal.SIGHUP)
+    next_line(replica, "reload_failed")
+    assert run(["health", "--config", str(service / "before.toml")]) == 1
+    assert "its last reload failed" in capsys.readouterr().out
+    alone.write_text(f'{before}[[user]]\nname = "ops"\nrole = "admin"\npassword = {{ env = "OPS" }}\n')
+    replica.send_signal(signal.SIGHUP)
+    next_line(replica, '"reloaded"')
+    assert run(["health", "--config", str(service / "before.toml")]) == 1
+    assert "NOAUTH" in capsys.readouterr().out
+
+
+def test_it_emulates_delays_and_exits_with_its_parent(service, start, alone):
+    words = ["-m", "epaxos", "run", "desk:Desk", "CA", "--data", "CA", "--exit-with-parent", "--emulate"]
+    replica, _ = start("no-such-matrix", *words[1:], "no-such-matrix")
+    assert replica.wait(120) == 2
+    (service / "parent.py").write_text(f"import subprocess, sys; subprocess.run([sys.executable, *{words}, 'gryff5'])")
+    parent, _ = start("http_listening", "parent")
+    parent.kill()
+    assert "the parent process is gone" in parent.stderr.read(), "the pipe ends with the replica"
+
+
+@pytest.mark.parametrize(("program", "code"), [("by_run", 1), ("by_signal", -signal.SIGTERM), ("by_handler", 1)])
+def test_a_method_that_loops_is_named_and_sigterm_ends_its_replica(service, start, alone, capsys, program, code):
+    (service / "loop.py").write_text(LOOP)
+    (service / f"{program}.py").write_text(PROGRAMS[program])
+    replica, _ = start("http_listening", program)
+    names = {"__name__": __name__}
+    exec(LOOP, names)
+    assert run(["health", "--wait", "120", "--config", str(alone)]) == 0
+    with epaxos.connect(names["Loop"], alone, timeout_s=3) as loop, pytest.raises(epaxos.Unknown):
+        loop.spin()
+    named = r"Loop.spin has run for \d+ s, and is at \S+loop.py:\d+ in forever, called from \S+ in Loop.spin"
+    assert re.search(named, next_line(replica, "slow_method"))
+    assert run(["health", "--config", str(alone)]) == 1
+    assert re.search(named, capsys.readouterr().out)
+    replica.send_signal(signal.SIGTERM)
+    assert replica.wait(120) == code
+    assert code < 0 or "cannot stop, since Loop.spin" in replica.stderr.read()
+    _, line = start("slow_method", program)
+    assert re.search(named, line), "a start runs the call again"
 
 
 def test_the_fixture_gives_new_objects_and_the_handle_takes_only_marked_methods(serve_object):  # noqa: F811

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from types import SimpleNamespace
@@ -18,13 +18,11 @@ from epaxos.client import Change, Client
 from epaxos.client.route import FOLLOW_S, WrongReplica
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
-from epaxos.config.reload import LiveConfig
 from epaxos.errors import AddressUnavailable, Rejected
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.client_port import serve_store
 from epaxos.kv.server.gateway import Gateway
 from epaxos.observe.log import Log
-from epaxos.shell.driver import Driver
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig
@@ -88,12 +86,9 @@ class Ports:
 def ports(monkeypatch: pytest.MonkeyPatch) -> Ports:
     """Replicas that are started with `admin` serve the store as `epaxos replica` does."""
 
-    async def serve(driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
-        await serve_store(LiveConfig(driver.config), driver, listeners)
-
     found = Ports()
     monkeypatch.setattr("epaxos.shell.incarnation.reserve", found.reserve)
-    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", serve)
+    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", serve_store)
     return found
 
 

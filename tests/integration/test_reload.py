@@ -204,11 +204,11 @@ async def test_a_reload_does_not_wait_for_a_pipe(cluster_text, tmp_path, monkeyp
     os.mkfifo(pipe := tmp_path / "password")
     text = cluster_text(1) + user("ops", "admin", f'{{ file = "{pipe}" }}')
     monkeypatch.setattr(replica, "_room_for_clients", lambda config, log: 1)
-    reloads = replica._Reloads(Config.parse(cluster_text(1)), "CA", lambda: Config.parse(text), Log("CA"))
+    reloads = replica.Reloads(Config.parse(cluster_text(1)), "CA", lambda: Config.parse(text), Log("CA"))
     with monkeypatch.context() as patch:
         patch.setattr(replica, "READ_WITHIN_S", 0.1)
         await reloads.reload()
-    assert reloads.has_failed
+    assert reloads.live.has_failed
     (writer := threading.Thread(target=pipe.write_text, args=["one"])).start()  # it ends the reader that is left
     writer.join()
 

@@ -8,21 +8,21 @@ import signal
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import ExitStack
-from functools import reduce
+from contextlib import nullcontext
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import click
 from click.core import ParameterSource
 
-from epaxos.cli.commands.replica import replica
+from epaxos.cli.commands.replica import read_again, replica
 from epaxos.config import Config
 
 DEV_ADDRESS: Final = "127.0.0.1:6401"
 """The client address of the first replica of `epaxos config new`."""
 _DEV: Final = f'cluster = "dev"\n[[replica]]\nname = "dev"\npeer = "127.0.0.1:0"\nclient = "{DEV_ADDRESS}"'
-_NOT_SHARED: Final = ("name", "data", "emulate", "exit_with_parent")
+_NOT_SHARED: Final = ("name", "data")
 
 
 @click.command()
@@ -46,13 +46,16 @@ def run(
     log_form: Literal["auto", "json", "text"],
     log_level: str | None,
     trace: bool,
+    emulate: str | None,
+    exit_with_parent: bool,
     as_json: bool,
     **options: Any,
 ) -> None:
     """Run the replica NAME of a replicated object, and serve `epaxos.connect`, until SIGINT or SIGTERM.
 
     MODULE is imported from the working directory. CLASS derives from epaxos.Replicated, or is a function that returns
-    a new instance. The event log goes to stderr; with --json, as JSON lines, to stdout.
+    a new instance. The event log goes to stderr; with --json, as JSON lines, to stdout. SIGHUP reloads users,
+    passwords, the log level and some limits from the file.
 
     Example: epaxos run desk:Desk CA --config cluster.toml --data ./ca
     """
@@ -61,7 +64,12 @@ def run(
         raise click.UsageError("--dev runs a replica alone: leave out NAME and --config")
     if not dev and (name is None or data is None):
         raise click.UsageError("give the replica's NAME and --data, or run one alone with --dev")
-    from epaxos.embedding.proxy import replica_of, replicate
+    parent = os.getppid() if exit_with_parent else None
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload must not end a replica that starts or stops
+    click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGHUP, before))
+    from epaxos.cli.replica import Reloads, emulated_delays_us
+    from epaxos.cli.run import serve
+    from epaxos.embedding.proxy import replicate
     from epaxos.observe.levels import level_named
     from epaxos.observe.log import Log
     from epaxos.observe.outlet import unwaited
@@ -73,16 +81,17 @@ def run(
     sys.stdout, sys.stderr = unwaited(sys.stdout), unwaited(sys.stderr)
     out, level = sys.stdout if as_json else sys.stderr, level_named(config.observe.log_level)
     log = Log(name, config.names, out=out, form="json" if as_json else log_form, trace=trace, level=level)
-    with ExitStack() as stack:
-        if data is None:
-            # A process that dies of the signal would leave the directory behind.
-            signal.signal(signal.SIGTERM, signal.default_int_handler)
-            data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="epaxos-dev-")))
-        handle = stack.enter_context(replicate(cls, config, name, data=data, clients=True, log=log, **options))
+    reloads = Reloads(config, name, (lambda: config) if dev else partial(read_again, config_path, overrides), log)
+    delays_us = None if emulate is None else emulated_delays_us(config, name, emulate)
+
+    def started() -> None:
         if dev and not as_json:
             address = config.replica(name).client
             click.echo(f'Call it with epaxos.connect({target.partition(":")[2]}, "{address}")', err=True)
-        replica_of(handle).serve_forever()
+
+    with tempfile.TemporaryDirectory(prefix="epaxos-dev-") if data is None else nullcontext(data) as path:
+        opening = replicate(cls, reloads.live, name, data=path, clients=True, log=log, delays_us=delays_us, **options)
+        serve(opening, reloads, log, parent=parent, started=started)
 
 
 run.params += [each for each in replica.params if each.name not in _NOT_SHARED]

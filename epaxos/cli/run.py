@@ -1,0 +1,71 @@
+"""`epaxos run`: one replica of a replicated object, which serves `connect` until it is asked to stop.
+
+The replica has a thread of its own. So the main thread takes signals, and can end the process while a method loops.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from typing import Final
+
+from epaxos.cli.replica import Reloads, until_orphaned
+from epaxos.observe.log import Log
+from epaxos.runtime.bridge import Bridge
+from epaxos.runtime.nursery import bare_nursery
+from epaxos.runtime.signal import Signal
+
+PATIENCE_S: Final = 15.0
+"""A stop does not wait for a call that has run this long. It is half of the `stop_timeout_s` of `replicate`."""
+_ENDING: Final = (signal.SIGINT, signal.SIGTERM)
+
+
+def serve(
+    opening: AbstractAsyncContextManager[object],
+    reloads: Reloads,
+    log: Log,
+    *,
+    parent: int | None,
+    started: Callable[[], object],
+) -> None:
+    """Run the replica until SIGINT, SIGTERM, or the end of the process `parent`. Raises as `replicate`."""
+    hung_up = Signal()
+
+    async def reload_when_asked() -> None:
+        while True:
+            await hung_up.wait()
+            await reloads.reload()
+
+    async def stop() -> None:
+        bridge.end()
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[None]:
+        async with bare_nursery() as nursery:
+            nursery.start_soon(reload_when_asked)
+            if parent is not None:
+                nursery.start_soon(until_orphaned, parent, log, stop)
+            async with opening:
+                started()
+                yield
+            nursery.cancel_scope.cancel()
+
+    def on_signal(number: int, frame: object) -> None:
+        if number == signal.SIGHUP:
+            bridge.soon(hung_up.set)
+            return
+        for each in _ENDING:  # a second one ends the process at once
+            signal.signal(each, signal.SIG_DFL)
+        log.event("stopping", signal.Signals(number).name)
+        bridge.end()
+
+    bridge = Bridge("replica", running)
+    with ExitStack() as stack:
+        for each in (*_ENDING, signal.SIGHUP):
+            stack.callback(signal.signal, each, signal.signal(each, on_signal))
+        bridge.start()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # see `cli.main`
+        bridge.join(PATIENCE_S)
+    if bridge.failure is not None:
+        raise bridge.failure

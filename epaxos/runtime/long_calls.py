@@ -1,0 +1,85 @@
+"""Lets other threads find a call of the program that keeps a replica's thread from doing anything else.
+
+The replica's thread only notes when a call begins and ends. A call that holds the interpreter's lock, such as one match
+of a regular expression, stops the other threads too, and so is not found.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import dropwhile, islice, takewhile
+from time import monotonic
+from types import FrameType
+from typing import Final, NamedTuple
+
+SLOW_S: Final = 1.0
+"""A call that runs for this long is reported. The replica answers neither calls nor peers meanwhile."""
+LOOK_S: Final = 0.25
+REPEAT_S: Final = 60.0
+"""The time before the same method is reported again."""
+FRAMES_MAX: Final = 4
+IN_A_CALL: Final = "it answers nothing during a call: "
+"""Begins the reason for which such a replica is not ready."""
+RUNAWAY_ADVICE: Final = (
+    "Nothing is lost. A start runs a write again, so first have the method end or raise for that call, and keep its "
+    "`version`"
+)
+
+CALLS: Final[dict[int | None, tuple[object, float]]] = {}
+"""The method that each thread runs, and the time of `monotonic` at which it began."""
+
+
+class LongCall(NamedTuple):
+    """A call that has not returned yet."""
+
+    method: str
+    seconds: float
+    frames: list[str]
+    """The innermost places of the program, from the inside out."""
+
+    def __str__(self) -> str:
+        place = f", and is at {', called from '.join(self.frames)}" if self.frames else ""
+        return f"{self.method} has run for {self.seconds:.0f} s{place}"
+
+
+def long_call(thread: int | None, at_least_s: float = SLOW_S) -> LongCall | None:
+    """Return the call that a thread has been in for that long, or None."""
+    call = CALLS.get(thread)
+    if thread is None or call is None or (seconds := monotonic() - call[1]) < at_least_s:
+        return None
+    innermost = sys._current_frames().get(thread)
+    stack = dropwhile(_is_of_epaxos, traceback.walk_stack(innermost) if innermost else ())
+    frames = [
+        f"{frame.f_code.co_filename}:{line or frame.f_code.co_firstlineno} in {frame.f_code.co_qualname}"
+        for frame, line in islice(takewhile(lambda each: not _is_of_epaxos(each), stack), FRAMES_MAX)
+    ]
+    return LongCall(str(call[0]), seconds, frames) if CALLS.get(thread) is call else None
+
+
+def _is_of_epaxos(place: tuple[FrameType, int]) -> bool:
+    return str(place[0].f_globals.get("__name__")).startswith("epaxos.")
+
+
+@contextmanager
+def reporting(report: Callable[[str], object]) -> Iterator[None]:
+    """Report the long calls of the present thread during a block. `report` is called in another thread."""
+    thread, ended = threading.get_ident(), threading.Event()
+
+    def watch() -> None:
+        reported_s: dict[str, float] = {}
+        while not ended.wait(LOOK_S):
+            if (call := long_call(thread)) and monotonic() >= reported_s.get(call.method, -math.inf) + REPEAT_S:
+                reported_s[call.method] = monotonic()
+                report(f"{call}: the replica answers neither calls nor peers meanwhile")
+
+    (watcher := threading.Thread(target=watch, name="epaxos-long-calls", daemon=True)).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        watcher.join()
