@@ -82,7 +82,8 @@ def run(
     out, level = sys.stdout if as_json else sys.stderr, level_named(config.observe.log_level)
     log = Log(name, config.names, out=out, form="json" if as_json else log_form, trace=trace, level=level)
     reloads = Reloads(config, name, (lambda: config) if dev else partial(read_again, config_path, overrides), log)
-    delays_us = None if emulate is None else emulated_delays_us(config, name, emulate)
+    emulated = {} if emulate is None else emulated_delays_us(config, name, emulate)
+    delays_us = {peer: each for peer, each in emulated.items() if peer in config.names}
 
     def started() -> None:
         if dev and not as_json:
