@@ -23,6 +23,7 @@ from epaxos.embedding.encoding.forms import is_model
 from epaxos.embedding.releases.bytecode import names_in, paths_on_self
 from epaxos.embedding.replicated import Replicated, access_of
 
+_OWN: Final = __name__.partition(".")[0]
 _LIBRARIES: Final = tuple(sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib"))
 _CONSTRUCTORS: Final = ("__new__", "__init__", "__post_init__", "model_post_init")
 _NOT_IMPLIED: Final = ("__repr__", "__init_subclass__", "__annotate__", "__annotate_func__", *_CONSTRUCTORS)
@@ -52,7 +53,7 @@ class Reach:
     def _is_own(self, module: str) -> bool:
         """True for a module of the class's package, and for one that is not installed. A library may be upgraded."""
         package, path = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None)
-        return package != "epaxos" and (package == self._home or bool(path and not path.startswith(_LIBRARIES)))
+        return package != _OWN and (package == self._home or bool(path and not path.startswith(_LIBRARIES)))
 
     def _take(self, name: str, value: Any, depth: int = _DEPTH_MAX) -> None:
         inner: Iterable[tuple[object, Any]] = ()
