@@ -265,18 +265,10 @@ def scenarios_page() -> str:
     return "\n".join([*lines, "", f"Actions, by protocol: {'; '.join(actions)}.", ""])
 
 
-def api_page() -> str:
-    """Return `docs/reference/python.md`."""
-    from epaxos.cli.python_page import python_page
-
-    return python_page(_GENERATED)
-
-
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "config.md": config_page,
     "cli.md": cli_page,
     "messages.md": messages_page,
-    "python.md": api_page,
     "redis.md": redis_page,
     "scenarios.md": scenarios_page,
 }

@@ -46,5 +46,5 @@ def test_the_driver_of_the_engine_prints_what_its_page_shows(protocol: str, caps
 
 
 def test_the_list_of_pages_names_every_page() -> None:
-    listed = {path for index in ("README.md", "decisions/README.md") for path, _ in links(DOCS / index)}
-    assert {*DOCS.rglob("*.md")} - listed == {DOCS / "README.md"}
+    indexes = ("README.md", "reference/README.md", "internals.md", "decisions/README.md")
+    assert {*DOCS.rglob("*.md")} <= {path for index in indexes for path, _ in links(DOCS / index)}
