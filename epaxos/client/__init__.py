@@ -12,7 +12,7 @@ silent replica it moves to the one that answers first. The client returns to `ne
 Every connection begins with a handshake. The client sends no command to a server that is not the replica of its file.
 
 Reads are sent again as they are. Writes are sent again in a session (`epaxos/sessions/stamps.py`), so that they take
-effect once.
+effect once. A read that has met silence at one replica stays with the next, however long that one is silent.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from epaxos.client.access import as_user
 from epaxos.client.attempt import Attempt
 from epaxos.client.commands import Commands as Commands, Key, Stale as Stale
 from epaxos.client.failover import QUESTION, SUSPECT_S
-from epaxos.client.link import Applied, ResponseError as ResponseError, Word as Word, encode as encode
+from epaxos.client.link import Applied, ResponseError as ResponseError, Silent, Word as Word, encode as encode
 from epaxos.client.lock import TTL_S, Held, hold
 from epaxos.client.route import Connect, NotYet, Route, open_tcp
 from epaxos.client.watch import Change as Change, watch
@@ -126,6 +126,7 @@ class Client(Commands):
         self._route = Route(config, near, connect=connect, connect_timeout_ms=connect_timeout_ms, ordered=ordered)
         self._retry_s = retry_ms / 1_000
         self._fifo = fifo
+        self._is_ordered = ordered
         self._turn = trio.Lock()
         """Held by the command of a FIFO client that is in flight."""
         self._session: _Session | None = None
@@ -158,11 +159,12 @@ class Client(Commands):
         if self._fifo and ("readonly" in flags or "write" in flags):
             async with self._turn:
                 return await self._in_order(words, harmless="readonly" in flags)
+        aside = not self._is_ordered and _is_stale(words)
         if ("readonly" in flags or _is_repeatable(words)) and self._retry_s:
-            return await self._ask_again(words)
+            return await self._ask_again(words, aside=aside)
         if "write" in flags and self._retry_s:
             return await self._exactly_once(words)
-        return await self._route.ask(words, blocks="blocking" in flags)
+        return await self._route.ask(words, blocks="blocking" in flags, aside=aside)
 
     def lock(
         self, name: Key, *, ttl: float = TTL_S, holder: Word | None = None, wait_s: float | None = None
@@ -192,24 +194,35 @@ class Client(Commands):
 
     # -- retries
 
-    async def _ask_again(self, words: tuple[Word, ...]) -> Any:
+    async def _ask_again(self, words: tuple[Word, ...], *, aside: bool = False) -> Any:
         """Send a command that may be applied any number of times, until there is a reply."""
-        return await self._insist(lambda: words, harmless=True, blocks="blocking" in _flags(words[0]))
+        return await self._insist(lambda: words, harmless=True, blocks="blocking" in _flags(words[0]), aside=aside)
 
-    async def _insist(self, words: Callable[[], tuple[Word, ...]], *, harmless: bool, blocks: bool = False) -> Any:
+    async def _insist(
+        self, words: Callable[[], tuple[Word, ...]], *, harmless: bool, blocks: bool = False, aside: bool = False
+    ) -> Any:
         """Send a command until its outcome is known or `retry_ms` has passed.
 
         An earlier copy with an unknown outcome may still take effect, which is `harmless` for a read.
+
+        A replica that is busy with a read looks like one that has failed. If a scan of 5 s went on from CA to VA and
+        then to IR, it would stall each of them in turn, and never get its reply. So its second copy stays at VA. A
+        write needs no such rule, since its copies do not run.
         """
         end_s = trio.current_time() + self._retry_s
         pause_s = _PAUSE_S
         doubt: Unknown | None = None
         lost_at: set[str] = set()
+        silence: Silent | None = None
         while True:
             failure: Rejected | Unknown
             is_busy = False
             try:
-                return await self._route.ask(words(), until_s=end_s, blocks=blocks, lost_at=lost_at)
+                if silence is None:
+                    return await self._route.ask(words(), until_s=end_s, blocks=blocks, aside=aside, lost_at=lost_at)
+                with trio.move_on_at(end_s):
+                    return await self._route.ask(words(), until_s=end_s, stays=True, aside=aside, lost_at=lost_at)
+                failure = Unknown(f"{silence}, and its second copy got no reply in time")
             except Applied:
                 raise
             except ResponseError as error:  # replicas have different users while these are changed
@@ -217,6 +230,8 @@ class Client(Commands):
             except Unknown as unknown:
                 failure = unknown
                 doubt = None if harmless else unknown
+                if harmless and not blocks and isinstance(unknown, Silent):
+                    silence = unknown
             except Rejected as rejected:
                 is_busy = rejected.reason == "busy"
                 if doubt is None and not (is_busy or isinstance(rejected, NotYet)):
@@ -333,10 +348,11 @@ def _flags(word: Word) -> tuple[str, ...]:
 
 def _is_repeatable(words: tuple[Word, ...]) -> bool:
     """True for commands without an effect that lack the flag `readonly`."""
-    return _lower(words[0]) in (b"ping", b"echo", b"time") or [_lower(word) for word in words[:2]] == [
-        b"epaxos",
-        b"stale",
-    ]
+    return _lower(words[0]) in (b"ping", b"echo", b"time") or _is_stale(words)
+
+
+def _is_stale(words: tuple[Word, ...]) -> bool:
+    return _lower(words[0]) == b"epaxos" and len(words) > 1 and _lower(words[1]) == b"stale"
 
 
 def _is_of_a_connection(word: Word) -> bool:

@@ -10,7 +10,7 @@ import fcntl
 import sys
 import termios
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import hiredis
@@ -41,15 +41,21 @@ class ResponseError(EpaxosError):
         self.code = message.partition(" ")[0]
 
 
+class Silent(Unknown):
+    """The replica fell silent with the command in flight. It has failed, or the command keeps it busy."""
+
+
 class Call:
     """One command and its outcome."""
 
-    __slots__ = ("blocks", "data", "done", "outcome")
+    __slots__ = ("blocks", "data", "done", "outcome", "stays")
 
-    def __init__(self, data: bytes, *, blocks: bool = False) -> None:
+    def __init__(self, data: bytes, *, blocks: bool = False, stays: bool = False) -> None:
         self.data = data
         self.blocks = blocks
         """True if a healthy replica may withhold the reply for any time, as for BLPOP."""
+        self.stays = stays
+        """True if the caller waits for the reply even after the connection is abandoned."""
         self.done = trio.Event()
         self.outcome: Any = NOTHING
         """The reply or an exception. `NOTHING` after `done` means that the command was not sent."""
@@ -66,7 +72,8 @@ class Link:
     def __init__(self, name: str, stream: trio.abc.Stream) -> None:
         self.name = name
         self.lost = False
-        self._how = "was lost"
+        """True once the connection takes no more commands, and all that do not stay have their outcomes."""
+        self._is_abandoned = False
         self._written_bytes = 0
         self._answered_bytes = 0
         """The size of the commands that have their replies."""
@@ -91,14 +98,20 @@ class Link:
         self._scope.cancel()
 
     def abandon(self) -> None:
-        """As `end`, because the replica is silent."""
-        self._how = "fell silent"
-        self.end()
+        """Give up on a silent replica. The connection remains open only for the commands that stay."""
+        self._is_abandoned = True
+        self._give_up([call for call in self._sent if not call.stays])
+        self._end_if_done()
 
     @property
     def in_flight(self) -> Sequence[Call]:
         """The commands that wait for their replies, the oldest first."""
         return self._sent
+
+    @property
+    def is_idle(self) -> bool:
+        """True if a further command would wait behind no other."""
+        return not self._sent and not self._waiting
 
     @property
     def is_blocked(self) -> bool:
@@ -120,19 +133,20 @@ class Link:
         return self._received_bytes, min(self._written_bytes - _unacknowledged(transport(self._stream)), oldest_end)
 
     def _end_if_done(self) -> None:
-        if self._retired and not self._sent and not self._waiting:
+        if (self._retired and self.is_idle) or (self._is_abandoned and not any(call.stays for call in self._sent)):
             self.end()
 
-    async def ask(self, data: bytes, *, blocks: bool = False) -> Any:
+    async def ask(self, data: bytes, *, blocks: bool = False, stays: bool = False) -> Any:
         """Send a command and return its `Call.outcome`. A command that is cancelled before its turn is not sent."""
         if self.lost:
             return NOTHING
-        call = Call(data, blocks=blocks)
+        call = Call(data, blocks=blocks, stays=stays)
         self._waiting[call] = None
         self._work.set()
         try:
             await call.done.wait()
         except BaseException:
+            call.stays = False
             self._waiting.pop(call, None)
             self._end_if_done()
             raise
@@ -148,14 +162,20 @@ class Link:
                     why = await self._receive()
                     nursery.cancel_scope.cancel()
         finally:
-            self.lost = True
-            self._idle.unpark_all()
-            for call in self._sent:
-                unknown = Unknown(f"the connection to {self.name} {self._how} after the command was sent")
-                unknown.__cause__ = why
-                call.settle(unknown)
-            for call in self._waiting:
-                call.settle(NOTHING)
+            self._give_up(self._sent, why)
+
+    def _give_up(self, sent: Iterable[Call], why: BaseException | None = None) -> None:
+        """Take no more commands. Settle these as unknown, and return those that are not sent yet to their callers."""
+        self.lost = True
+        self._idle.unpark_all()
+        kind, how = (Silent, "fell silent") if self._is_abandoned else (Unknown, "was lost")
+        for call in sent:
+            unknown = kind(f"the connection to {self.name} {how} after the command was sent")
+            unknown.__cause__ = why
+            call.settle(unknown)
+        for call in self._waiting:
+            call.settle(NOTHING)
+        self._waiting.clear()
 
     async def _send(self, scope: trio.CancelScope) -> None:
         while True:

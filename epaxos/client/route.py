@@ -6,6 +6,9 @@ ready. The client then leaves it and tries it last for the next 60 s. While the 
 the nearest one at growing intervals. When that one is ready and serves again the client moves back. Commands in flight
 get their replies on the connection that carried them.
 
+Replies come in order. So a stale read that would wait behind other commands may take a second connection to the same
+replica: without a quorum, one write would hold it up for the whole timeout.
+
 The client follows the members, also while it is idle. Every new connection tells it of them, and it asks again every
 `FOLLOW_S`. It reconnects as soon as a connection ends: a replica that leaves the cluster names its successors.
 """
@@ -107,6 +110,9 @@ class Route:
         self._nursery: trio.Nursery | None = None
         self._link: Link | None = None
         self._connecting = Attempt(self._connected)
+        self._side: Link | None = None
+        """The connection for stale reads."""
+        self._connecting_side = Attempt(self._connected_side)
         self._failed_s: dict[ReplicaId, float] = {}
         """replica -> the time of its last failure."""
         self._returning = False
@@ -138,21 +144,24 @@ class Route:
         *,
         until_s: float = -math.inf,
         blocks: bool = False,
+        stays: bool = False,
+        aside: bool = False,
         lost_at: set[str] | None = None,
     ) -> Any:
         """Send a command and return its reply. Raises the error that the reply or its absence stands for.
 
         The command goes to the next replica only if it was certainly not applied: when it was not sent, or when a
-        replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock. `blocks` is
-        `Call.blocks`. The replica's name is added to `lost_at` if the connection ends with the command in flight.
+        replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock. `blocks` and `stays`
+        are those of `Call`. With `aside` the command waits only behind others of that kind. The replica's name is added
+        to `lost_at` if the connection ends with the command in flight.
         """
         data = encode(args)
         for asked in range(1, len(self._places) + 2):
             await trio.lowlevel.checkpoint_if_cancelled()
-            link = self._link
+            link = (self._free_link() or await self._connecting_side.result()) if aside else self._link
             if link is None or link.lost:  # the lock lets one task through at a time, so each would send alone
                 link = await self._connecting.result()
-            outcome = await link.ask(data, blocks=blocks)
+            outcome = await link.ask(data, blocks=blocks, stays=stays)
             refused = isinstance(outcome, Rejected) and outcome.reason in ITS_OWN
             unclear = isinstance(outcome, Unknown) and not isinstance(outcome, Applied)
             if unclear and link.lost and lost_at is not None:
@@ -178,6 +187,28 @@ class Route:
         link = await self._start(*await self.open_apart())
         self._use(link)
         return link
+
+    def _free_link(self) -> Link | None:
+        """Return the side connection, which a move to another replica ends, or else the one in use if it is idle."""
+        side, link = self._side, self._link
+        if side is not None and (side.lost or (link is not None and link.name != side.name)):
+            self._leave(side)
+        return self._side or (link if link is not None and not link.lost and link.is_idle else None)
+
+    async def _connected_side(self) -> Link:
+        """Return a connection for stale reads. It is the one in use if the replica has no room for another."""
+        link = self._free_link() or await self._connecting.result()
+        if (free := self._free_link()) is not None:
+            return free
+        at = self._places.names.index(link.name)
+        try:
+            side = self._side = await self._start(at, await self._dial(at))
+        except TooManyClients:
+            return link
+        except OSError as error:
+            raise NotYet("closed", f"{link.name} takes no connection ({error})") from None
+        self._running_nursery().start_soon(self._monitor, side)
+        return side
 
     async def open_apart(self) -> tuple[ReplicaId, trio.abc.Stream]:
         """Connect to the first replica that takes clients, and log in. Raises Rejected, and ResponseError for a login.
@@ -330,6 +361,9 @@ class Route:
 
     def _leave(self, link: Link) -> None:
         """Send further commands elsewhere: the replica at the other end failed."""
+        if link is self._side:
+            self._side = None
+            link.retire()
         if link is not self._link:
             return
         self._link = None

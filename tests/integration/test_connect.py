@@ -5,6 +5,7 @@ import logging
 import os
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
@@ -14,6 +15,7 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
+from epaxos.embedding.caller import Caller
 from epaxos.embedding.object_port import ObjectPort
 from epaxos.embedding.schema import schema_of
 
@@ -109,6 +111,25 @@ def test_a_call_ends_at_its_timeout_while_the_replica_holds_it(file, monkeypatch
             desk.draw("ann")
         with pytest.raises(epaxos.Rejected, match=r"deadline: no result within 0\.2 s"):
             desk.count()
+
+
+def test_a_stale_read_does_not_wait_behind_the_write_of_another_thread(file, monkeypatch):
+    arrived, released, write_once = threading.Event(), threading.Event(), Caller.write_once
+
+    async def held(*arguments):
+        arrived.set()
+        await trio.to_thread.run_sync(released.wait, abandon_on_cancel=True)
+        return await write_once(*arguments)
+
+    monkeypatch.setattr(Caller, "write_once", held)
+    with epaxos.connect(Desk, file, timeout_s=9) as desk, ThreadPoolExecutor(1) as pool:
+        write = pool.submit(desk.draw, "ann")
+        try:
+            assert arrived.wait(9)
+            assert epaxos.stale(desk).count() == 0
+        finally:
+            released.set()
+        assert write.result() == 1
 
 
 def test_the_replica_says_that_a_call_at_its_deadline_had_no_effect(tmp_path, monkeypatch):

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from epaxos.client import Change, Client
 from epaxos.errors import Rejected, Unknown
+from epaxos.kv.server.connection import Connection
 from epaxos.protocols.registry import BASELINES
 from epaxos.testing.virtual.network import Wire
 from tests.support.fake_replica import request
@@ -111,6 +112,83 @@ async def test_a_command_ends_when_all_replicas_are_frozen(autojump_clock: MockC
             await kv.get("k")
         with trio.fail_after(20), pytest.raises(Rejected, match="CA: no answer"):
             await kv.incr("n")
+
+
+def slow_reads(world: World, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, seconds: float) -> list[str]:
+    """Let each read of the key `scan` silence its replica for a while. Return the list of the replicas that get one."""
+    received, busy = Connection.received, list[str]()
+
+    async def end(name: str) -> None:
+        await trio.sleep(seconds)
+        for wire in world.wires[name]:
+            wire.flow()
+
+    def slowly(connection: Connection, data: bytes) -> None:
+        if b"scan" in data:
+            busy.append(next(name for name, each in world.gateways.items() if each is connection._gateway))
+            for wire in world.wires[busy[-1]]:
+                wire.stall()
+            nursery.start_soon(end, busy[-1])
+        received(connection, data)
+
+    monkeypatch.setattr(Connection, "received", slowly)
+    return busy
+
+
+@pytest.mark.parametrize("seconds", [5, 20])
+async def test_a_slow_read_goes_to_two_replicas_and_other_commands_move_on(
+    autojump_clock: MockClock, world: World, monkeypatch: pytest.MonkeyPatch, seconds: int
+) -> None:
+    async def count() -> None:
+        for number in range(1, 30):
+            with trio.fail_after(4):
+                assert await kv.incr("n") == number
+            await trio.sleep(0.2)
+
+    async with world.client() as kv, trio.open_nursery() as nursery:
+        busy = slow_reads(world, monkeypatch, nursery, seconds)
+        nursery.start_soon(count)
+        await trio.sleep(0.5)
+        assert await kv.get("scan") is None
+    assert len(busy) == 2
+
+
+async def test_a_read_that_stays_ends_at_its_deadline_and_frees_its_connection(
+    autojump_clock: MockClock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world.client(retry_ms=8_000) as kv, trio.open_nursery() as nursery:
+        busy = slow_reads(world, monkeypatch, nursery, 20)
+        with trio.fail_after(9), pytest.raises(Unknown, match=r"CA fell silent.*second copy got no reply"):
+            await kv.get("scan")
+        await trio.sleep(90)
+        assert len(busy) == 2
+        assert sum(gateway.connections for gateway in world.gateways.values()) == 1
+
+
+async def test_an_unordered_stale_read_does_not_wait_behind_a_write(autojump_clock: MockClock, world: World) -> None:
+    async with world.client(ordered=False) as kv, trio.open_nursery() as nursery:
+        await kv.set("k", "v")
+        assert (await kv.stale("GET", "k")).value == b"v"
+        assert world.gateways["CA"].connections == 1, "a lone stale read needs no second connection"
+        world.freeze("VA")
+        world.freeze("IR")
+        nursery.start_soon(kv.incr, "n")
+        for _ in range(50):  # meanwhile the write is refused, and looks for another replica
+            await trio.sleep(0.5)
+            with trio.fail_after(0.1):
+                assert (await kv.stale("GET", "k")).value == b"v"
+        nursery.cancel_scope.cancel()
+
+
+async def test_stale_reads_follow_the_client_to_another_replica(autojump_clock: MockClock, world: World) -> None:
+    async with world.client(ordered=False) as kv:
+        await kv.set("k", "old")
+        world.cut_off("CA")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kv.set, "k", "new")
+            await trio.sleep(0.1)
+            assert (await kv.stale("GET", "k")).value == b"old"
+        assert (await kv.stale("GET", "k")).value == b"new"
 
 
 async def test_a_dead_connection_to_a_live_replica_is_replaced(autojump_clock: MockClock, world: World) -> None:

@@ -32,8 +32,8 @@ class World(Sites):
         name = next(each.name for each in self.cluster.config.replicas if each.client == address)
         return self.call(name, there=self.wires[name][0], back=self.wires[name][1])
 
-    def client(self, near: str = "CA", retry_ms: int = 30_000) -> Client:
-        return Client(self.cluster.config, near, connect=self.connect, retry_ms=retry_ms)
+    def client(self, near: str = "CA", retry_ms: int = 30_000, *, ordered: bool = True) -> Client:
+        return Client(self.cluster.config, near, connect=self.connect, retry_ms=retry_ms, ordered=ordered)
 
     def cut_off(self, name: str) -> None:
         for other in set(self.wires) - {name}:
