@@ -80,6 +80,23 @@ groups:
           summary: "{{ $labels.instance }} refuses new clients"
           description: Close idle clients, or raise limits.connections and reload.
 
+      # The other reasons are mistakes of one client.
+      - alert: EpaxosCommandsFail
+        expr: >-
+          rate(epaxos_failed_commands_total{reason=~"busy|deadline|no_memory|no_quorum|no_room|unknown"}[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Commands fail at {{ $labels.instance }}: {{ $labels.reason }}"
+          description: Run `epaxos health`. If it names no fault, look for the client in CLIENT LIST and SLOWLOG GET.
+
+      - alert: EpaxosClientsEvicted
+        expr: increase(epaxos_clients_evicted_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has closed clients that held too much memory"
+          description: The events client_closed in its log have their addresses.
+
       - alert: EpaxosSnapshotFailed
         expr: epaxos_snapshot_failed == 1
         for: 1m

@@ -25,6 +25,7 @@ from posix.mman cimport (
     mremap,
     munmap,
 )
+from posix.time cimport CLOCK_MONOTONIC_COARSE, clock_getres, clock_gettime, timespec
 
 from buffer cimport Buffer, buffer_append, buffer_extend, buffer_free, buffer_init
 from layout cimport (
@@ -49,7 +50,7 @@ from os import urandom
 
 from epaxos.command import Entry as CommandEntry
 from epaxos.kv.commands import operations, registry, strings
-from epaxos.kv import machine as pure
+from epaxos.kv import machine as pure, slow_log
 from epaxos.kv.keyspace import budget, expires, events, store
 from epaxos.kv.keyspace.order import Order
 from epaxos.machines.interface import Unanswered
@@ -157,6 +158,19 @@ include "transactions.pxi"
 # ------------------------------------------------------------------------------------------------------- the machine
 
 
+cdef timespec tick
+clock_getres(CLOCK_MONOTONIC_COARSE, &tick)
+# A kernel may tick only every 10 ms. The fastest command can see one tick, so a slow one must see two.
+cdef int64_t SLOW_US = max(slow_log.SLOW_US, tick.tv_nsec // 1_000 * 3 // 2)
+
+
+cdef inline int64_t coarse_us() noexcept:
+    """The monotonic time of the kernel's last tick. Reading the exact time would slow down every GET."""
+    cdef timespec now
+    clock_gettime(CLOCK_MONOTONIC_COARSE, &now)
+    return now.tv_sec * 1_000_000 + now.tv_nsec // 1_000
+
+
 cdef class Kv:
     """The compiled version of `epaxos.kv.machine.PyKv`."""
 
@@ -192,6 +206,15 @@ cdef class Kv:
     def notifications(self):
         """See `PyKv.notifications`."""
         return self.pure.notifications
+
+    @property
+    def slow_log(self):
+        """See `PyKv.slow_log`."""
+        return self.pure.slow_log
+
+    def usage(self, bytes key not None, samples):
+        """See `PyKv.usage`."""
+        return self.pure.usage(key, samples)
 
     def get(self, bytes key not None):
         """See `PyKv.get`."""
@@ -330,7 +353,7 @@ cdef class Kv:
         return 0
 
     cdef bint reads_expired(self, const Walk *walk, uint32_t first, uint32_t end) except -1:
-        """See `PyKv._reads_ended`."""
+        """See `PyKv._reads_expired`."""
         cdef uint32_t i
         for i in range(first, end):
             if not walk.table[i].flags & READ:
@@ -342,7 +365,7 @@ cdef class Kv:
 
     cdef int apply(self, Walk *walk, int64_t commands, Buffer *out, Py_ssize_t number) except -1:
         """Run the next `commands` commands, which are span `number`; without `out` no replies are wanted."""
-        cdef int64_t left = commands
+        cdef int64_t left = commands, began_us = coarse_us(), ended_us
         cdef uint32_t first, end
         while left:
             first = walk.i
@@ -357,6 +380,11 @@ cdef class Kv:
                 self.unanswered.append(Unanswered(number, commands - left, out.size))
             else:
                 self.command(walk, first, end, out)
+                ended_us = coarse_us()
+                if ended_us - began_us >= SLOW_US:
+                    self.pure.slow_log.add(command_of(walk, first, end), ended_us - began_us)
+                    ended_us = coarse_us()
+                began_us = ended_us
             walk.i = end
             walk.position += 1
             left -= 1

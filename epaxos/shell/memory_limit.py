@@ -4,8 +4,8 @@ The driver calls `MemoryLimit.look` before each turn, and passes changes to the 
 `engine/batching/pressure.py` decides which commands are then refused. Since the call is on the hot path, measurements
 are rate-limited.
 
-A full replica stops the writes of all sites. So it first closes the clients that hold most: their buffers are not
-replicated state, and a subscriber that stops reading is a local fault.
+A full replica stops the writes of all sites. So it first frees what is not replicated state: it drops cached scripts,
+and then closes the clients that hold most. A subscriber that stops reading is a local fault.
 """
 
 from __future__ import annotations
@@ -40,17 +40,21 @@ SURVEY_EVERY_S: Final = 0.5
 SURVEY_SHARE: Final = 0.005
 """The largest share of the time that surveys may take."""
 CLIENTS_SHARE: Final = 0.05
-"""The share of the limit that clients may keep when it is reached, so that a full replica still serves reads."""
+"""The share of the limit that connections may keep when it is reached, so that a full replica still serves reads.
+Cached scripts may keep as much."""
 
 
 class Clients(Interface):
     """The connections of a replica."""
 
     def held_bytes(self) -> int:
-        """Return the size of their buffers."""
+        """Return the size of their buffers and of their cached scripts."""
 
-    def shed(self, keep_bytes: int) -> int:
-        """Close those that hold most, until the others hold at most `keep_bytes`. Return how many were closed."""
+    def drop_scripts(self, keep_bytes: int) -> bool:
+        """Drop cached scripts, until the others take at most `keep_bytes`. Return False if none had to go."""
+
+    def shed(self, keep_bytes: int) -> bool:
+        """Close those that hold most, until the others hold at most `keep_bytes`. Return False if none had to go."""
 
 
 class MemoryLimit:
@@ -114,15 +118,16 @@ class MemoryLimit:
         self._resident_bytes = sizes.resident_bytes
 
     def _make_room(self) -> None:
-        """Count what clients hold. At the limit, close those that hold most, and measure again."""
+        """Count what clients hold. At the limit, free it, and measure again."""
         if self.clients is None:
             return
         keep_bytes = int(CLIENTS_SHARE * min(self.limit_bytes, self._allowed_bytes))
-        if self._level() is Pressure.FULL and self.clients.shed(keep_bytes):
-            heap.MALLOC.trim()
-            with suppress(OSError):
-                self._take(sizes := heap.sizes())
-                self._survey(sizes)
+        for free in self.clients.drop_scripts, self.clients.shed:
+            if self._level() is Pressure.FULL and free(keep_bytes):
+                heap.MALLOC.trim()
+                with suppress(OSError):
+                    self._take(sizes := heap.sizes())
+                    self._survey(sizes)
         self._clients_bytes = self.clients.held_bytes()
 
     def _survey(self, sizes: heap.Sizes) -> None:
@@ -150,9 +155,8 @@ class MemoryLimit:
     @property
     def advice(self) -> str:
         """A message for the operator that says how much memory is in use, and what to do."""
-        users = (
-            "" if self.clients is None else f", {self._clients_bytes / 1e6:.0f} MB for clients and the rest for data"
-        )
+        clients_mb = min(self._clients_bytes, self._used_bytes) / 1e6  # subscribers share a message, and each counts it
+        users = "" if self.clients is None else f", {clients_mb:.0f} MB for clients and the rest for data"
         if self._is_at_ceiling:
             return (
                 f"{self._resident_bytes / 1e6:.0f} MB of memory are resident{users}, and {self._source} allows "

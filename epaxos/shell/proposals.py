@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import trio
 
@@ -19,9 +19,11 @@ from epaxos.sessions.table import Outcome
 class Proposal:
     """Collects the outcomes of one `SubmitSingly`, as its `Waiter`. One task waits until it has them all."""
 
-    __slots__ = ("left", "outcomes", "task")
+    __slots__ = ("_failed", "left", "outcomes", "task")
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, failed: Callable[[Rejected | Unknown, int], None] = lambda *_: None) -> None:
+        """`failed` is told of each error, and of the number of commands that get it."""
+        self._failed = failed
         self.outcomes: list[Outcome] = [b""] * count
         """The reply or the error of each command, in the order of submission."""
         self.left = count
@@ -38,6 +40,7 @@ class Proposal:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
+        self._failed(error, count)
         for number in range(first, first + count):
             self.reply(number, 1, error)
 

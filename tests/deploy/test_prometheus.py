@@ -45,6 +45,7 @@ def test_alerts_fire_for_a_certificate_a_dead_replica_and_a_lost_quorum(tmp_path
         subprocess.run(["promtool", "check", "metrics"], input=metrics, text=True, check=True)
         panels = json.loads((DEPLOY / "grafana.json").read_text())["panels"]
         expressions = [target["expr"].replace("$job", "epaxos") for panel in panels for target in panel["targets"]]
+        hosts.run(OUTSIDE, "epaxos", "do", "set", "k", "v")  # the share of the fast path has no value without commands
         until(lambda: all(query(each.replace("$__rate_interval", "1m")) for each in expressions))
 
         hosts.run(OUTSIDE, "epaxos", "certs", "renew", "--days", "3")

@@ -15,6 +15,7 @@ from trio.testing import MockClock, lockstep_stream_pair
 import epaxos
 from epaxos.config import Config
 from epaxos.engine.batching.pressure import Pressure
+from epaxos.kv.scripting.scripts import KEPT
 from epaxos.observe.log import Log
 from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
@@ -144,3 +145,33 @@ async def test_a_closed_connection_frees_its_buffers_without_the_collector(nurse
     finally:
         tracemalloc.stop()
         gc.enable()
+
+
+@pytest.mark.trio
+async def test_cached_scripts_go_before_any_client(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(nursery)
+    site.gateway.drop_scripts(0)
+    monkeypatch.setattr(heap, "allowed", lambda _: (1 << 40, "the machine"))
+    monkeypatch.setattr(heap.FreedMemory, "measure", lambda *_: 0)
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(1_000_000 + site.gateway.held_bytes(), 0, 0))
+    limit = memory_limit.MemoryLimit(2_000_000, Log("CA", out=io.StringIO()), has_default=True)
+    limit.clients = site.gateway
+    await stuck_subscriber(site, 200_000)
+    for number in range(20):
+        assert await site.ask(f"EVAL return({number})--{'x' * 50_000} 0") == b":%d\r\n" % number
+    assert site.gateway.held_bytes() > 1_000_000
+    limit.look()
+    assert (limit.pressure, site.gateway.traffic.evicted) == (Pressure.NONE, 0)
+
+
+@pytest.mark.trio
+async def test_a_compiled_script_goes_when_it_is_not_used(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+    site.gateway.drop_scripts(0)
+    await site.ask("EVAL return(1) 0")
+    one_bytes = sum(each.size_bytes for each in KEPT)
+    await site.ask("EVAL return(2) 0")
+    for _ in range(2):
+        site.gateway.scripts.retire()
+        assert await site.ask("EVAL return(1) 0") == b":1\r\n"
+    assert sum(each.size_bytes for each in KEPT) == one_bytes > 0

@@ -15,7 +15,7 @@ from tests.conftest import MakeConfig
 from tests.support.cluster import running
 from tests.support.status_page import PAGE, ROOT, cells
 
-CLIENTS: Final = {"clients.connected", "clients.max", "clients.refused"}
+CLIENTS: Final = {"clients.connected", "clients.max", "clients.refused", "clients.evicted"}
 """Fields that the front end adds to the replica's own."""
 WITH_TLS: Final = {
     "epaxos_tls_expiry_timestamp_seconds",
@@ -23,15 +23,22 @@ WITH_TLS: Final = {
     "epaxos_tls_reload_failed",
 }
 """Metrics that a replica without TLS lacks."""
-WITH_CLIENTS: Final = {"epaxos_clients", "epaxos_clients_max", "epaxos_clients_refused_total"}
+WITH_CLIENTS: Final = {
+    "epaxos_clients",
+    "epaxos_clients_max",
+    "epaxos_clients_refused_total",
+    "epaxos_clients_evicted_total",
+}
 """Metrics that an embedded replica lacks."""
 
 
 def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
-    """Yield the paths of all values. Any peer stands for all."""
+    """Yield the paths of all values. Any peer stands for all, and so does any reason of a failure."""
     for key, value in status.items():
         if key == "peers":
             yield from fields({"peers.NAME": next(iter(value.values()))})
+        elif key == "failed":
+            yield "failed.REASON"
         elif isinstance(value, dict) and value:
             yield from fields(value, f"{before}{key}.")
         else:

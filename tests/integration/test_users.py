@@ -53,7 +53,7 @@ ARGUMENTS: Final = {
         "xread": "block 1 streams K K $ 0",
         "xreadgroup": "group g c streams K K > >",
         "publish": "K 1",
-        "subscribe,pubsub numsub,pubsub shardnumsub": "K",
+        "subscribe,memory usage,pubsub numsub,pubsub shardnumsub": "K",
         "eval,eval_ro": "return 2 K K",
         "evalsha,evalsha_ro": "a" * 40 + " 2 K K",
         "script load": "return",
@@ -63,10 +63,11 @@ ARGUMENTS: Final = {
     for name in names.split(",")
 }
 """The arguments that do not follow from the table. K is a key."""
-FOR_ADMINS: Final = {"client kill", "client unblock", "config resetstat", "latency reset"}
+FOR_ADMINS: Final = {"client kill", "client unblock", "config resetstat", "latency reset", "slowlog reset"}
 OPEN: Final = {"status", "metrics", "members", "session", "call", "stale", "unordered"}
-WRITES: Final = {"publish", "spublish", "xgroup", "script flush", "client list"}
-WITHOUT_PREFIXES: Final = {"dbsize", "randomkey", "flushall", "flushdb", "script flush", "client list"}
+OF_ALL_USERS: Final = {"script flush", "client list", "slowlog get", "slowlog len"}
+WRITES: Final = {"publish", "spublish", "xgroup", *OF_ALL_USERS}
+WITHOUT_PREFIXES: Final = {"dbsize", "randomkey", "flushall", "flushdb", *OF_ALL_USERS}
 
 
 def samples() -> Iterator[tuple[Spec, str, str]]:

@@ -22,6 +22,8 @@ _SCRIPT_BYTES: Final = 2048
 _NODE_BYTES: Final = 256
 _CAPTURE_BYTES: Final = 40
 """About the memory of a compiled script: itself, a node of its tree, and a variable that a function captures."""
+_MARK: Final = None
+"""Stands among the kept scripts, behind those that have not been used since the last `retire`."""
 
 
 class Script(NamedTuple):
@@ -46,9 +48,33 @@ class Scripts:
         self._globals = library(more)
         self._places = places
         self._kept_bytes = kept_bytes
-        self._scripts: OrderedDict[bytes, tuple[Script | bytes, int]] = OrderedDict()
+        self._scripts: OrderedDict[bytes | None, tuple[Script | bytes, int]] = OrderedDict()
         """source -> the script or its error, and its memory."""
         self._bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory of the kept scripts."""
+        return self._bytes
+
+    def shrink(self, keep_bytes: int) -> None:
+        """Drop the scripts that were used longest ago, until the others take at most `keep_bytes`."""
+        with PROCESS.lock:
+            self._shrink(keep_bytes)
+
+    def retire(self) -> None:
+        """Drop the scripts that have not been used since the last call. So a flood of scripts leaves nothing behind."""
+        with PROCESS.lock:
+            while _MARK in self._scripts:
+                self._drop_oldest()
+            self._scripts[_MARK] = b"", 0
+
+    def _shrink(self, keep_bytes: int) -> None:
+        while self._bytes > keep_bytes:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        self._bytes -= self._scripts.popitem(last=False)[1][1]
 
     def get(self, source: bytes) -> Script:
         """Return a script. Raises Malformed."""
@@ -57,8 +83,7 @@ class Scripts:
             if kept is None:
                 kept = self._scripts[source] = self._compile(source)
                 self._bytes += kept[1]
-                while self._bytes > self._kept_bytes:
-                    self._bytes -= self._scripts.popitem(last=False)[1][1]
+                self._shrink(self._kept_bytes)
             else:
                 self._scripts.move_to_end(source)
         if isinstance(kept[0], bytes):

@@ -178,11 +178,12 @@ def key_places(name: bytes, args: int) -> Sequence[int] | None:
     return range(first_, last + 1 if last > 0 else args, step)
 
 
-_CURRENT, _VERSION_2 = (
+KEPT: Final = tuple(
     Scripts({b"redis": constants(script_calls.FUNCTIONS)}, key_places, _COMPILED_BYTES, rules)
     for rules in (CURRENT, version2.RULES)
 )
 """Compiled scripts. All machines of a process share them."""
+_CURRENT, _VERSION_2 = KEPT
 
 
 def _scripts(version: int) -> Scripts:

@@ -101,6 +101,10 @@ class Waiting(Pending):
         self.found = b""
         """The reply, if it has elements that were taken out."""
 
+    def failed(self, error: Rejected | Unknown) -> None:
+        """Take note that its attempt has failed. That error becomes its reply."""
+        self._connection.failed(error, 1)
+
     def leave(self, dispatcher: Canceller) -> None:
         """See `Pending.leave`. An element that was not sent is pushed back."""
         self.blocked_clients.leave(self)
@@ -141,6 +145,8 @@ class Attempt:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
+        if self.owner is not None:
+            self.owner.failed(error)
         self._blocked_clients.attempted(self, replies.failure(error))
 
 

@@ -25,7 +25,7 @@ _NO_DATABASE: Final = Refused(
 )
 _MISCALLED: Final = wrong_arity("select")
 _ON_KEYS: Final = frozenset(
-    (b"eval", b"evalsha", b"eval_ro", b"evalsha_ro", b"watch", b"epaxos call", b"epaxos stale"),
+    (b"eval", b"evalsha", b"eval_ro", b"evalsha_ro", b"watch", b"epaxos call", b"epaxos stale", b"memory usage"),
 )
 """The local commands that lead to keys."""
 
@@ -69,4 +69,4 @@ def _refusal(arg: bytes) -> bytes | None:
 
 def _is_on_keys(item: Local) -> bool:
     name = item.args[0].lower()
-    return (b" ".join(item.args[:2]).lower() if name == b"epaxos" else name) in _ON_KEYS
+    return (b" ".join(item.args[:2]).lower() if name in (b"epaxos", b"memory") else name) in _ON_KEYS

@@ -99,6 +99,7 @@ def _sections(context: Context) -> Iterator[tuple[str, Lines]]:
             ("rejected_connections", traffic.turned_away),
             ("expired_keys", ended),
             ("evicted_keys", 0),
+            ("evicted_clients", traffic.evicted),
             ("pubsub_channels", len(channels.names(CHANNEL))),
             ("pubsub_patterns", channels.count_patterns()),
             ("pubsubshard_channels", len(channels.names(SHARD))),

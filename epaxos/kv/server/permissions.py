@@ -28,8 +28,10 @@ _SUBCOMMANDS: Final = {
     b"client": b"getname id info no-evict setinfo setname",
     b"config": b"get set",
     b"latency": b"history latest",
+    b"memory": b"usage",
     b"pubsub": b"channels numpat numsub shardchannels shardnumsub",
     b"script": b"exists kill load",
+    b"slowlog": b"",
     b"xgroup": b"",
     b"xinfo": b"",
 }
@@ -42,8 +44,9 @@ _FOR_ALL: Final = frozenset(
     )
 )
 """The local commands of every role. `needs_admin` judges those of EPAXOS."""
-_FOR_FREE: Final = frozenset((b"client list", b"script flush"))
+_FOR_FREE: Final = frozenset((b"client list", b"script flush", b"slowlog get", b"slowlog len"))
 """The local commands that concern all users. They need the role write, without prefixes."""
+_KEYS: Final = {b"watch": slice(1, None), b"memory usage": slice(2, 3)}
 _CHANNELS_FROM: Final = {b"subscribe": 1, b"ssubscribe": 1, b"pubsub numsub": 2, b"pubsub shardnumsub": 2}
 _READ_ONLY: Final[dict[int, int]] = {
     **dict.fromkeys((Op.EVAL, Op.EVAL_RO), Op.EVAL_RO),
@@ -71,7 +74,7 @@ def refusal(user: UserConfig, args: Sequence[bytes]) -> Refused | None:
         return _refused(access_rules.NOT_ALL) if user.prefixes else None
     if name not in _FOR_ALL or needs_admin(args):
         return _needs(user, "admin")
-    if user.prefixes and name == b"watch" and not all(key.startswith(user.prefixes) for key in args[1:]):
+    if user.prefixes and not all(key.startswith(user.prefixes) for key in args[_KEYS.get(name, slice(0))]):
         return _refused(access_rules.NO_KEY)
     channels = args[_CHANNELS_FROM.get(name, len(args)) :]
     if not all(each == _BEAT or each.startswith(OF_EVENT) or may_hear(user, each) for each in channels):

@@ -24,11 +24,12 @@ from epaxos.kv.fencing import fenced
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.lua.lexer import Malformed
+from epaxos.kv.lua.script import Scripts as Compiled
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.encode import NOT_AN_INTEGER
 from epaxos.kv.parse.items import Item, Local, Packed, ParseLimits, Refused
 from epaxos.kv.scripting.calls import sha1
-from epaxos.kv.scripting.scripts import NO_SCRIPT, WITH_SOURCE, compiled
+from epaxos.kv.scripting.scripts import KEPT, NO_SCRIPT, WITH_SOURCE, compiled
 from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES, LOADED_BYTES, MAX_LOADED
 from epaxos.packing import pack_commands
 
@@ -61,21 +62,25 @@ class _Known:
         """SHA1 -> source, the last one at the end."""
         self.flushed: set[bytes] = set()
         """The scripts whose stored copy is about to go by a SCRIPT FLUSH in flight."""
-        self._bytes = 0
+        self.size_bytes = 0
         self._loaded: set[bytes] = set()
         self._loaded_bytes = 0
 
     def add(self, name: bytes, source: bytes, *, is_flushing: bool) -> None:
         """Remember a script, and forget the oldest ones above the limits."""
         if name not in self.sources:
-            self._bytes += len(source)
+            self.size_bytes += len(source)
             if is_flushing:
                 self.flushed.add(name)
         self.sources[name] = source
         self.sources.move_to_end(name)
-        while self._bytes > KNOWN_BYTES or len(self.sources) > MAX_KNOWN:
+        self.shrink(KNOWN_BYTES)
+
+    def shrink(self, keep_bytes: int) -> None:
+        """Forget the oldest scripts above this size, or above `MAX_KNOWN`."""
+        while self.size_bytes > keep_bytes or len(self.sources) > MAX_KNOWN:
             name, source = self.sources.popitem(last=False)
-            self._bytes -= len(source)
+            self.size_bytes -= len(source)
             self.flushed.discard(name)
 
     def charge(self, name: bytes, source: bytes) -> bool:
@@ -113,6 +118,27 @@ class Scripts:
         """The name of a restricted user, or "" for all others -> the scripts that it has sent."""
         self._flushes = 0
         """The number of SCRIPT FLUSHes that `_known` has followed, with those in flight."""
+
+    def held_bytes(self) -> int:
+        """Return the memory of the compiled and the known scripts. Neither is replicated state."""
+        return sum(each.size_bytes for each in self._caches())
+
+    def shrink(self, keep_bytes: int) -> bool:
+        """See `memory_limit.Clients.drop_scripts`. A client that gets NOSCRIPT for a forgotten one sends it again."""
+        if self.held_bytes() <= keep_bytes:
+            return False
+        caches = [each for each in self._caches() if each.size_bytes]
+        for each in caches:
+            each.shrink(keep_bytes // len(caches))
+        return True
+
+    def retire(self) -> None:
+        """Drop the compiled form of the scripts that have not run since the last call."""
+        for each in KEPT:
+            each.retire()
+
+    def _caches(self) -> list[Compiled | _Known]:
+        return [*KEPT, *self._known.values()]
 
     def take(
         self,

@@ -75,6 +75,7 @@ class Call(Pending):
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
+        self._connection.failed(error, count)
         self.settle(first, count, replies.failure(error, in_session=True) * count)
 
 

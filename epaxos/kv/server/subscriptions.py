@@ -43,6 +43,7 @@ MAX_SPAN: Final = 64
 """The largest `Glob.span` of such a pattern."""
 
 _TOKEN_BYTES: Final = 8
+_SUBSCRIPTION_BYTES: Final = 400
 
 _CHANNELS: Final = b""
 _PATTERNS: Final = b"p"
@@ -164,7 +165,7 @@ class Subscriptions:
         self._of: dict[bytes, dict[bytes, Subscription]] = {}
         """For each kind, the names and what listens to them, or will when its SUBSCRIBE has executed."""
         self.name_bytes = 0
-        """The size of these names."""
+        """The memory of these subscriptions."""
 
     def take(self, item: Local) -> Local | Refused | Ordered:
         """Return the packed buffers to submit for an item, its known reply, or the item itself."""
@@ -223,7 +224,7 @@ class Subscriptions:
         if refused := too_large(_placing(kind, fresh, bytes(_TOKEN_BYTES)), self._limits):
             return refused
         subscription = Subscription(self, kind, fresh)
-        self.name_bytes += sum(map(len, fresh))
+        self.name_bytes += sum(map(_memory_of, fresh))
         text = []
         for name in names:
             of.setdefault(name, subscription)
@@ -242,7 +243,7 @@ class Subscriptions:
         subscription = self._of.get(kind, {}).pop(name, None)
         if subscription is None:
             return
-        self.name_bytes -= len(name)
+        self.name_bytes -= _memory_of(name)
         if kind == _PATTERNS:
             self.channels.leave_pattern(name, subscription)
         else:
@@ -260,6 +261,11 @@ class Subscriptions:
 
     def _count(self) -> None:
         self.client.subscriptions = sum(map(len, self._of.values()))
+
+
+def _memory_of(name: bytes) -> int:
+    """Estimate the bytes of a subscription. Its connection and `Channels` each have the name."""
+    return 2 * len(name) + _SUBSCRIPTION_BYTES
 
 
 def _placing(kind: bytes, names: Sequence[bytes], token: bytes) -> Command:

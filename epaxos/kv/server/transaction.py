@@ -26,6 +26,8 @@ MAX_WATCHED: Final = 1024
 """The most keys that one connection can watch."""
 MAX_QUEUED: Final = MAX_ENTRIES - MAX_WATCHED - 1
 """The most keys in one transaction. Together with the watched keys they fit a packed buffer."""
+_ENTRY_BYTES: Final = 200
+"""About the memory of a queued or watched key, without its content."""
 
 _QUEUED: Final = Refused(replies.status(b"QUEUED"))
 _OK: Final = Refused(replies.OK)
@@ -39,7 +41,7 @@ _ALONE: Final = frozenset(
     {
         *(b"auth", b"hello", b"client setinfo", b"client setname", b"config resetstat"),
         *(arg + b"subscribe" for arg in (b"", b"un", b"p", b"pun", b"s", b"sun")),
-        *(b"client kill", b"epaxos change"),
+        *(b"client kill", b"slowlog reset", b"epaxos change"),
         *(b"epaxos call", b"epaxos finishupgrade", b"epaxos resetstats", b"epaxos session", b"epaxos stale"),
         *(b"epaxos unordered", b"readonly", b"readwrite"),
     }
@@ -79,8 +81,13 @@ class Transactions:
 
     @property
     def queued_bytes(self) -> int:
-        """The size of the commands in the open transaction."""
-        return self._bytes if self._queue else 0
+        """The memory of the commands in the open transaction."""
+        return self._bytes + self._entries * _ENTRY_BYTES if self._queue else 0
+
+    @property
+    def watched_bytes(self) -> int:
+        """The memory of the watched keys, here and in their marks."""
+        return 2 * (sum(map(len, self._watched)) + len(self._watched) * _ENTRY_BYTES)
 
     @property
     def watched(self) -> Collection[bytes]:
@@ -194,11 +201,11 @@ class Transactions:
             return [Refused(replies.failure(Rejected("too_large", f"{MAX_WATCHED} keys are watched at most")))]
         if not self._watched:
             self._watcher = secrets.token_bytes(WATCHER_BYTES)
-        command = _marking(Op.WATCH, keys, self._watcher)
-        if refused := too_large(command, self._limits):
+        # One command removes all marks of a connection. If that fit no batch, they would stay at every replica.
+        if refused := too_large(_marking(Op.UNWATCH, [*self._watched, *keys], self._watcher), self._limits):
             return [refused]
         self._watched |= dict.fromkeys(keys)
-        return [Packed(pack_commands(self._secret, [command]), 1)]
+        return [Packed(pack_commands(self._secret, [_marking(Op.WATCH, keys, self._watcher)]), 1)]
 
     def _unwatch(self, item: Local) -> list[Step]:
         return [*self.forget(), _OK]

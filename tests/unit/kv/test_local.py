@@ -250,7 +250,7 @@ def test_epaxos_status_is_json_and_the_counters_can_be_reset(talk: Conversation)
     status = talk.understand("EPAXOS", "STATUS")
     assert isinstance(status, bytes)
     found = json.loads(status)
-    assert found.pop("clients").keys() == {"connected", "max", "refused"}
+    assert found.pop("clients").keys() == {"connected", "max", "refused", "evicted"}
     assert found == talk.host.status()
     assert talk.understand("EPAXOS", "METRICS") == b"epaxos_executed_commands_total 7\n"
     assert talk.ask("EPAXOS", "RESETSTATS") == talk.ask("config", "resetstat") == b"+OK\r\n"

@@ -1,0 +1,72 @@
+"""The commands that have kept this replica busy, for SLOWLOG. No result of a command depends on it.
+
+Every replica runs every write, so a slow write of any site is in the log of each. A slow read is only where it ran.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import deque
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from epaxos.command import WHOLE, Command
+from epaxos.kv.commands.operations import Misfit, unpack_args
+from epaxos.kv.commands.registry import OPERATIONS
+from epaxos.kv.commands.within import inner
+from epaxos.kv.keyspace.codes import Op
+
+SLOW_US: Final = 10_000
+"""A command that runs this long is logged. This value and the next three are the defaults of Redis."""
+ENTRIES_MAX: Final = 128
+WORDS_MAX: Final = 32
+WORD_BYTES_MAX: Final = 128
+
+_SCRIPTS: Final = frozenset((Op.EVAL, Op.EVAL_RO, Op.EVALSHA, Op.EVALSHA_RO))
+
+
+class Slow(NamedTuple):
+    """One slow command."""
+
+    number: int
+    at_s: int
+    """When it ended, in seconds since 1970."""
+    took_us: int
+    words: list[bytes]
+
+
+class SlowLog:
+    """The latest slow commands. `entries` has the newest first."""
+
+    def __init__(self) -> None:
+        self.entries: deque[Slow] = deque(maxlen=ENTRIES_MAX)
+        self._numbers = itertools.count()
+
+    def add(self, command: Command, took_us: int) -> None:
+        """Log a command that has run."""
+        words = _words(command)
+        if len(words) > WORDS_MAX:
+            words[WORDS_MAX - 1 :] = [b"... (%d more arguments)" % (len(words) - WORDS_MAX + 1)]
+        self.entries.appendleft(Slow(next(self._numbers), int(time.time()), took_us, list(map(_cut, words))))
+
+
+def _words(command: Command) -> list[bytes]:
+    """Return the name and the keys of a command, or the arguments of a script or of KEYS.
+
+    The replicated form does not keep the other words as the client has sent them. A malformed command may seem slow
+    too, when the process was not scheduled. If this raised, that replica would stop.
+    """
+    first = command[0]
+    if first.op == Op.WITHIN:
+        with suppress(Misfit):
+            first = inner(first)
+    name = OPERATIONS[first.op].name.encode() if first.op in OPERATIONS else b"unknown"
+    if first.op in _SCRIPTS or first.op == Op.KEYS:
+        return [name, *(unpack_args(first.payload) or ())]
+    return [name, *dict.fromkeys(entry.key for entry in command if not entry.flags & WHOLE)]
+
+
+def _cut(word: bytes) -> bytes:
+    more = len(word) - WORD_BYTES_MAX
+    return word if more <= 0 else b"%b... (%d more bytes)" % (word[:WORD_BYTES_MAX], more)

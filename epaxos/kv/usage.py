@@ -1,0 +1,42 @@
+"""Estimates the memory of one key, for MEMORY USAGE. The constants follow the table in `docs/reference/budget.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from epaxos.kv.keyspace.sorted_set import SortedSet
+from epaxos.kv.keyspace.store import Hash, List, Set, Value
+from epaxos.kv.keyspace.stream import MAX_ID, Stream
+
+SAMPLES_MAX: Final = 1_000
+"""The most elements that are measured, so that the estimate never keeps the replica busy."""
+
+_STRING_BYTES: Final = 152
+_OVERHEAD: Final[dict[type[Value], tuple[int, int]]] = {
+    Hash: (100, 164),
+    Set: (100, 124),
+    List: (840, 60),
+    SortedSet: (360, 229),
+    Stream: (660, 107),
+}
+"""type -> the bytes of a key and of each element, without their contents."""
+
+
+def usage(key: bytes, value: Value, samples: int) -> int:
+    """Return the bytes of a key and its value. The first `samples` elements stand for all, and 0 means the most."""
+    if isinstance(value, bytes):
+        return _STRING_BYTES + len(key) + len(value)
+    key_bytes, element_bytes = _OVERHEAD[type(value)]
+    count = len(value.entries if isinstance(value, Stream) else value)
+    sizes = list(islice(_sizes(value), min(samples or SAMPLES_MAX, SAMPLES_MAX)))
+    return key_bytes + len(key) + count * element_bytes + count * sum(sizes) // max(1, len(sizes))
+
+
+def _sizes(value: Hash | Set | List | SortedSet | Stream) -> Iterable[int]:
+    if isinstance(value, Hash):
+        return (len(field) + len(text) for field, text in value.items())
+    if isinstance(value, Stream):
+        return (len(fields) for _, fields in value.entries.walk(0, MAX_ID))
+    return map(len, value.scores if isinstance(value, SortedSet) else value)
