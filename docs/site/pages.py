@@ -33,7 +33,7 @@ MOVED: Final = {
 }
 """Pages whose path in the site is not their path in `docs/`. MkDocs wants the name `index.md` for the page of a tab."""
 
-_MERMAID: Final = "site/mermaid.min.js"
+_MERMAID: Final = "assets/javascripts/mermaid.min.js"
 _LINK: Final = re.compile(r"(?<=\]\()[^)\s:#]+(?=(?:#[^)\s]*)?\))")
 """The path in a link to another file of the repository."""
 _LISTED: Final = re.compile(r"(?m)^\| (?:\d+ \| )?\[(.+?)\]\((\S+?\.md)\)")
